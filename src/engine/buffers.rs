@@ -1,7 +1,7 @@
-//! Reuses the buffers of small frames, which saves each commit an aligned allocation and the writing of its padding.
+//! Reuses the buffers of small frames, which saves each commit an aligned allocation and the zeroing of its padding.
 //!
-//! A frame is offered when it is made, while its write and the tail cache may still refer to it. Its buffer is reused only if
-//! every other reference is gone by then, so no reader ever sees it change.
+//! A buffer enters the pool when its frame is built, while the write and the tail cache may still refer to it. It is
+//! reused only after all other references are gone, so no reader ever sees it change.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl FrameBuffers {
         }
     }
 
-    /// A buffer of at least this capacity that holds only the space for a frame header.
+    /// Returns a buffer of at least this capacity that contains only zeroed space for a frame header.
     pub(super) fn take(&mut self, capacity: usize) -> AlignedBuf {
         let free = self.0.iter().position(|data| data.capacity() >= capacity && Arc::strong_count(data) == 1);
         let reused = free.and_then(|at| Arc::into_inner(self.0.swap_remove_front(at)?));

@@ -1,19 +1,20 @@
-//! Checkpoints that never stall commits: taken in slices, while groups go on.
+//! Takes checkpoints in small slices, so that commits never wait for one.
 //!
-//! A checkpoint begins when nothing is open, at the last submitted group K1. From then on every step of the storage
-//! thread takes a bounded slice of the state's records, each as it is at that moment, and closed chunks go to
-//! maintenance, which appends them to a temporary file. When the last slice is taken, K2 is the last group that was
-//! staged. The footer carries both; when the watermark reaches K2 the file gets its end, its header and its name.
+//! A checkpoint begins when nothing is staged, after the last submitted commit K1. Each later step of the storage thread
+//! encodes a bounded slice of the state's records, as they are at that moment. Full chunks go to the maintenance thread,
+//! which appends them to a temporary file. K2 is the last commit that is staged when the last slice is taken. The footer
+//! records K1 and K2. When all commits up to K2 are in their files, the checkpoint gets its footer, header and name.
 //!
-//! The records are no picture of any one moment. Since they are absolute, as are those of the cursor frames, replay of
-//! all groups from K1 + 1 to K2 over them gives the state as of K2. Until then the machine is *catching up*; what it
-//! takes without complaint then is listed in `broker::snapshot`.
+//! The records therefore come from different moments. This is safe because every record holds an absolute value, so
+//! replaying the commits from K1 + 1 to K2 over them gives the exact state as of K2. During that replay the state is
+//! *catching up*, and tolerates inconsistencies such as a record for a queue that the checkpoint no longer has.
+//! `broker/state/snapshot.rs` lists them.
 //!
 //! Invariants:
-//! - A step of the storage thread takes one slice at most. `CHUNKS_IN_FLIGHT` times the chunks that one slice closes
-//!   (one, but for records with very long texts) and an open chunk are in memory at most, whatever the state.
-//! - The superblock names a checkpoint only when K2 is below the watermark, so a log that ends before K2 is damaged.
-//! - A checkpoint that fails in the middle leaves the older ones as they are.
+//! - A step of the storage thread takes at most one slice. Memory is bounded whatever the size of the state: one open
+//!   chunk, and the chunks that `CHUNKS_IN_FLIGHT` slices have filled (one each, unless records have very long texts).
+//! - The superblock names a checkpoint only when K2 is durable, so a log that ends before K2 is corrupt.
+//! - A checkpoint that fails leaves the older ones unchanged.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,70 +36,70 @@ use crate::log::files::Layout;
 use crate::meters::debts::Debt;
 use crate::types::{FileNumber, Seq, WallTime};
 
-/// Most records that one step of the storage thread takes: encoding one takes 100 to 200 ns, so about 100 µs, which is
+/// The maximum number of records in a slice. Encoding one takes 100 to 200 ns, so a slice takes about 100 µs, which is
 /// less than the sync of a commit on the fastest disks.
 const SLICE_RECORDS: usize = 512;
 
-/// A slice ends at so many bytes as well: a record with long texts is a copy of them, at some GiB per second.
+/// A slice also ends at this size, because the time to encode records with long texts depends on their bytes.
 const SLICE_BYTES: usize = 256 << 10;
 
-/// Records between two looks at the bytes.
+/// The number of records between two checks of the slice's size.
 const STRIDE: usize = 4;
 
-/// Most chunks that wait for maintenance; no slice is taken while so many do.
+/// No slice is taken while this many chunks wait for the maintenance thread.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
-/// The storage thread's side.
+/// The storage thread's state for deciding when a checkpoint is due and for taking it.
 #[derive(Debug, Default)]
 pub(super) struct Checkpointing {
-    /// Bytes of cursor frames since the newest checkpoint began.
+    /// The bytes of cursor frames since the newest checkpoint began.
     pub(super) cursor_bytes: u64,
-    /// Bytes of message frames since then.
+    /// The bytes of message frames since the newest checkpoint began.
     pub(super) message_bytes: u64,
-    /// Bytes of the newest checkpoint.
+    /// The size of the newest checkpoint.
     pub(super) file_bytes: u64,
-    /// The newest checkpoint began here; another of the same seq would say the same.
+    /// The seq at which the newest checkpoint began. No second checkpoint is taken at the same seq.
     newest: Seq,
     requested: bool,
-    /// The state lacks records that must stay in the log.
+    /// Set while the log has records that the state lacks, which a checkpoint would lose.
     is_suspended: bool,
-    /// The last attempt failed.
+    /// Whether the last checkpoint failed.
     has_failed: bool,
     chunks_in_flight: usize,
-    stage: Stage,
-    /// The long reasons in the checkpoint that is being ended.
+    stage: CheckpointStage,
+    /// The locations of the long dead-letter reasons in the checkpoint that is being finished.
     copied: Copied,
-    /// One failed: until then nothing hurries another.
+    /// After a failure, no early checkpoint is requested before this boot time.
     pub(super) retry_at_us: u64,
     pub(super) headroom: Arc<Headroom>,
-    /// The first records of the checkpoint that begins next.
+    /// The list of partition tables, with which the next checkpoint begins.
     manifest: EncodedManifest,
 }
 
 #[derive(Debug, Default)]
-enum Stage {
+enum CheckpointStage {
     #[default]
     Idle,
     Scanning(Box<Scanning>),
-    /// All records are taken; waits for the watermark.
+    /// All records are encoded, and the checkpoint waits until the commits up to `until` are in their files.
     Scanned {
         until: Seq,
         info: CheckpointInfo,
         ending: Box<Ending>,
     },
-    /// Maintenance gives it its name.
+    /// The maintenance thread is finishing the file and renaming it.
     Ending,
 }
 
 #[derive(Debug)]
 struct Scanning {
     info: CheckpointInfo,
-    /// With the number of its next record, until all are taken. They precede the state's.
+    /// The list of partition tables and the index of its next record, until all are encoded. They precede the state.
     manifest: Option<(EncodedManifest, usize)>,
     cursor: Snapshot,
     encoder: Encoder,
     copier: Copier,
-    /// All records are taken, though the copier may still hold some.
+    /// Whether the scan has visited all records. The copier may still hold some of them.
     is_taken: bool,
 }
 
@@ -113,19 +114,19 @@ impl Checkpointing {
         }
     }
 
-    /// Bytes of frames since the newest one.
+    /// The bytes of all frames since the newest checkpoint began.
     pub(super) fn bytes(&self) -> u64 {
         self.message_bytes + self.cursor_bytes
     }
 
-    /// Maintenance began the file, or could not.
+    /// Handles the result of creating the temporary file.
     pub(super) fn begun(&mut self, result: io::Result<()>, now_us: u64) {
         if let Err(error) = result {
             self.abandon(&error, now_us);
         }
     }
 
-    /// Maintenance took a chunk. It passes over those of a checkpoint that failed.
+    /// Handles the result of appending a chunk. The maintenance thread skips the chunks of a failed checkpoint.
     pub(super) fn chunk_taken(&mut self, result: io::Result<()>, now_us: u64) {
         self.chunks_in_flight = self.chunks_in_flight.saturating_sub(1);
         if let Err(error) = result {
@@ -133,33 +134,33 @@ impl Checkpointing {
         }
     }
 
-    /// Gives up in the middle. If its end is on its way already, that will fail too, and says so.
+    /// Abandons the checkpoint. If its final job has already been sent, that job fails too and reports the error.
     fn abandon(&mut self, error: &io::Error, now_us: u64) {
-        if !matches!(self.stage, Stage::Ending) {
+        if !matches!(self.stage, CheckpointStage::Ending) {
             self.failed(error, now_us);
         }
     }
 
     /// Whether the next step can take a slice right away.
     pub(super) fn can_take_slice(&self) -> bool {
-        matches!(&self.stage, Stage::Scanning(scanning) if !scanning.copier.is_reading())
+        matches!(&self.stage, CheckpointStage::Scanning(scanning) if !scanning.copier.is_reading())
             && self.chunks_in_flight < CHUNKS_IN_FLIGHT
     }
 
-    /// The checkpoint has its name.
+    /// Records that the checkpoint is durable and that the superblock names it.
     pub(super) fn ended(&mut self, seq: Seq, reasons: &mut Reasons) {
         reasons.note_checkpoint(seq, self.file_bytes, std::mem::take(&mut self.copied));
         (self.newest, self.has_failed) = (seq, false);
-        self.stage = Stage::Idle;
+        self.stage = CheckpointStage::Idle;
     }
 
-    /// The checkpoint failed; the next one is due when as much was written again.
+    /// Records that the checkpoint failed. The next one is due after the usual number of bytes.
     pub(super) fn failed(&mut self, error: &io::Error, now_us: u64) {
         tracing::error!(
             "cannot write a checkpoint: {error}; the previous one stays in use, so a restart takes longer. \
              Check the disk and its free space"
         );
-        self.stage = Stage::Idle;
+        self.stage = CheckpointStage::Idle;
         self.copied = Copied::default();
         self.has_failed = true;
         self.retry_at_us = now_us + RETRY_US;
@@ -206,7 +207,7 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.headroom = Arc::clone(&maintenance.removal.headroom);
     }
 
-    /// Asks for a checkpoint as soon as one can begin, whatever was written since the last.
+    /// Requests a checkpoint as soon as one can begin, however little was written since the last one.
     pub fn request_checkpoint(&mut self) {
         self.checkpointing.requested = true;
     }
@@ -220,10 +221,10 @@ impl<R: Ring> Engine<R> {
     /// Whether a checkpoint is being taken or written.
     #[must_use]
     pub fn is_checkpointing(&self) -> bool {
-        !matches!(self.checkpointing.stage, Stage::Idle)
+        !matches!(self.checkpointing.stage, CheckpointStage::Idle)
     }
 
-    /// Bytes of the newest checkpoint.
+    /// The size of the newest checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         self.checkpointing.file_bytes
     }
@@ -244,15 +245,15 @@ impl<R: Ring> Engine<R> {
     }
 
     pub(crate) fn is_taking_records(&self) -> bool {
-        matches!(self.checkpointing.stage, Stage::Scanning(_))
+        matches!(self.checkpointing.stage, CheckpointStage::Scanning(_))
     }
 
-    /// Call it just before a checkpoint that is due.
+    /// Sets the list of partition tables for the next checkpoint. Call it just before a checkpoint that is due.
     pub(crate) fn set_manifest(&mut self, manifest: EncodedManifest) {
         self.checkpointing.manifest = manifest;
     }
 
-    /// The bytes that were written since the newest checkpoint began. It should end before the next one is due.
+    /// Compares the bytes that were written since the newest checkpoint began with the amount at which the next is due.
     pub(crate) fn checkpoint_debt(&self) -> Debt {
         let this = &self.checkpointing;
         let [cursors, messages] =
@@ -264,7 +265,7 @@ impl<R: Ring> Engine<R> {
 
     fn wants_checkpoint(&self) -> bool {
         let this = &self.checkpointing;
-        // On a full disk everything but messages lives on what is kept free, so nothing superfluous may stay in it.
+        // On a full disk, cursor files use up the reserve, so each one must become obsolete as early as possible.
         let cursor_bytes = match self.space.is_short() {
             true => self.settings.cursor_file_bytes,
             false if this.headroom.is_low(self.settings.reserve_bytes) => {
@@ -278,21 +279,21 @@ impl<R: Ring> Engine<R> {
         is_due && !this.is_suspended
     }
 
-    /// Begins a checkpoint if one is due, or takes its next slice, or ends it. A bounded step.
+    /// Does a bounded amount of work: begins a checkpoint if one is due, takes its next slice, or finishes it.
     pub fn checkpoint<M: Machine>(&mut self, machine: &M, last_stamp: WallTime) {
         self.checkpointing.headroom.set_row_bytes(machine.row_bytes());
-        match std::mem::replace(&mut self.checkpointing.stage, Stage::Idle) {
-            Stage::Idle => self.begin_checkpoint(),
-            Stage::Scanning(scanning) => {
+        match std::mem::replace(&mut self.checkpointing.stage, CheckpointStage::Idle) {
+            CheckpointStage::Idle => self.begin_checkpoint(),
+            CheckpointStage::Scanning(scanning) => {
                 self.checkpointing.stage = self.take_slice(scanning, machine, last_stamp);
             }
             stage => self.checkpointing.stage = stage,
         }
-        // It is named only when both files have every commit that it includes.
-        if let Stage::Scanned { until, .. } = &self.checkpointing.stage
+        // A checkpoint is finished only when every commit that it includes is in the segments and cursor files.
+        if let CheckpointStage::Scanned { until, .. } = &self.checkpointing.stage
             && *until <= self.written()
-            && let Stage::Scanned { info, ending, .. } =
-                std::mem::replace(&mut self.checkpointing.stage, Stage::Ending)
+            && let CheckpointStage::Scanned { info, ending, .. } =
+                std::mem::replace(&mut self.checkpointing.stage, CheckpointStage::Ending)
         {
             self.checkpointing.file_bytes = ending.file_bytes;
             let cursor_file = FileNumber(info.cursor_file);
@@ -307,7 +308,7 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.requested = false;
         let seq = self.staged();
         if seq == self.checkpointing.newest {
-            return; // nothing was written since
+            return;
         }
         let info = CheckpointInfo {
             seq,
@@ -330,7 +331,7 @@ impl<R: Ring> Engine<R> {
         let copier = Copier::new(&self.reasons);
         let scanning =
             Scanning { info, manifest, cursor: Snapshot::default(), encoder, copier, is_taken: false };
-        self.checkpointing.stage = Stage::Scanning(Box::new(scanning));
+        self.checkpointing.stage = CheckpointStage::Scanning(Box::new(scanning));
         self.send_checkpoint(Job::CheckpointBegin { seq });
     }
 
@@ -339,14 +340,14 @@ impl<R: Ring> Engine<R> {
         mut scanning: Box<Scanning>,
         machine: &M,
         last_stamp: WallTime,
-    ) -> Stage {
+    ) -> CheckpointStage {
         if self.checkpointing.chunks_in_flight >= CHUNKS_IN_FLIGHT || scanning.copier.is_reading() {
-            return Stage::Scanning(scanning);
+            return CheckpointStage::Scanning(scanning);
         }
         let Scanning { manifest, cursor, encoder, copier, is_taken, .. } = &mut *scanning;
         if let Err(error) = copier.release(encoder) {
             self.checkpointing.failed(&error, self.clock.boot_us());
-            return Stage::Idle;
+            return CheckpointStage::Idle;
         }
         let full = encoder.bytes() + SLICE_BYTES;
         while encoder.bytes() < full
@@ -383,7 +384,7 @@ impl<R: Ring> Engine<R> {
             self.send_checkpoint(Job::CheckpointChunk { seq: scanning.info.seq, bytes });
         }
         if !done {
-            return Stage::Scanning(scanning);
+            return CheckpointStage::Scanning(scanning);
         }
         let Scanning { info, encoder, copier, .. } = *scanning;
         self.checkpointing.copied = copier.finish();
@@ -391,13 +392,14 @@ impl<R: Ring> Engine<R> {
         self.write_behind.hurry(until);
         let info = CheckpointInfo { until, last_stamp, ..info };
         let ending = Box::new(encoder.finish(info, self.epoch()));
-        Stage::Scanned { until, info, ending }
+        CheckpointStage::Scanned { until, info, ending }
     }
 
-    /// Without maintenance nothing comes of it, and nothing is removed either.
+    /// Sends a checkpoint job. If the maintenance thread has stopped, the checkpoint is abandoned and no file is
+    /// deleted.
     fn send_checkpoint(&mut self, job: Job<R::File>) {
         if self.jobs.send(job).is_err() {
-            self.checkpointing.stage = Stage::Idle;
+            self.checkpointing.stage = CheckpointStage::Idle;
         }
     }
 
@@ -467,23 +469,23 @@ impl<R: Ring> Engine<R> {
     }
 }
 
-/// The writer's side, which is maintenance or a tool: a checkpoint file that is being written under a temporary name.
+/// A checkpoint file that the maintenance thread or a tool is writing under a temporary name.
 #[derive(Debug)]
 pub struct Writing<File> {
     pub(super) seq: Seq,
     file: File,
     temporary: PathBuf,
-    /// Where `rest` goes.
+    /// The position in the file at which `rest` will be written.
     position: u64,
-    /// What did not fill a block yet.
+    /// Appended bytes that do not fill a block yet.
     rest: Vec<u8>,
 }
 
 impl<File: FsFile> Writing<File> {
-    /// Begins the file of a checkpoint.
+    /// Creates the temporary file for the checkpoint that begins at `seq`.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// Returns the error of a failed file operation.
     pub fn begin<F: Fs<File = File>>(fs: &F, layout: &Layout, seq: Seq) -> io::Result<Writing<File>> {
         let temporary = layout.spare_dir().join(format!("{:016}.ckpt.tmp", seq.0));
         remove_if_there(fs, &temporary)?;
@@ -491,10 +493,10 @@ impl<File: FsFile> Writing<File> {
         Ok(Writing { seq, file, temporary, position: BLOCK_BYTES as u64, rest: Vec::new() })
     }
 
-    /// Appends bytes; what does not fill a block waits for more.
+    /// Appends bytes. Only whole blocks are written, and the remainder is kept for the next call.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// Returns the error of a failed file operation.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let whole = (self.rest.len() + bytes.len()) / BLOCK_BYTES * BLOCK_BYTES;
         let (now, later) =
@@ -511,10 +513,10 @@ impl<File: FsFile> Writing<File> {
         Ok(())
     }
 
-    /// Writes the end and the header, makes the file durable and gives it its name, durably.
+    /// Writes the footer and the header, syncs the file, and durably renames it to its final name.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// Returns the error of a failed file operation.
     pub fn end<F: Fs<File = File>>(mut self, fs: &F, layout: &Layout, ending: &Ending) -> io::Result<()> {
         let ended = self.append(&ending.bytes).and_then(|()| {
             let mut header = AlignedBuf::with_capacity(BLOCK_BYTES);
@@ -530,7 +532,7 @@ impl<File: FsFile> Writing<File> {
         fs.sync_dir(&layout.dir(crate::format::file_header::FileKind::Checkpoint))
     }
 
-    /// Removes what was written: it must not keep its space when the disk is full.
+    /// Deletes the temporary file, so that it does not occupy space on a full disk.
     pub(super) fn abandon<F: Fs<File = File>>(self, fs: &F) {
         if let Err(error) = fs.remove(&self.temporary) {
             tracing::warn!("cannot remove {}: {error}", self.temporary.display());

@@ -1,4 +1,7 @@
-//! Reads the runs that compaction keeps, on the maintenance thread. The index locates them, so deleted payloads are not read.
+//! Reads the runs that compaction keeps from a sealed segment, on the maintenance thread.
+//!
+//! The segment's index file locates the runs, so the payloads of deleted messages need not be read. Runs that lie close
+//! together are fetched with one read. Each request returns a bounded chunk and the `Extraction` for the remainder.
 //!
 //! Invariants:
 //! - Every message and id has passed its checksum before it is returned.
@@ -24,16 +27,16 @@ use crate::meters::erasure::Erased;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Offset};
 
-/// A request ends once it has this many bytes of runs. This also limits a read of several runs.
+/// A request ends once it has collected this many bytes of runs. A read that combines runs is also at most this large.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A request also ends after this many bytes were read. Each read counts `GAP_BYTES` more.
+/// A request also ends after reading this many bytes. Each read is charged an extra `GAP_BYTES` for its fixed cost.
 const READ_BYTES: usize = 4 << 20;
 
 /// Runs that are at most this far apart are read together.
 const GAP_BYTES: usize = 32 << 10;
 
-/// What is kept of a run.
+/// The part of a run that compaction keeps: whole messages, or only their ids for deduplication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
     Messages,
@@ -41,7 +44,7 @@ pub(crate) enum Kept {
 }
 
 impl Kept {
-    /// Where this part of a run is: in the segment, or among the ids of its index.
+    /// The byte range of this part of a run: within the segment for messages, or within the index file's ids.
     fn extent(self, row: &RunRow) -> Range<usize> {
         let (start, bytes) = match self {
             Kept::Messages => (row.position as usize, RUN_HEADER_BYTES + row.bytes as usize),
@@ -51,14 +54,14 @@ impl Kept {
     }
 }
 
-/// The header of a run as it is stored. The index does not say whether it was moved.
+/// Rebuilds the header of a run from its index row. The row does not record whether compaction has moved the run.
 pub(crate) fn header_of(row: &RunRow) -> RunHeader {
     let RunRow { partition, base, count, bytes, created, logged, packing, .. } = *row;
     let form = if row.bare { RunForm::Bare } else { RunForm::Pushed };
     RunHeader { form, packing, partition, base, count, bytes, created, logged }
 }
 
-/// The header of the run that holds only the ids of this one.
+/// Returns the header for a copy of `run` that has its ids but no payloads.
 pub(crate) fn bare_header(run: &RunHeader) -> RunHeader {
     RunHeader { form: RunForm::Bare, packing: Packing::NONE, bytes: run.count * BARE_BYTES as u32, ..*run }
 }
@@ -68,7 +71,7 @@ pub(crate) fn bare_header(run: &RunHeader) -> RunHeader {
 pub(crate) struct Extraction {
     segment: FileNumber,
     kept: Kept,
-    /// Their positions, until the first request has found their `rows`.
+    /// The positions of the runs, until the first request has replaced them with their `rows` from the index.
     positions: RoaringBitmap,
     rows: VecDeque<RunRow>,
 }
@@ -82,7 +85,7 @@ impl Extraction {
         self.positions.is_empty() && self.rows.is_empty()
     }
 
-    /// The extent of the next read, and the number of runs in it.
+    /// The byte range of the next read, and the number of runs in it.
     fn next_read(&self) -> Option<(Range<usize>, usize)> {
         let mut extents = self.rows.iter().map(|row| self.kept.extent(row));
         let (mut read, mut runs) = (extents.next()?, 1);
@@ -96,7 +99,7 @@ impl Extraction {
         Some((read, runs))
     }
 
-    /// Appends the next runs to `out`. After an error, it can be called again.
+    /// Verifies the next runs and appends them to `out`. After an error, another call resumes at the run that failed.
     fn read<B: AsRef<[u8]>>(
         &mut self,
         out: &mut Vec<u8>,
@@ -138,16 +141,16 @@ fn verify(run: &RunHeader, stored: &[u8]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The result of one request to read.
+/// The result of one `SegmentRequest::Read`.
 #[derive(Debug)]
 pub(crate) struct Extracted {
-    /// Encoded as in a frame. They are valid even if there is an error.
+    /// The runs that were read, encoded as in a frame. They are valid even if `error` is set.
     pub(crate) runs: Vec<u8>,
     pub(crate) rest: Extraction,
     pub(crate) error: Option<String>,
 }
 
-/// The runs of a segment by partition and offset, or why its index cannot be read.
+/// The runs of a segment, ordered by partition and offset, or the reason why its index cannot be read.
 pub(crate) type Listed = Result<Vec<RunRow>, String>;
 
 #[derive(Debug)]
@@ -157,7 +160,8 @@ pub(crate) enum SegmentRequest {
     Purge(super::purge::Boundary, Erased, mpsc::Sender<std::io::Result<Erased>>),
 }
 
-/// The requests that the next `Job::Filters` serves. `Job` is a released type and cannot gain a variant.
+/// The requests that the maintenance thread serves during its next `Job::Filters`. They have their own queue because
+/// `Job` is a released type and cannot gain a variant.
 pub(crate) type Extractions = Arc<Mutex<Vec<SegmentRequest>>>;
 
 
@@ -198,7 +202,8 @@ impl<F: Fs> Maintenance<F> {
         Ok(rows)
     }
 
-    /// Opens the files each time, because compression, tiering or a repair may have replaced them.
+    /// Reads the next chunk of runs. It opens the files anew each time, because compression, tiering or a repair may
+    /// have replaced them.
     fn extract(&self, extraction: &mut Extraction, out: &mut Vec<u8>) -> Result<(), Box<dyn Error>> {
         let segment = extraction.segment;
         if !extraction.positions.is_empty() {

@@ -1,7 +1,7 @@
-//! Keeps disk space free for checkpoints of the row tables.
+//! Keeps disk space free for checkpoints of the row tables, which hold keys, timers and stream state.
 //!
-//! Rows grow in cursor files, which ignore `log.reserve_bytes`, and only checkpoints free those files. Without this check,
-//! a load of row writes could fill the disk so far that no checkpoint fits.
+//! Changes of rows are written to cursor files, which ignore `log.reserve_bytes`, and only checkpoints free those files.
+//! Without this check, writes of rows could fill the disk until no checkpoint fits and no space can be freed.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -32,7 +32,7 @@ impl Headroom {
         self.free_bytes.load(Relaxed)
     }
 
-    /// Space for two checkpoints, after which every cursor file that exists now is obsolete.
+    /// The space for two checkpoints of the rows. After two checkpoints, every cursor file that exists now is obsolete.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
         2 * self.row_bytes.load(Relaxed)
     }

@@ -139,3 +139,58 @@ impl<File> IndexBacklog<File> {
         self.resident_bytes_max = bytes;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn backlog(sealed: &[u64]) -> (IndexBacklog<()>, mpsc::Receiver<Job<()>>) {
+        let (sender, jobs) = mpsc::channel();
+        (IndexBacklog::new(sender, sealed.iter().copied().map(FileNumber).collect(), 0), jobs)
+    }
+
+    #[test]
+    fn a_failed_index_is_retried_after_the_next_success() {
+        let (mut backlog, jobs) = backlog(&[1]);
+        backlog.note_sealed(FileNumber(2));
+        for segment in backlog.take_sealed() {
+            backlog.write_index(segment, Arc::default());
+        }
+        assert_eq!((backlog.writing(), jobs.try_iter().count()), (2, 2));
+        backlog.note_failed(FileNumber(1));
+        assert!(backlog.take_sealed().is_empty());
+        backlog.note_indexed(FileNumber(2), Arc::default());
+        assert_eq!(backlog.writing(), 0);
+        assert_eq!(backlog.take_indexed(), [FileNumber(2)]);
+        assert_eq!(backlog.take_sealed(), [FileNumber(1)]);
+    }
+
+    #[test]
+    fn a_follow_up_step_is_queued_only_if_no_other_step_is() {
+        let (mut backlog, jobs) = backlog(&[]);
+        backlog.queue_filter_step(Job::Filters(None));
+        backlog.queue_filter_step(Job::Filters(None));
+        backlog.note_filter_step(None, true);
+        assert_eq!(jobs.try_iter().count(), 2);
+        backlog.note_filter_step(None, true);
+        assert_eq!(jobs.try_iter().count(), 1);
+    }
+
+    #[test]
+    fn filters_that_were_never_taken_are_freed_by_the_maintenance_thread() {
+        let (mut backlog, jobs) = backlog(&[]);
+        let (old, new) = (Arc::new(Tiers::default()), Arc::new(Tiers::default()));
+        backlog.note_filter_step(Some(Arc::clone(&old)), false);
+        backlog.note_filter_step(Some(Arc::clone(&new)), false);
+        assert!(matches!(jobs.try_recv(), Ok(Job::Filters(Some(freed))) if Arc::ptr_eq(&freed, &old)));
+        assert!(backlog.take_filters().is_some_and(|taken| Arc::ptr_eq(&taken, &new)));
+    }
+
+    #[test]
+    #[should_panic(expected = "sealed out of order")]
+    fn a_second_seal_of_a_segment_is_detected() {
+        let (mut backlog, _jobs) = backlog(&[]);
+        backlog.note_sealed(FileNumber(2));
+        backlog.note_sealed(FileNumber(2));
+    }
+}

@@ -1,4 +1,8 @@
-//! One of the two lanes of the log: the active file of a kind, its prepared successors, and files waiting for a seal.
+//! A sequence of log files of one kind, called a *lane*. The engine has one of segments and one of cursor files.
+//!
+//! Each file passes through three states. The maintenance thread *prepares* it in advance, so that no commit waits for
+//! the creation of a file. A *roll* makes it the *active* file, to which frames are appended. After the next roll it is
+//! *unsealed* until all of its frames are durable, and then it receives its last frame, the seal.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,20 +15,21 @@ use crate::log::appender::{Appender, Frame, Resume, Stamp};
 use crate::log::files::Layout;
 use crate::types::{FileNumber, Seq};
 
-/// A file that is durable under its name and holds no frame yet.
+/// A file that exists durably under its final name and has no frames yet.
 #[derive(Debug)]
 pub struct Prepared<File> {
-    /// Its number.
+    /// The file's number in its lane.
     pub number: FileNumber,
-    /// An appender at its beginning.
+    /// An appender that is positioned after the file's header.
     pub appender: Appender<File>,
 }
 
 impl<File> Prepared<File> {
-    /// Opens a file that is on disk, with a description per pipeline slot and one for batches.
+    /// Opens an existing file once for each pipeline slot and once for batches. With `resume`, the appender continues
+    /// after the frames that the file already has.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// Fails if the file cannot be opened.
     pub fn open<F: Fs<File = File>>(
         fs: &F,
         layout: &Layout,
@@ -48,22 +53,22 @@ impl<File> Prepared<File> {
     }
 }
 
-/// A lane.
+/// The active file of one kind, its prepared successors, and its predecessors that wait for a seal.
 #[derive(Debug)]
 pub struct Lane<File> {
-    /// What its files are.
+    /// Whether the files are segments or cursor files.
     pub kind: FileKind,
-    /// The file that is written.
+    /// The file to which frames are appended.
     pub active: Appender<File>,
     prepared: VecDeque<Prepared<File>>,
     requested: Option<FileNumber>,
-    /// Boot time from which on a file may be asked for, in microseconds: one could not be prepared.
+    /// After a file could not be prepared, the boot time before which it is not requested again, in microseconds.
     pub again_at_us: u64,
     unsealed: VecDeque<Appender<File>>,
 }
 
 impl<File> Lane<File> {
-    /// A lane.
+    /// Creates a lane from open files. `prepared` and `unsealed` are in ascending order.
     #[must_use]
     pub fn new(
         kind: FileKind,
@@ -81,13 +86,13 @@ impl<File> Lane<File> {
         }
     }
 
-    /// Whether a successor is ready.
+    /// Whether a prepared file is ready to follow the active one.
     #[must_use]
     pub fn has_next(&self) -> bool {
         !self.prepared.is_empty()
     }
 
-    /// The number that maintenance should prepare now, if any. `ahead`: successors to keep ready.
+    /// Returns the number of the file to prepare next, unless one is being prepared or `ahead` files are ready.
     pub fn request(&mut self, ahead: usize) -> Option<FileNumber> {
         if self.requested.is_some() || self.prepared.len() >= ahead {
             return None;
@@ -96,24 +101,24 @@ impl<File> Lane<File> {
         self.requested
     }
 
-    /// The highest file that is ready.
+    /// The number of the last prepared file, or of the active one if none is prepared.
     pub(super) fn last(&self) -> FileNumber {
         self.prepared.back().map_or(self.active.number(), |prepared| prepared.number)
     }
 
-    /// Maintenance prepared a file.
+    /// Adds the file that the maintenance thread has prepared.
     pub fn supply(&mut self, prepared: Prepared<File>) {
         self.requested = None;
         self.prepared.push_back(prepared);
     }
 
-    /// Maintenance could not prepare a file; `request` names it again.
+    /// Records that the requested file could not be prepared, so that `request` returns its number again.
     pub fn refuse(&mut self) {
         self.requested = None;
     }
 
-    /// Makes the next prepared file the active one; the old one waits for its seal. `None`: none is ready. Gives the
-    /// new file's number.
+    /// Makes the next prepared file the active one and returns its number, or `None` if no file is ready. The previous
+    /// file then waits for its seal.
     pub fn roll(&mut self) -> Option<FileNumber> {
         let next = self.prepared.pop_front()?;
         let old = std::mem::replace(&mut self.active, next.appender);
@@ -125,7 +130,8 @@ impl<File> Lane<File> {
         !self.unsealed.is_empty()
     }
 
-    /// The seal that is due, with the number of the file and the file to write it to: the watermark covers the file's last seq.
+    /// Builds the seal of the oldest unsealed file if the stamp's watermark covers that file's last commit. Returns the
+    /// file's number, the open file, and the frame that the caller must write to it.
     pub fn seal(&mut self, stamp: Stamp) -> Option<(FileNumber, Arc<File>, Frame)> {
         let due = self.unsealed.front().is_some_and(|file| file.last_seq() <= stamp.watermark);
         if !due {

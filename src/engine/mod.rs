@@ -1,14 +1,14 @@
-//! Group commits, checkpoints and recovery.
+//! The storage engine: group commits, checkpoints and recovery.
 //!
-//! Purpose: make what the broker stages durable, in order, and bring it back at start.
+//! The engine makes the messages and records that the broker stages durable, in order, and restores them at startup. It
+//! does not decide what a request does. Start reading at [`commit`], which explains the write path. [`checkpoint`]
+//! bounds the work of [`recovery`], and [`maintenance`] performs the slow file operations on a thread of its own.
 //!
-//! Invariants:
-//! - A group is durable when both of its frames were written in full and both data syncs succeeded. A frame that
-//!   has a durable copy in the cursor frame or the Raft log can follow later (`commit::behind`).
-//! - The watermark is the highest seq such that every group up to it is durable. Noops count as groups here.
-//! - A first failed write or sync poisons: nothing is claimed after it.
-//!
-//! Must not: decide commands, know HTTP.
+//! Three rules hold everywhere:
+//! - A commit is durable when its frames have been written in full and their data syncs have succeeded. A frame that has
+//!   a durable copy in the cursor frame or in the Raft log may be written later.
+//! - The *watermark* is the highest seq up to which every commit is durable. It also waits for earlier no-op frames.
+//! - After the first failed write or sync, the engine is *poisoned* and confirms no further commit.
 
 mod buffers;
 pub mod checkpoint;
@@ -54,34 +54,34 @@ use crate::types::{BLOCK_BYTES, Epoch, FileNumber, LogId, Seq};
 /// Sizes and limits of the engine.
 #[derive(Clone, Debug)]
 pub struct EngineSettings {
-    /// Bytes of a segment.
+    /// The size of a new segment.
     pub segment_bytes: u64,
-    /// Bytes of a cursor file.
+    /// The size of a new cursor file.
     pub cursor_file_bytes: u64,
-    /// A group takes no more messages once its message frame has so many bytes.
+    /// A commit accepts no more messages once its message frame has this size.
     pub group_bytes: u64,
-    /// Most bytes of one atomic unit; never more than half a segment.
+    /// The maximum size of an atomic write. It is also limited to half a segment.
     pub atomic_group_bytes: u64,
-    /// Groups in flight at once.
+    /// The maximum number of commits in flight.
     pub pipeline_depth: u32,
-    /// Idle time after which a noop carries the watermark into both files.
+    /// The idle time after which no-op frames mark the last commits as durable, in microseconds.
     pub noop_idle_us: u64,
-    /// Bytes of the newest message frames that are kept in memory.
+    /// The maximum memory for caching the newest message frames.
     pub tail_cache_bytes: u64,
-    /// Bytes of index rows that may stay in memory once index files know them.
+    /// The maximum memory for index rows that are also in index files.
     pub resident_index_bytes: u64,
-    /// Bytes of cursor frames after which a checkpoint is due.
+    /// A checkpoint is due after this many bytes of cursor frames.
     pub checkpoint_cursor_bytes: u64,
-    /// Bytes of message frames after which one is due: a start reads all of them.
+    /// A checkpoint is also due after this many bytes of message frames, because recovery reads all of them.
     pub checkpoint_message_bytes: u64,
-    /// Files of each kind that are prepared ahead, at least 1.
+    /// The number of segments, and of cursor files, that are prepared in advance. At least one is.
     pub prepared_files: usize,
-    /// Bytes that must stay free on the file system; below, no segment is prepared and pushes are refused.
+    /// The space that must stay free on the file system. Below it, no segment is prepared and pushes are rejected.
     pub reserve_bytes: u64,
 }
 
 impl EngineSettings {
-    /// Largest frame of a segment: one atomic unit, at most half the file, whole blocks.
+    /// The maximum size of a frame in a segment: enough whole blocks for one atomic write, but at most half the file.
     #[must_use]
     pub fn message_frame_bytes_max(&self) -> u64 {
         let unit = (self.atomic_group_bytes + (64 << 10)).next_multiple_of(BLOCK_BYTES as u64);
@@ -89,14 +89,15 @@ impl EngineSettings {
         unit.min(half - half % BLOCK_BYTES as u64)
     }
 
-    /// Largest frame of a cursor file.
+    /// The maximum size of a frame in a cursor file.
     #[must_use]
     pub fn cursor_frame_bytes_max(&self) -> u64 {
         (self.cursor_file_bytes / 4).next_multiple_of(BLOCK_BYTES as u64)
     }
 
-    /// Open files that the engine and everything else but connections may need: the files of both lanes that are written,
-    /// prepared or wait for their seals, those that are read, and some for whatever comes and goes.
+    /// The number of file descriptors that the daemon may need apart from connections. It covers the segments and
+    /// cursor files that are active, prepared or waiting for a seal, the files that are open for reading, and a margin
+    /// for short-lived files.
     #[must_use]
     pub fn descriptors(&self) -> u64 {
         const WRITTEN_OR_LEFT: u64 = 3;
@@ -106,7 +107,7 @@ impl EngineSettings {
         2 * written + 2 * crate::io::page_cache::open_files_max() as u64 + REST
     }
 
-    /// Header of a new file.
+    /// Returns the header for a new file with these settings.
     #[must_use]
     pub fn header(
         &self,

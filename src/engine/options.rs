@@ -6,7 +6,7 @@
 pub struct EngineOptions {
     /// How sealed index files are read.
     pub index_reads: IndexReads,
-    /// Minimum period that a point-in-time restore can reach back, in seconds.
+    /// How far back a point-in-time restore must at least be able to reach, in seconds.
     pub recovery_window_seconds: u64,
     pub(crate) erase_within_seconds: u64,
     pub(crate) compression: super::compression::Mode,

@@ -1,17 +1,17 @@
-//! Chooses how the next segment gets its space (`docs/adr/0003`).
+//! Chooses whether the next segment is filled with zeros or only allocated (`docs/adr/0003`).
 //!
-//! A commit into allocated space costs a metadata write that a commit into zero-filled space avoids. Filling writes the
-//! whole file a second time. Filling therefore pays only while a segment takes many small writes.
+//! A commit into space that is only allocated costs an extra metadata write. Filling the file with zeros avoids that, but
+//! writes the whole file twice. Filling therefore pays only while a segment receives many small writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::log::files::Blank;
 
-/// Mean write size from which on segments are allocated instead of filled.
+/// If the mean write has at least this size, segments are allocated instead of filled.
 const BULK_BYTES: u64 = 24 << 10;
 
-/// Number of frames that the mean follows.
+/// The approximate number of recent frames that the moving mean covers.
 const FRAMES: u64 = 16;
 
 /// A moving mean of the size of message frames, or of the writes that store them. Only the storage thread updates it.
@@ -29,8 +29,8 @@ impl FrameSizes {
         (self.0.load(Ordering::Relaxed) * 3 / 2).min(512 << 10) as usize
     }
 
-    /// The method for the next segment. The threshold is lower for segments of a few MiB, so that the fault tests,
-    /// which use them, run on allocated space too.
+    /// Chooses how to prepare the next segment. The threshold is lower for segments of a few MiB, so that the fault
+    /// tests, which use such segments, also run on allocated space.
     pub(super) fn blank(&self, segment_bytes: u64) -> Blank {
         let is_bulk = self.0.load(Ordering::Relaxed) >= BULK_BYTES.min(segment_bytes / 512);
         if is_bulk { Blank::Allocated } else { Blank::Filled }

@@ -1,9 +1,10 @@
-//! A node's own part of an erasure: removes the obsolete files that can hold deleted data (`docs/adr/0099`).
+//! Removes the obsolete files of this node that can still hold deleted data (`docs/adr/0099`).
 //!
-//! The leader has compacted the segments. This node now rewrites its outdated tables, begins a cursor file and takes two
-//! checkpoints, after which the ordinary removal deletes all older files. It then has the Raft log start new files, and
-//! deletes what the ordinary removal keeps. Only after checking the directory does it write the file `ERASED`, so a
-//! purge that is interrupted anywhere starts again.
+//! An erasure proceeds in numbered *rounds*. In each, the leader first compacts the segments, and then every node runs
+//! this *purge*. The node rewrites its outdated tables, begins a new cursor file and takes two checkpoints, after which
+//! the ordinary removal deletes all older files. It then has the Raft log start new files, and deletes the files that
+//! are normally kept for reuse or inspection. Only after checking the directory does it record the round in the file
+//! `ERASED`, so a purge that is interrupted at any point starts again.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,17 +21,17 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, Ring, rem
 use crate::meters::erasure::Erased;
 use crate::types::{FileNumber, Seq};
 
-/// How often a purge checks what it waits for, in microseconds.
+/// The interval at which a purge checks whether its current step is complete, in microseconds.
 const POLL_US: u64 = 50_000;
 
-/// The pause after an obsolete file was found.
+/// The delay before another attempt if an obsolete file is still there, in microseconds.
 const RETRY_US: u64 = 500_000;
 
 pub(crate) fn marker_path(layout: &Layout) -> PathBuf {
     layout.root().join("ERASED")
 }
 
-/// `None` if the file is missing or invalid.
+/// Reads the last finished round from the file `ERASED`. Returns `None` if the file is missing or invalid.
 fn read_marker(fs: &impl Fs, layout: &Layout) -> Option<Erased> {
     let block = fs.open(&marker_path(layout), OpenMode::Read).ok()?.read_at(0, BLOCK_BYTES).ok()?;
     let (line, _) = std::str::from_utf8(&block).ok()?.split_once('\n')?;
@@ -65,7 +66,7 @@ enum PurgeStep {
     Files(Boundary, Receiver<io::Result<Erased>>),
 }
 
-/// The storage thread's side.
+/// The progress of this node's purge, as the storage thread tracks it.
 #[derive(Debug, Default)]
 pub(super) struct Purge {
     step: PurgeStep,
@@ -76,7 +77,8 @@ pub(super) struct Purge {
 }
 
 impl<R: Ring> Engine<R> {
-    /// Reads which round this directory has finished. `compacted` is that of the recovered state.
+    /// Reads which round this directory has finished. `compacted` is the last round whose compaction is complete in the
+    /// recovered state.
     pub(crate) fn open_purge<F: Fs>(&mut self, maintenance: &Maintenance<F>, compacted: u64) {
         let marker = (compacted > 0).then(|| read_marker(&maintenance.fs, &maintenance.layout)).flatten();
         self.purge.round = marker.filter(|erased| erased.round <= compacted).unwrap_or_default();
@@ -88,7 +90,8 @@ impl<R: Ring> Engine<R> {
         matches!(self.purge.step, PurgeStep::Idle) && self.purge.round.round == round
     }
 
-    /// One step. `tables` has the tables rewritten for a round, and returns whether that is complete.
+    /// Takes the next step of the purge if one is due. `tables` advances the rewriting of the tables for a round, and
+    /// returns whether that is complete.
     pub(crate) fn purge(&mut self, erasure: &Erasure, tables: impl FnOnce(u64) -> bool) {
         let meters = &self.meters.erasure;
         meters.requested.set(erasure.requested);

@@ -1,26 +1,23 @@
-//! Reading segments without a descriptor for each of them.
+//! Reads segments through a fixed number of file descriptors.
 //!
-//! Whoever reads a segment holds its `Reader`: a name, not a descriptor. The file is opened where it is read, by the
-//! thread that reads it, and stays open in a pool of a fixed size until another segment wants its place. So neither a
-//! long log nor many answers in flight, each of them over many segments, take more descriptors than the pool has places,
-//! and the storage thread, which only hands readers out, opens nothing and takes no lock. A read that finds its segment
-//! closed pays an `open` of some microseconds in front of a read of the medium.
+//! Code that needs a segment holds its [`Reader`], which has the path but no descriptor. The thread that reads opens the
+//! file, which then stays in a pool of a fixed size until another segment needs its place. The number of descriptors thus
+//! depends neither on the length of the log nor on the number of responses in progress. The storage thread only hands out
+//! readers, so it opens no file and takes no lock. It must not read through them, because a read can block.
 //!
-//! Reads go through the page cache, writes past it: messages of one partition stand between those of others, so a block that
-//! is read for one consumer has what the next one wants. A write drops what the cache held of its place, and checksums
-//! would tell.
+//! Reads use the page cache, although writes bypass it. Partitions are interleaved in a segment, so a block that was read
+//! for one consumer often has the messages of the next. A write invalidates the cached pages of its range, and checksums
+//! would reveal stale data.
 //!
 //! Invariants:
-//! - There is one reader per segment, and it is never replaced: its `Arc` count says whether anybody else may still read
-//!   the file, open or not. Removal goes by that count, so the pool must hold files only, never readers.
-//! - No more files are open than the pool has places. A read that finds all of them being read from waits for one; that
-//!   ends, since a read holds one file and waits for nothing else.
-//! - A segment that was dropped gets no new holder. Those from before may read on: before removal takes the name away
-//!   it has the reader keep the file open for them (`keep`). These files are on top of the pool's, and as few as
-//!   answers that are older than the removal of what they read.
-//! - A file that cannot be opened is an error of that read, like any other.
-//!
-//! Must not: be read from by the storage thread.
+//! - Each segment has one reader, which is never replaced, so its `Arc` count tells whether the file may still be read.
+//!   The removal of segments relies on that count, and the pool must therefore hold only files, never readers.
+//! - The pool never has more open files than places. If all are in use, a read waits for one. This cannot deadlock,
+//!   because a read holds one file and waits for nothing else.
+//! - The reader of a dropped segment is not handed out again, but existing holders may continue to read. Before the file
+//!   is unlinked, [`Reader::keep`] opens it for them. Such files do not count toward the pool's limit, and stay open only
+//!   until the responses that began before the removal have finished.
+//! - If a file cannot be opened, only the read that needed it fails.
 
 mod prefetch;
 
@@ -42,28 +39,28 @@ use crate::log::files::Layout;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
-/// Default maximum of segments that are open for reads: small enough for a limit of 256 descriptors.
+/// The default maximum number of segments that are open for reading. It suits a limit of 256 descriptors.
 const OPEN_MAX: usize = 64;
 
 /// Default memory for the block tables and dictionaries of open compressed segments.
 const TABLE_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum memory for decoded runs. They also get no more than half as much as the tables.
+/// The maximum memory for caching decompressed runs. The cache is also limited to half the memory for block tables.
 const DECODED_BYTES_MAX: usize = 16 << 20;
 
-/// Smaller reads are decoded again.
+/// Reads below this size are not cached, and are decompressed each time.
 const DECODED_BYTES_MIN: usize = 8 << 10;
 
 /// The readers of all segments that were not dropped.
 #[derive(Debug)]
 pub struct Readers<File> {
     layout: Layout,
-    pool: Arc<Pool<File>>,
+    pool: Arc<SegmentPool<File>>,
     segments: HashMap<FileNumber, Arc<Reader<File>>>,
 }
 
 impl<File: FsFile> Readers<File> {
-    /// None yet.
+    /// Creates an empty set of readers for the segments in `layout`.
     #[must_use]
     pub fn new<F: Fs<File = File>>(fs: &F, layout: &Layout) -> Readers<File> {
         let fs = fs.clone();
@@ -71,7 +68,7 @@ impl<File: FsFile> Readers<File> {
     }
 
     fn with_places(layout: &Layout, places: usize, open: Opener<File>) -> Readers<File> {
-        let files = Mutex::new(Files {
+        let files = Mutex::new(PoolState {
             open: HashMap::new(),
             places,
             opening: 0,
@@ -81,11 +78,11 @@ impl<File: FsFile> Readers<File> {
             table_bytes_max: TABLE_BYTES_MAX,
             decoded: Cache::default(),
         });
-        let pool = Arc::new(Pool { open, files, freed: Condvar::new() });
+        let pool = Arc::new(SegmentPool { open, files, freed: Condvar::new() });
         Readers { layout: layout.clone(), pool, segments: HashMap::new() }
     }
 
-    /// Sets the maximum of open segments.
+    /// Sets the maximum number of open segments.
     pub(crate) fn set_open_max(&self, places: usize) {
         self.pool.files.lock().places = places;
     }
@@ -105,7 +102,7 @@ impl<File: FsFile> Readers<File> {
         }
     }
 
-    /// Takes in a segment, whose file has so many bytes; one that is known stays as it is.
+    /// Adds a reader for a segment whose file has this size, unless the segment already has one.
     pub fn add(&mut self, segment: FileNumber, file_bytes: u64) {
         self.segments.entry(segment).or_insert_with(|| {
             Arc::new(Reader {
@@ -120,13 +117,13 @@ impl<File: FsFile> Readers<File> {
         });
     }
 
-    /// The reader of a segment.
+    /// Returns the reader of a segment, or `None` if the segment is unknown or was dropped.
     #[must_use]
     pub fn get(&self, segment: FileNumber) -> Option<&Arc<Reader<File>>> {
         self.segments.get(&segment)
     }
 
-    /// Lets go of a segment that was dropped: nobody gets its reader any more, except who removes it.
+    /// Removes the reader of a dropped segment, and returns it for the code that will delete the file.
     pub fn remove(&mut self, segment: FileNumber) -> Option<Arc<Reader<File>>> {
         self.segments.remove(&segment)
     }
@@ -136,27 +133,27 @@ impl<File: FsFile> Readers<File> {
 #[derive(Debug)]
 pub struct Reader<File> {
     segment: FileNumber,
-    /// Size of the file: that of the settings when it was made.
+    /// The size of the file, which depends on the settings at the time when it was created.
     pub(super) file_bytes: u64,
     path: PathBuf,
-    pool: Arc<Pool<File>>,
-    /// The file, once its name goes away.
+    pool: Arc<SegmentPool<File>>,
+    /// The open file, set by `keep` before the file is unlinked.
     kept: OnceLock<Content<File>>,
-    /// As of the last batch of reads.
+    /// Whether the segment was compressed when it was last read through `with_cache`.
     is_compressed: AtomicBool,
     prefetch: Prefetch,
 }
 
 impl<File: FsFile> Reader<File> {
-    /// Opens the file for those who hold this reader, for as long as they do. To be called by whoever is about to take
-    /// its name away, and by nobody else.
+    /// Opens the file and keeps it open for as long as this reader exists. Call it only just before unlinking the file.
     ///
     /// # Errors
-    /// What the operating system said; the name must stay then.
+    /// Fails if the file cannot be opened. The caller must then not unlink it.
     pub fn keep(&self) -> io::Result<()> {
         if self.kept.get().is_none() {
             let file = Content::new((self.pool.open)(&self.path)?)?;
-            let _ = self.kept.set(file); // one thread removes, so nobody else can have set it
+            // Only one thread removes segments, so the value cannot have been set since the check.
+            let _ = self.kept.set(file);
         }
         Ok(())
     }
@@ -169,7 +166,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
         }
         match self.pool.borrow(self.segment, &self.path) {
             Ok(borrowed) => borrowed.read_at(position, bytes),
-            // The name may have gone between the two looks; the file was kept before that.
+            // The file may have been unlinked since the check above. In that case, `keep` has opened it first.
             Err(error) => self.kept.get().ok_or(error)?.read_at(position, bytes),
         }
     }
@@ -177,7 +174,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
     fn try_read_at(&self, position: u64, bytes: usize) -> Option<Bytes> {
         // Opening the file could wait for the device or for a descriptor.
         let file = self.pool.files.lock().lend(self.segment)?;
-        let borrowed = Borrowed { pool: &self.pool, segment: self.segment, file: Some(file) };
+        let borrowed = BorrowedSegment { pool: &self.pool, segment: self.segment, file: Some(file) };
         let mut data = vec![0; bytes];
         let file = borrowed.content().stored().descriptor()?;
         let mut read =
@@ -187,7 +184,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
 
     fn with_cache(&self, reads: &mut dyn FnMut(&mut CachedRead<'_>)) {
         let borrowed = self.pool.borrow(self.segment, &self.path).ok();
-        let content = borrowed.as_ref().map(Borrowed::content);
+        let content = borrowed.as_ref().map(BorrowedSegment::content);
         self.is_compressed.store(content.is_some_and(Content::is_compressed), Relaxed);
         let Some((borrowed, file)) = borrowed.as_ref().zip(content.and_then(|it| it.stored().descriptor()))
         else {
@@ -218,7 +215,7 @@ impl<File: FsFile> ReadAt for Reader<File> {
 }
 
 impl<File> Drop for Reader<File> {
-    /// Nobody asks for the file any more.
+    /// Closes the file, because no further read of this segment is possible.
     fn drop(&mut self) {
         self.pool.close(self.segment);
     }
@@ -226,31 +223,32 @@ impl<File> Drop for Reader<File> {
 
 type Opener<File> = Box<dyn Fn(&Path) -> io::Result<File> + Send + Sync>;
 
-struct Pool<File> {
+struct SegmentPool<File> {
     open: Opener<File>,
-    /// A panic elsewhere leaves the list valid: nothing in here panics between two changes of it.
-    files: Mutex<Files<File>>,
-    /// A file is not read from any more.
+    /// The contents stay valid after a panic, because no code can panic in the middle of an update.
+    files: Mutex<PoolState<File>>,
+    /// Notified when a read ends or a place in the pool becomes free.
     freed: Condvar,
 }
 
-struct Files<File> {
-    open: HashMap<FileNumber, Open<File>>,
+struct PoolState<File> {
+    open: HashMap<FileNumber, OpenSegment<File>>,
     places: usize,
-    /// Threads that wait for a place. Notifying costs a system call even if there are none.
+    /// The number of threads that wait for a place. It avoids the system call of a notification if there are none.
     waiting: usize,
     /// Counts reads, to find the least recently used file.
     uses: u64,
-    /// Places of files that are being opened.
+    /// The number of places that are reserved for files that are being opened.
     opening: usize,
     /// Counts replaced files, so that a descriptor that was opened meanwhile is not kept.
     replacements: u64,
     table_bytes_max: usize,
-    /// Large runs of compressed segments by segment, position and size. Each pop of a part reads a run from its start.
+    /// Large decompressed runs, by segment, position and size. Without this cache, every pop that takes a part of a run
+    /// would decompress the run from its start.
     decoded: Cache<(FileNumber, u64, usize), Bytes>,
 }
 
-impl<File> Files<File> {
+impl<File> PoolState<File> {
     /// Starts a read of a segment if it is open.
     fn lend(&mut self, segment: FileNumber) -> Option<Arc<Content<File>>> {
         let open = self.open.get_mut(&segment)?;
@@ -259,45 +257,45 @@ impl<File> Files<File> {
         Some(Arc::clone(&open.file))
     }
 
-    /// Removes the least recently used file that is idle and matches.
-    fn evict(&mut self, matches: impl Fn(&Open<File>) -> bool) -> Option<Open<File>> {
+    /// Removes the least recently used file that is not being read and satisfies `matches`.
+    fn evict(&mut self, matches: impl Fn(&OpenSegment<File>) -> bool) -> Option<OpenSegment<File>> {
         let idle = self.open.values().filter(|open| open.reads == 0 && matches(open));
         let (_, oldest) = idle.map(|open| (open.last_use, open.segment)).min()?;
         self.open.remove(&oldest)
     }
 
-    /// The entry of a lent file, unless the file was replaced.
-    fn entry_of(&mut self, segment: FileNumber, file: &Content<File>) -> Option<&mut Open<File>> {
+    /// The pool's entry for a file that is being read, unless the file has been replaced since.
+    fn entry_of(&mut self, segment: FileNumber, file: &Content<File>) -> Option<&mut OpenSegment<File>> {
         self.open.get_mut(&segment).filter(|open| std::ptr::eq(&*open.file, file))
     }
 }
 
-struct Open<File> {
+struct OpenSegment<File> {
     segment: FileNumber,
     file: Arc<Content<File>>,
     table_bytes: usize,
-    /// Reads that are under way. Only a file without any is closed for another one: closing it would free no descriptor
-    /// before they end.
+    /// The number of reads in progress. A file is evicted only if there are none, since its descriptor would stay open.
     reads: usize,
     last_use: u64,
 }
 
-impl<File> fmt::Debug for Pool<File> {
+impl<File> fmt::Debug for SegmentPool<File> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pool").finish_non_exhaustive()
+        f.debug_struct("SegmentPool").finish_non_exhaustive()
     }
 }
 
-impl<File> Pool<File> {
-    /// The file of a segment for one read.
-    fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<Borrowed<'_, File>>
+impl<File> SegmentPool<File> {
+    /// Returns the file of a segment for one read. It opens the file if necessary, and waits if the pool has no free
+    /// place.
+    fn borrow(&self, segment: FileNumber, path: &Path) -> io::Result<BorrowedSegment<'_, File>>
     where
         File: FsFile,
     {
         let mut files = self.files.lock();
         let closed = loop {
             if let Some(file) = files.lend(segment) {
-                return Ok(Borrowed { pool: self, segment, file: Some(file) });
+                return Ok(BorrowedSegment { pool: self, segment, file: Some(file) });
             }
             if files.open.len() + files.opening < files.places {
                 break None;
@@ -312,7 +310,8 @@ impl<File> Pool<File> {
         files.opening += 1;
         let replacements = files.replacements;
         drop(files);
-        drop(closed); // before the next is opened, and while nobody waits for the lock
+        // The evicted file is closed outside the lock, and before the next one is opened.
+        drop(closed);
         let opened = self.open_or_make_room(path).and_then(Content::new);
         let opened = opened.and_then(|file| Ok((file.load()?, Arc::new(file))));
         let mut files = self.files.lock();
@@ -321,12 +320,12 @@ impl<File> Pool<File> {
             Ok(opened) => opened,
             Err(error) => {
                 drop(files);
-                self.freed.notify_one(); // the place is free
+                self.freed.notify_one();
                 return Err(error);
             }
         };
         if files.replacements != replacements {
-            return Ok(Borrowed { pool: self, segment, file: Some(file) });
+            return Ok(BorrowedSegment { pool: self, segment, file: Some(file) });
         }
         while table_bytes > 0
             && files.open.values().map(|open| open.table_bytes).sum::<usize>() + table_bytes
@@ -334,12 +333,12 @@ impl<File> Pool<File> {
             && files.evict(|open| open.table_bytes > 0).is_some()
         {}
         // If another read opened the segment meanwhile, this descriptor is closed.
-        files.open.entry(segment).or_insert(Open { segment, file, table_bytes, reads: 0, last_use: 0 });
-        Ok(Borrowed { pool: self, segment, file: files.lend(segment) })
+        files.open.entry(segment).or_insert(OpenSegment { segment, file, table_bytes, reads: 0, last_use: 0 });
+        Ok(BorrowedSegment { pool: self, segment, file: files.lend(segment) })
     }
 
-    /// Where a file is there and cannot be opened, the process may have no descriptor left: one more try without the
-    /// files that are open here for nobody.
+    /// Opens a file. If that fails although the file exists, the process may be out of descriptors, so this closes the
+    /// pool's idle files and tries once more.
     fn open_or_make_room(&self, path: &Path) -> io::Result<File> {
         match (self.open)(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -358,8 +357,9 @@ impl<File> Pool<File> {
         self.files.lock().decoded.retain(|key| key.0 != segment);
     }
 
-    /// Closes files that nobody reads from. Whether there were any.
-    fn close_if(&self, is_meant: impl Fn(&Open<File>) -> bool) -> bool {
+    /// Removes the matching files from the pool, and returns whether there were any. Each closes when its last read
+    /// ends.
+    fn close_if(&self, is_meant: impl Fn(&OpenSegment<File>) -> bool) -> bool {
         let mut files = self.files.lock();
         let closed: Vec<_> = files.open.extract_if(|_, open| is_meant(open)).collect();
         drop(files);
@@ -367,17 +367,17 @@ impl<File> Pool<File> {
     }
 }
 
-/// A file of the pool while a read is under way.
-struct Borrowed<'a, File> {
-    pool: &'a Pool<File>,
+/// A file of the pool that is in use for a read. Dropping it ends the read.
+struct BorrowedSegment<'a, File> {
+    pool: &'a SegmentPool<File>,
     segment: FileNumber,
-    /// Set until it is given back.
+    /// It is `None` only while the value is being dropped.
     file: Option<Arc<Content<File>>>,
 }
 
-impl<File: FsFile> Borrowed<'_, File> {
+impl<File: FsFile> BorrowedSegment<'_, File> {
     fn content(&self) -> &Content<File> {
-        self.file.as_ref().unwrap_or_else(|| unreachable!("it was not given back yet"))
+        self.file.as_ref().unwrap_or_else(|| unreachable!("the file is taken only on drop"))
     }
 
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
@@ -413,7 +413,7 @@ impl<File: FsFile> Borrowed<'_, File> {
         if self.is_cacheable(bytes) {
             let (data, mut files) = (data(), self.pool.files.lock());
             let bytes_max = DECODED_BYTES_MAX.min(files.table_bytes_max / 2);
-            // The replaced file may have been a corrupt one.
+            // Data from a file that has been replaced is not cached, because that file may have been corrupt.
             if files.entry_of(self.segment, self.content()).is_some() {
                 files.decoded.insert((self.segment, position, bytes), data, bytes, bytes_max);
             }
@@ -421,17 +421,17 @@ impl<File: FsFile> Borrowed<'_, File> {
     }
 }
 
-impl<File> Drop for Borrowed<'_, File> {
+impl<File> Drop for BorrowedSegment<'_, File> {
     fn drop(&mut self) {
         let Some(file) = self.file.take() else { return };
         let mut files = self.pool.files.lock();
         let Some(open) = files.entry_of(self.segment, &file) else {
-            // Closing a replaced file frees its space, which is too slow for the lock.
+            // Closing a replaced file frees its disk space, which is too slow to do while holding the lock.
             drop(files);
             return self.pool.freed.notify_all();
         };
         open.reads -= 1;
-        // Before anybody can close the file for another one and count on its descriptor.
+        // The reference is dropped under the lock, so that a thread that evicts the file really frees a descriptor.
         drop(file);
         if files.waiting > 0 {
             self.pool.freed.notify_all();

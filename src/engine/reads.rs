@@ -152,3 +152,60 @@ impl<File: FsFile> SegmentReads<File> {
         self.loads.is_empty() && self.lookups.is_idle()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+    use crate::engine::Layout;
+    use crate::io::{AlignedBuf, DirectFile, OsFs};
+
+    /// Returns a part that knows segment 1, and has no lookup thread.
+    fn reads() -> SegmentReads<DirectFile> {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let fs = OsFs::new(dir.path()).expect("a writable directory");
+        let mut readers = Readers::new(&fs, &Layout::new(dir.path()));
+        readers.add(FileNumber(1), 8192);
+        SegmentReads::new(readers, Lookups::new(mpsc::channel().0, mpsc::channel().1), 1 << 20)
+    }
+
+    #[test]
+    fn loads_return_under_their_keys_in_the_order_of_completion() {
+        let mut reads = reads();
+        for (ticket, key) in [(1, Some(10)), (2, None), (3, Some(30))] {
+            assert_eq!(reads.begin_load(ticket, key) >> 1, ticket);
+        }
+        reads.finish_load(3, Err(io::Error::other("unreadable")));
+        reads.finish_load(2, Ok(None));
+        assert!(!reads.is_idle());
+        reads.finish_load(1, Ok(Some(Bytes::from_static(b"run"))));
+        let loaded: Vec<_> = reads.take_loaded().into_iter().map(|(key, result)| (key, result.ok())).collect();
+        assert_eq!(loaded, [(30, None), (10, Some(Bytes::from_static(b"run")))]);
+        assert!(reads.is_idle());
+    }
+
+    #[test]
+    fn frames_leave_the_tail_cache_when_they_expire() {
+        let mut reads = reads();
+        reads.tail_mut().insert(FileNumber(1), 4096, &Arc::new(AlignedBuf::from(&b"run"[..])), 5);
+        reads.expire_tail(5 + TAIL_US);
+        assert!(reads.tail().get(FileNumber(1), 4096, 3).is_some());
+        reads.expire_tail(reads.tail_due_us().expect("a frame is cached"));
+        assert_eq!((reads.tail().get(FileNumber(1), 4096, 3), reads.tail_due_us()), (None, None));
+    }
+
+    #[test]
+    fn the_removal_of_a_segment_sees_who_still_reads_it() {
+        let mut reads = reads();
+        let _held = reads.reader(FileNumber(1));
+        assert_eq!(reads.remove_segment(FileNumber(1)).map(|reader| Arc::strong_count(&reader)), Some(2));
+        assert!(reads.remove_segment(FileNumber(1)).is_none());
+    }
+
+    #[test]
+    #[should_panic(expected = "does not exist")]
+    fn a_read_of_an_unknown_segment_is_detected() {
+        reads().reader(FileNumber(2));
+    }
+}

@@ -1,4 +1,6 @@
-//! A group commit as it travels between nodes, and what the engine of a cluster member remembers (`docs/adr/0043`).
+//! The form in which a commit travels between nodes, and the engine's state as a cluster member (`docs/adr/0043`).
+//!
+//! `commit/replicate.rs` explains how leaders and followers use them.
 
 use std::collections::VecDeque;
 
@@ -15,7 +17,7 @@ use crate::types::{FileNumber, LogTime, Seq};
 use super::commit::write_behind::FrameWrite;
 use super::machine::{Impossible, Machine};
 
-/// Where the log stands after a commit. It is the same on every node.
+/// The position of the log after a commit. It is the same on every node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) seq: Seq,
@@ -24,14 +26,14 @@ pub(crate) struct Mark {
     pub(crate) log_time: LogTime,
 }
 
-/// The last segments that a node, or a majority of them, can store.
+/// The highest segment numbers for which a node, or a majority of the nodes, has disk space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allowance {
-    /// Without using the reserve.
+    /// The last segment that fits without using the reserved space. Only segments up to this one accept pushes.
     pub(crate) pushes: FileNumber,
-    /// With the part of the reserve that is meant for compaction.
+    /// The last segment that fits if the part of the reserved space that is meant for compaction is used.
     pub(crate) moves: FileNumber,
-    /// The free bytes, if `pushes` will not rise before space is freed.
+    /// Set to the free bytes of the full disk if `pushes` cannot rise until space is freed.
     pub(crate) full_free_bytes: Option<u64>,
 }
 
@@ -69,7 +71,7 @@ pub(crate) struct Commit {
 }
 
 impl Commit {
-    /// Why this build cannot decode the commit, if it cannot.
+    /// Returns the error if this build cannot decode the commit.
     pub(crate) fn decode_error(&self) -> Option<DecodeError> {
         let in_runs = || {
             Runs::new(&self.messages).find_map(|item| item.and_then(|item| item.ids(&mut Vec::new())).err())
@@ -103,15 +105,16 @@ impl Commit {
 /// The engine's state as a cluster member.
 #[derive(Debug)]
 pub(super) struct Replication<File> {
-    /// The log time of the last group. Frames and checkpoints carry no later time, since no other node would know it.
+    /// The log time of the last commit. Frames and checkpoints carry no later time, since no other node would know it.
     pub(super) time: LogTime,
-    /// The group that first names the active segment. Its predecessor is not sealed before that is durable.
+    /// The first commit that names the active segment. The previous segment is sealed only after this commit is
+    /// written.
     pub(super) rolled_at: Seq,
     /// The last segment that a follower has tried to take from the reserve.
     pub(super) demanded: FileNumber,
-    /// The last committed seq, while this node leads.
+    /// The last commit that a majority has stored, or `None` on a follower.
     committed: Option<Seq>,
-    /// Frames that wait for the cluster to commit their groups.
+    /// A leader's frames that must not be written until a majority has stored their commits.
     held: VecDeque<FrameWrite<File>>,
     proposals: Vec<Commit>,
 }
@@ -136,7 +139,7 @@ impl<File> Replication<File> {
         self.committed
     }
 
-    /// Notes that groups up to `seq` are committed. The first call makes this node the leader.
+    /// Records that a majority has stored the commits up to `seq`. The first call makes this node the leader.
     pub(super) fn commit(&mut self, seq: Seq) {
         self.committed = self.committed.max(Some(seq));
     }
@@ -149,7 +152,7 @@ impl<File> Replication<File> {
         self.held.len()
     }
 
-    /// The next frame that may be written.
+    /// Removes the oldest held frame if a majority has stored its commit.
     pub(super) fn release(&mut self) -> Option<FrameWrite<File>> {
         let is_committed = self.held.front().is_some_and(|held| Some(held.seq) <= self.committed);
         is_committed.then(|| self.held.pop_front()).flatten()

@@ -304,3 +304,91 @@ impl DiskSpace {
         std::mem::take(&mut self.segment_news)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::engine::lane::Prepared;
+    use crate::format::file_header::{FileHeader, FileKind};
+    use crate::log::appender::{Appender, Resume};
+    use crate::types::{Epoch, LogId, Seq};
+
+    const BLOCK: u64 = BLOCK_BYTES as u64;
+    const SEGMENT: u64 = 64 * BLOCK;
+
+    /// Returns a segment in which this number of blocks is left for frames.
+    fn segment(number: u64, free_blocks: u64) -> Prepared<()> {
+        let number = FileNumber(number);
+        let header = FileHeader {
+            kind: FileKind::Segment,
+            log: LogId(1),
+            number,
+            shard: 0,
+            shards: 1,
+            file_bytes: SEGMENT,
+            max_frame_bytes: SEGMENT / 2,
+            pipeline_depth: 1,
+            epoch: Epoch(1),
+            after_seq: Seq(0),
+        };
+        let resume = Resume { position: SEGMENT - (free_blocks + 2) * BLOCK, chain: 0, frames: 0, last_seq: Seq(0) };
+        Prepared { number, appender: Appender::new(&header, vec![Arc::new(())], resume) }
+    }
+
+    /// Ten blocks are left in the only segment. Eight of them are kept until there is a next segment.
+    fn nearly_full() -> (DiskSpace, Lane<()>) {
+        let segments = Lane::new(FileKind::Segment, segment(1, 10).appender, Vec::new(), Vec::new());
+        (DiskSpace::new(SEGMENT, Vec::new()), segments)
+    }
+
+    fn room(space: &DiskSpace, segments: &Lane<()>, blocks: u64) -> Room {
+        space.room(segments, (blocks * BLOCK - FRAME_HEADER_BYTES as u64, blocks * BLOCK), None, || 0)
+    }
+
+    #[test]
+    fn runs_that_do_not_fit_cause_a_roll_except_on_a_follower() {
+        let (mut space, mut segments) = nearly_full();
+        segments.supply(segment(2, 60));
+        assert_eq!(room(&space, &segments, 10), Room::Now);
+        assert!(!space.roll_if_needed(&mut segments, false));
+        for is_follower in [true, false] {
+            assert_eq!(room(&space, &segments, 11), Room::Later);
+            assert_eq!(space.roll_if_needed(&mut segments, is_follower), !is_follower);
+        }
+        assert_eq!(room(&space, &segments, 11), Room::Now);
+    }
+
+    #[test]
+    fn a_full_disk_rejects_pushes_until_an_ordinary_segment_is_ready() {
+        let (mut space, mut segments) = nearly_full();
+        space.note_segment_failed(&io::ErrorKind::StorageFull.into(), 7);
+        assert_eq!(room(&space, &segments, 2), Room::Now);
+        assert_eq!(room(&space, &segments, 3), Room::Full { free_bytes: 7, copies: true });
+        assert_eq!(room(&space, &segments, 11), Room::Full { free_bytes: 7, copies: false });
+
+        space.want_reserve_segment(&segments);
+        assert!(space.note_segment_requested());
+        segments.supply(segment(2, 60));
+        space.note_segment_prepared(|| 0);
+        assert_eq!(room(&space, &segments, 1), Room::Full { free_bytes: 7, copies: true });
+        assert!(space.lacks_segment(&segments));
+
+        assert!(!space.note_segment_requested());
+        space.note_segment_prepared(|| 0);
+        assert_eq!(room(&space, &segments, 1), Room::Now);
+        assert!(!space.lacks_segment(&segments));
+    }
+
+    #[test]
+    fn a_leader_passes_the_allowance_for_pushes_only_for_compaction() {
+        let (mut space, mut segments) = nearly_full();
+        segments.supply(segment(2, 60));
+        space.set_allowance(Allowance { pushes: FileNumber(1), moves: FileNumber(2), full_free_bytes: Some(7) });
+        assert_eq!(room(&space, &segments, 11), Room::Full { free_bytes: 7, copies: false });
+        space.want_reserve_segment(&segments);
+        assert!(space.roll_if_needed(&mut segments, false));
+        assert_eq!(room(&space, &segments, 1), Room::Full { free_bytes: 7, copies: true });
+    }
+}

@@ -126,3 +126,52 @@ impl DurabilityMarkers {
         self.is_closed = true;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDLE_US: u64 = 100;
+
+    #[test]
+    fn recovered_commits_are_marked_once_and_an_empty_log_never() {
+        let mut markers = DurabilityMarkers::new(LogTime(0), 50);
+        assert_eq!(markers.noop_due_us(Seq(0), IDLE_US, false), None);
+        assert_eq!(markers.noop_due_us(Seq(4), IDLE_US, true), Some(150));
+        assert!(markers.note_noop(Seq(4)));
+        assert_eq!(markers.noop_due_us(Seq(4), IDLE_US, true), None);
+        assert!(!markers.note_noop(Seq(4)));
+    }
+
+    #[test]
+    fn an_idle_node_stores_the_time_at_doubling_intervals_unless_time_had_an_effect() {
+        let mut markers = DurabilityMarkers::new(LogTime(0), 0);
+        markers.note_noop(Seq(1));
+        for (now_s, due_s) in [(0, 1), (1, 2), (2, 4), (4, 8), (10_000, 13_600)] {
+            markers.note_write(now_s * 1_000_000);
+            assert_eq!(markers.noop_due_us(Seq(1), IDLE_US, false), Some(due_s * 1_000_000));
+        }
+        markers.set_time_passed(true);
+        assert_eq!(markers.noop_due_us(Seq(1), IDLE_US, false), Some(10_000_000_000 + IDLE_US));
+    }
+
+    #[test]
+    fn log_time_resumes_from_its_base() {
+        let mut markers = DurabilityMarkers::new(LogTime(1000), 50);
+        assert_eq!(markers.log_time(70), LogTime(1020));
+        markers.resume_time(LogTime(5000), 70);
+        assert_eq!(markers.log_time(75), LogTime(5005));
+    }
+
+    #[test]
+    fn the_shutdown_mark_is_requested_once_after_the_files_are_complete() {
+        let mut markers = DurabilityMarkers::new(LogTime(0), 0);
+        assert!(!markers.close(false, || panic!("requested too early")));
+        assert!(!markers.close(true, || true));
+        assert!(!markers.close(true, || panic!("requested twice")));
+        assert_eq!(markers.noop_due_us(Seq(1), IDLE_US, false), None);
+        markers.note_closed();
+        assert!(markers.close(true, || panic!("requested twice")));
+        assert!(DurabilityMarkers::default().close(true, || false), "no maintenance thread to wait for");
+    }
+}

@@ -248,3 +248,72 @@ impl CommitPipeline {
         in_flight + self.open.message_bytes() + self.open.deltas.capacity() as u64
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Submits a commit with one record that waits for this number of writes, and returns its ticket.
+    fn submit(pipeline: &mut CommitPipeline, writes: u32) -> u64 {
+        pipeline.open_mut().add_record().push(0);
+        pipeline.take_open();
+        pipeline.begin(writes, None)
+    }
+
+    fn watermark_after(pipeline: &mut CommitPipeline, ticket: u64) -> Seq {
+        assert!(pipeline.finish_write(ticket));
+        while pipeline.pop_durable().is_some() {}
+        pipeline.watermark()
+    }
+
+    #[test]
+    fn the_watermark_waits_for_all_writes_of_all_earlier_commits() {
+        let mut pipeline = CommitPipeline::new(Seq(7));
+        let (first, second) = (submit(&mut pipeline, 2), submit(&mut pipeline, 1));
+        assert_eq!(watermark_after(&mut pipeline, second), Seq(7));
+        assert_eq!(watermark_after(&mut pipeline, first), Seq(7));
+        assert_eq!(watermark_after(&mut pipeline, first), Seq(9));
+        assert!(pipeline.is_idle() && !pipeline.finish_write(first));
+    }
+
+    #[test]
+    fn a_noop_in_flight_holds_back_checkpoints_and_later_commits() {
+        let mut pipeline = CommitPipeline::new(Seq(7));
+        let noop = pipeline.begin(1, None);
+        assert!(!pipeline.allows_checkpoint());
+        let commit = submit(&mut pipeline, 1);
+        assert!(pipeline.allows_checkpoint());
+        assert_eq!(watermark_after(&mut pipeline, commit), Seq(7));
+        assert_eq!(watermark_after(&mut pipeline, noop), Seq(8));
+    }
+
+    #[test]
+    fn nothing_becomes_durable_after_the_first_failure() {
+        let mut pipeline = CommitPipeline::new(Seq(0));
+        let ticket = submit(&mut pipeline, 1);
+        pipeline.fail("first".to_owned());
+        pipeline.fail("second".to_owned());
+        assert_eq!(watermark_after(&mut pipeline, ticket), Seq(0));
+        assert_eq!(pipeline.poison().map(|poison| poison.0.as_str()), Some("first"));
+    }
+
+    #[test]
+    fn a_message_frame_is_readable_while_it_is_in_flight() {
+        let mut pipeline = CommitPipeline::new(Seq(0));
+        let ticket = submit(&mut pipeline, 1);
+        pipeline.keep_messages(FileNumber(3), 4096, &Arc::new(AlignedBuf::from(&b"abcdef"[..])));
+        assert_eq!(pipeline.read(FileNumber(3), 4098, 2), Some(Bytes::from_static(b"cd")));
+        assert_eq!(pipeline.read(FileNumber(2), 4098, 2), None);
+        watermark_after(&mut pipeline, ticket);
+        assert_eq!(pipeline.read(FileNumber(3), 4098, 2), None);
+    }
+
+    #[test]
+    #[should_panic(expected = "completed twice")]
+    fn a_surplus_completion_is_detected() {
+        let mut pipeline = CommitPipeline::new(Seq(0));
+        let ticket = submit(&mut pipeline, 1);
+        pipeline.finish_write(ticket);
+        pipeline.finish_write(ticket);
+    }
+}

@@ -1,7 +1,11 @@
-//! The engine as a leader or follower.
+//! The engine as the leader or a follower of a cluster.
 //!
-//! Invariant: the files only ever receive committed groups. Recovery, checkpoints and removal therefore work as on a
-//! single node, and nothing is ever truncated because of an election.
+//! A leader builds its frames as a single node does, but holds them back and offers the commit to Raft as a *proposal*.
+//! Once a majority has stored the proposal, `set_committed` releases the responses and the frames. A follower receives
+//! only such commits. `append` applies each one to the state and writes its messages at the same position as the leader.
+//!
+//! The files therefore never contain a commit that an election could undo. Recovery, checkpoints and the removal of
+//! files work as on a single node, and nothing is ever truncated because the leader has changed.
 
 use bytes::Bytes;
 
@@ -19,12 +23,12 @@ impl<R: Ring> Engine<R> {
         self.replication = Some(Box::new(Replication::following(self.time_base().0)));
     }
 
-    /// Where the log stands after the last submitted group.
+    /// The position of the log after the last submitted commit.
     pub(crate) fn mark(&self) -> Mark {
         Mark { seq: self.pipeline.submitted(), segment: self.active_segment(), log_time: self.frame_time() }
     }
 
-    /// Makes a follower that has reached `mark` the leader. Log time resumes from `now`.
+    /// Makes a follower that has reached `mark` the leader. Log time resumes from `now`, but never goes back.
     pub(crate) fn lead(&mut self, mark: Mark, now: LogTime, epoch: Epoch) {
         self.markers.resume_time(mark.log_time.max(now), self.clock.boot_us());
         self.epoch = self.epoch.max(epoch);
@@ -32,25 +36,25 @@ impl<R: Ring> Engine<R> {
         replication.commit(mark.seq);
     }
 
-    /// The highest seq that responses may rest on: durable on this node or, for a leader, on a majority.
+    /// The highest seq for which responses may be sent: durable on this node or, for a leader, on a majority.
     #[inline]
     pub(crate) fn released(&self) -> Seq {
         self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark())
     }
 
-    /// Has a leader commit a group even if nothing is staged, and returns its seq.
+    /// Makes a leader submit a commit even if nothing is staged. Returns the seq for which the caller must wait.
     #[inline]
     pub(crate) fn barrier(&mut self) -> Seq {
         self.pipeline.open_mut().is_forced |= self.replication.is_some();
         self.staged()
     }
 
-    /// The groups that the leader has submitted since the last call.
+    /// Returns the commits that the leader has submitted since the last call.
     pub(crate) fn take_proposals(&mut self) -> Vec<Commit> {
         self.replication.as_mut().map(|replication| replication.take_proposals()).unwrap_or_default()
     }
 
-    /// The cluster has committed the leader's groups up to `seq`. They may be written now.
+    /// Records that a majority has stored the leader's commits up to `seq`, and starts writing their frames.
     pub(crate) fn set_committed(&mut self, seq: Seq) {
         self.replication.iter_mut().for_each(|replication| replication.commit(seq));
         while let Some(held) = self.replication.as_mut().and_then(|replication| replication.release()) {
@@ -59,7 +63,8 @@ impl<R: Ring> Engine<R> {
         self.raise_watermark();
     }
 
-    /// Whether the kernel may still change a file. An engine is replaced only when this is false.
+    /// Starts the waiting batches, and returns whether any write is unfinished. An engine may be replaced only if none
+    /// is.
     pub(crate) fn is_writing(&mut self) -> bool {
         self.write_behind.hurry(self.pipeline.submitted());
         self.write_behind.submit_due(self.clock.boot_us(), &mut self.pipeline, &mut self.ring);
@@ -103,8 +108,8 @@ impl<R: Ring> Engine<R> {
         self.space.set_allowance(allowance);
     }
 
-    /// Applies a committed group to a follower's state and writes it. Returns `false`, and changes no state, if it has
-    /// to wait for a pipeline slot or a file.
+    /// Applies a commit from the leader to a follower's state and writes it. Returns `false`, and changes no state, if
+    /// it has to wait for a pipeline slot or a file.
     pub(crate) fn append(
         &mut self,
         commit: &Commit,
@@ -152,7 +157,7 @@ impl<R: Ring> Engine<R> {
         self.replication.as_ref().is_some_and(|replication| replication.leads())
     }
 
-    /// A leader's log time at a reading of the boot clock, in microseconds.
+    /// A log time, and the boot time in microseconds at which this leader's log had that time.
     pub(crate) fn time_base(&self) -> (LogTime, u64) {
         self.markers.time_base()
     }
@@ -161,7 +166,7 @@ impl<R: Ring> Engine<R> {
         self.replication.as_ref().is_some_and(|replication| !replication.leads())
     }
 
-    /// The log time for frames and checkpoints.
+    /// The log time that frames and checkpoints record. In a cluster, it is the time of the last commit.
     pub(in crate::engine) fn frame_time(&self) -> LogTime {
         self.replication.as_ref().map_or_else(|| self.log_time(), |replication| replication.time)
     }
@@ -173,7 +178,7 @@ impl<R: Ring> Engine<R> {
         }
     }
 
-    /// The leader's proposal for the group that is being submitted, still without its messages.
+    /// Returns a leader's proposal for the commit that is being submitted, still without its messages.
     pub(super) fn begin_proposal(&self, open: &OpenCommit) -> Option<Commit> {
         self.replication.as_ref().filter(|replication| replication.leads())?;
         Some(Commit {
@@ -186,7 +191,7 @@ impl<R: Ring> Engine<R> {
         })
     }
 
-    /// A leader tells the other nodes about a new segment before it seals the old one.
+    /// Makes a leader announce a new segment in a commit, which must be written before the old segment is sealed.
     pub(super) fn commit_roll(&mut self) {
         let seq = self.barrier();
         self.replication.iter_mut().for_each(|replication| replication.rolled_at = seq);

@@ -1,8 +1,8 @@
-//! Decides how much of a segment is read when a run is not in the page cache.
+//! Decides how much of a segment to read ahead when a run is not in the page cache.
 //!
-//! The neighbours of a run belong to other partitions and are usually needed soon, so a miss reads a whole block. A second
-//! miss in a block means that it is still being read, or that it was evicted before it was used; only the run is read
-//! then. The bytes that are read in vain are therefore bounded by a multiple of the bytes that are delivered.
+//! The neighbours of a run belong to other partitions and are usually needed soon, so the first miss reads a whole block
+//! of 64 KiB. A second miss in that block means that it is still being read, or that it was evicted before it was used.
+//! Only the run is read then. The wasted reads are therefore bounded by a multiple of the bytes that are delivered.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -34,7 +34,8 @@ impl Prefetch {
         }
     }
 
-    /// The range to read for one that is not cached.
+    /// Returns the range to read after a cache miss. It includes the whole last block, unless that was read ahead
+    /// before.
     pub(super) fn widen(&self, missed: Range<u64>) -> Range<u64> {
         let block = missed.end.saturating_sub(1) / BLOCK_BYTES;
         let bit = 1 << (block % 64);
