@@ -270,8 +270,7 @@ impl<R: Ring> Engine<R> {
 
     /// Connects the engine to the tiering threads. The segments in `copies` are then read from the archive.
     pub(crate) fn open_tier(&mut self, tier: &Arc<Tier>, copies: Vec<RemoteCopy>) {
-        tier.fetcher.waker.get_or_init(|| self.ring.waker());
-        tier.fetcher.observe(self.clock.clone(), Arc::clone(&self.meters));
+        tier.connect(self.ring.waker(), self.clock.clone(), Arc::clone(&self.meters));
         self.reads.set_tier(OwnedTier::new(tier, copies));
     }
 

@@ -33,9 +33,10 @@ use super::readers::Readers;
 use crate::format::file_header::FileKind;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::index::runs::Run;
-use crate::io::{Fs, FsFile, OpenMode, ReadAt, Unavailable};
+use crate::io::{Clock, Fs, FsFile, OpenMode, ReadAt, Unavailable, Waker};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
+use crate::meters::Meters;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
@@ -201,6 +202,12 @@ impl Tier {
     pub(crate) fn close(&self) {
         *self.is_closed.lock() = true;
         self.fetcher.close();
+    }
+
+    /// Lets downloads wake the storage thread and count themselves in the engine's metrics.
+    pub(super) fn connect(&self, waker: Waker, clock: Clock, meters: Arc<Meters>) {
+        self.fetcher.waker.get_or_init(|| waker);
+        self.fetcher.observe(clock, meters);
     }
 }
 
