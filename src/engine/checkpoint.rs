@@ -1,9 +1,10 @@
 //! Takes checkpoints in small slices, so that commits never wait for one.
 //!
-//! A checkpoint begins when nothing is staged, after the last submitted commit K1. Each later step of the storage thread
-//! encodes a bounded slice of the state's records, as they are at that moment. Full chunks go to the maintenance thread,
-//! which appends them to a temporary file. K2 is the last commit that is staged when the last slice is taken. The footer
-//! records K1 and K2. When all commits up to K2 are in their files, the checkpoint gets its footer, header and name.
+//! A checkpoint begins when nothing is staged, after the last submitted commit K1. Each later step of the storage
+//! thread encodes a bounded slice of the state's records, as they are at that moment. Full chunks go to the maintenance
+//! thread, which appends them to a temporary file. K2 is the last commit that is staged when the last slice is taken.
+//! The footer records K1 and K2. When all commits up to K2 are in their files, the checkpoint gets its footer, header
+//! and name.
 //!
 //! The records therefore come from different moments. This is safe because every record holds an absolute value, so
 //! replaying the commits from K1 + 1 to K2 over them gives the exact state as of K2. During that replay the state is
@@ -404,8 +405,8 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Requests a checkpoint if that frees enough disk space: if the dropped segments that wait for one, or the reasons
-    /// of removed dead letters, are twice as large as a checkpoint, if tiering wants one, or if the disk is full. Returns
-    /// whether the caller must stage a record first, because nothing was committed since the last checkpoint.
+    /// of removed dead letters, are twice as large as a checkpoint, if tiering wants one, or if the disk is full.
+    /// Returns whether the caller must stage a record first, because nothing was committed since the last checkpoint.
     pub fn hurry_removal(&mut self) -> bool {
         let is_wasteful =
             self.reasons.is_wasteful(self.settings.cursor_file_bytes) || self.tier().wants_checkpoint();

@@ -1,7 +1,7 @@
 //! Keeps disk space free for checkpoints of the row tables, which hold keys, timers and stream state.
 //!
-//! Changes of rows are written to cursor files, which ignore `log.reserve_bytes`, and only checkpoints free those files.
-//! Without this check, writes of rows could fill the disk until no checkpoint fits and no space can be freed.
+//! Changes of rows are written to cursor files, which ignore `log.reserve_bytes`, and only checkpoints free those
+//! files. Without this check, writes of rows could fill the disk until no checkpoint fits and no space can be freed.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

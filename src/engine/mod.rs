@@ -5,8 +5,8 @@
 //! bounds the work of [`recovery`], and [`maintenance`] performs the slow file operations on a thread of its own.
 //!
 //! Three rules hold everywhere:
-//! - A commit is durable when its frames have been written in full and their data syncs have succeeded. A frame that has
-//!   a durable copy in the cursor frame or in the Raft log may be written later.
+//! - A commit is durable when its frames have been written in full and their data syncs have succeeded. A frame that
+//!   has a durable copy in the cursor frame or in the Raft log may be written later.
 //! - The *watermark* is the highest seq up to which every commit is durable. It also waits for earlier no-op frames.
 //! - After the first failed write or sync, the engine is *poisoned* and confirms no further commit.
 

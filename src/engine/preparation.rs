@@ -1,7 +1,7 @@
 //! Chooses whether the next segment is filled with zeros or only allocated (`docs/adr/0003`).
 //!
-//! A commit into space that is only allocated costs an extra metadata write. Filling the file with zeros avoids that, but
-//! writes the whole file twice. Filling therefore pays only while a segment receives many small writes.
+//! A commit into space that is only allocated costs an extra metadata write. Filling the file with zeros avoids that,
+//! but writes the whole file twice. Filling therefore pays only while a segment receives many small writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,22 +1,23 @@
 //! Reads segments through a fixed number of file descriptors.
 //!
-//! Code that needs a segment holds its [`Reader`], which has the path but no descriptor. The thread that reads opens the
-//! file, which then stays in a pool of a fixed size until another segment needs its place. The number of descriptors thus
-//! depends neither on the length of the log nor on the number of responses in progress. The storage thread only hands out
-//! readers, so it opens no file and takes no lock. It must not read through them, because a read can block.
+//! Code that needs a segment holds its [`Reader`], which has the path but no descriptor. The thread that reads opens
+//! the file, which then stays in a pool of a fixed size until another segment needs its place. The number of
+//! descriptors thus depends neither on the length of the log nor on the number of responses in progress. The storage
+//! thread only hands out readers, so it opens no file and takes no lock. It must not read through them, because a read
+//! can block.
 //!
-//! Reads use the page cache, although writes bypass it. Partitions are interleaved in a segment, so a block that was read
-//! for one consumer often has the messages of the next. A write invalidates the cached pages of its range, and checksums
-//! would reveal stale data.
+//! Reads use the page cache, although writes bypass it. Partitions are interleaved in a segment, so a block that was
+//! read for one consumer often has the messages of the next. A write invalidates the cached pages of its range, and
+//! checksums would reveal stale data.
 //!
 //! Invariants:
 //! - Each segment has one reader, which is never replaced, so its `Arc` count tells whether the file may still be read.
 //!   The removal of segments relies on that count, and the pool must therefore hold only files, never readers.
 //! - The pool never has more open files than places. If all are in use, a read waits for one. This cannot deadlock,
 //!   because a read holds one file and waits for nothing else.
-//! - The reader of a dropped segment is not handed out again, but existing holders may continue to read. Before the file
-//!   is unlinked, [`Reader::keep`] opens it for them. Such files do not count toward the pool's limit, and stay open only
-//!   until the responses that began before the removal have finished.
+//! - The reader of a dropped segment is not handed out again, but existing holders may continue to read. Before the
+//!   file is unlinked, [`Reader::keep`] opens it for them. Such files do not count toward the pool's limit, and stay
+//!   open only until the responses that began before the removal have finished.
 //! - If a file cannot be opened, only the read that needed it fails.
 
 mod prefetch;

@@ -172,7 +172,8 @@ impl DiskSpace {
             return Room::Now;
         }
         let (takes, has_next) = (segments.active.takes(frame_bytes), self.has_next_segment(segments));
-        // Rolling now would waste the end of the active segment, which is the space that compaction gains on a full disk.
+        // Rolling now would waste the end of the active segment, which is the space that compaction gains on a full
+        // disk.
         let is_filling = takes && self.has_reserve_segment && now_us() < self.fills_until_us;
         match cursor_file_shortage.or(self.shortage(segments).filter(|_| !has_next || is_filling)) {
             Some(free_bytes) if takes || !has_next => Room::Full { free_bytes, copies: takes },

@@ -238,7 +238,8 @@ impl<R: Ring> Engine<R> {
     }
 
     /// Whether compaction should leave the last segment of a full disk to producers. It should if much of the segment
-    /// is left and there is too little garbage to free another one, because a reserve segment would stop pushes at once.
+    /// is left and there is too little garbage to free another one, because a reserve segment would stop pushes at
+    /// once.
     pub(crate) fn keeps_last_segment(&self) -> bool {
         self.space.lacks_segment(&self.segments)
             && self.segment_room() > self.space.kept_bytes(&self.segments) + self.segment_bytes() / 16

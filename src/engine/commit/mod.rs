@@ -12,15 +12,16 @@
 //! a data sync. A push is durable when the watermark has reached its commit, which means that the writes and syncs of
 //! this commit and of all earlier ones have succeeded. Only then does the broker send the response. A small message
 //! frame is copied into the cursor frame, so that one write is enough, and reaches its segment later
-//! (`write_behind.rs`). In a cluster, a push is durable when a majority has its commit in the Raft log (`replicate.rs`).
+//! (`write_behind.rs`). In a cluster, a push is durable when a majority has its commit in the Raft log
+//! (`replicate.rs`).
 //!
 //! # How a segment is sealed
 //!
-//! When the next runs do not fit the active segment, the engine *rolls*: a file that was prepared in advance becomes the
-//! active segment. Runs get their positions when they are staged, so a roll waits until the open commit has no runs.
-//! Once all commits of the old segment are durable in its file, the engine appends a *seal*. This last frame records
-//! the number of frames, the last seq and the next file, and tells recovery that the file is complete. When the seal is
-//! durable, the maintenance thread writes the segment's index file, and the index rows can then leave memory
+//! When the next runs do not fit the active segment, the engine *rolls*: a file that was prepared in advance becomes
+//! the active segment. Runs get their positions when they are staged, so a roll waits until the open commit has no
+//! runs. Once all commits of the old segment are durable in its file, the engine appends a *seal*. This last frame
+//! records the number of frames, the last seq and the next file, and tells recovery that the file is complete. When the
+//! seal is durable, the maintenance thread writes the segment's index file, and the index rows can then leave memory
 //! (`indexing.rs`). Cursor files are rolled and sealed in the same way, but have no index.
 //!
 //! # No-op frames

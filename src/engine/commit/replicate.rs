@@ -2,7 +2,8 @@
 //!
 //! A leader builds its frames as a single node does, but holds them back and offers the commit to Raft as a *proposal*.
 //! Once a majority has stored the proposal, `set_committed` releases the responses and the frames. A follower receives
-//! only such commits. `append` applies each one to the state and writes its messages at the same position as the leader.
+//! only such commits. `append` applies each one to the state and writes its messages at the same position as the
+//! leader.
 //!
 //! The files therefore never contain a commit that an election could undo. Recovery, checkpoints and the removal of
 //! files work as on a single node, and nothing is ever truncated because the leader has changed.

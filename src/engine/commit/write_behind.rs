@@ -1,9 +1,9 @@
 //! Writes small frames in batches, after their commits are durable elsewhere (`docs/adr/0096`).
 //!
-//! Two synced writes cost two device flushes, which is most of the cost of a small commit. A single node therefore copies
-//! a small message frame into the cursor frame, and a cluster member has the whole commit in its Raft log anyway. Such a
-//! frame joins a *batch* of adjacent frames, and its commit does not wait for it. The watermark can thus be ahead of
-//! *written*, the seq up to which every frame is durable in its own file.
+//! Two synced writes cost two device flushes, which is most of the cost of a small commit. A single node therefore
+//! copies a small message frame into the cursor frame, and a cluster member has the whole commit in its Raft log
+//! anyway. Such a frame joins a *batch* of adjacent frames, and its commit does not wait for it. The watermark can thus
+//! be ahead of *written*, the seq up to which every frame is durable in its own file.
 //!
 //! This is safe because everything that discards the other copy, or declares a file complete, waits for *written*:
 //! checkpoints, seals, no-op frames and the trimming of the Raft log. Until then the batch serves reads. After a crash,
@@ -62,7 +62,8 @@ struct WriteBatch<File> {
     ticket: Option<u64>,
 }
 
-/// The batches of one kind of file, oldest first. Only the oldest is ever being written, so one file description is enough.
+/// The batches of one kind of file, oldest first. Only the oldest is ever being written, so one file description is
+/// enough.
 struct BatchQueue<File> {
     queue: VecDeque<WriteBatch<File>>,
     bytes: usize,

@@ -1,8 +1,9 @@
 //! Decides how much of a segment to read ahead when a run is not in the page cache.
 //!
-//! The neighbours of a run belong to other partitions and are usually needed soon, so the first miss reads a whole block
-//! of 64 KiB. A second miss in that block means that it is still being read, or that it was evicted before it was used.
-//! Only the run is read then. The wasted reads are therefore bounded by a multiple of the bytes that are delivered.
+//! The neighbours of a run belong to other partitions and are usually needed soon, so the first miss reads a whole
+//! block of 64 KiB. A second miss in that block means that it is still being read, or that it was evicted before it was
+//! used. Only the run is read then. The wasted reads are therefore bounded by a multiple of the bytes that are
+//! delivered.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

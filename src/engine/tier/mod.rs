@@ -225,7 +225,7 @@ impl OwnedTier {
     /// Takes over `tier`, and makes it read the segments in `copies` from the archive.
     pub(super) fn new(tier: &Arc<Tier>, copies: Vec<RemoteCopy>) -> OwnedTier {
         copies.into_iter().for_each(|copy| tier.add(copy));
-        // A survey also makes pushes independent of remote indexes, so the first must not wait for a check of the store.
+        // A survey also makes pushes independent of remote indexes, so the first one must not wait for a store check.
         tier.wants_survey.store(!tier.is_unused(), SeqCst);
         OwnedTier(Arc::clone(tier))
     }
