@@ -21,7 +21,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::engine::commit::{RETRY_US, Engine, Parts};
+use crate::engine::commit::{Engine, Parts, RETRY_US};
 use crate::engine::headroom::Headroom;
 use crate::engine::lane::Lane;
 use crate::engine::machine::{Machine, Snapshot};
@@ -463,7 +463,9 @@ impl<R: Ring> Engine<R> {
     /// and two checkpoints cannot have the same seq.
     pub(crate) fn wants_commit(&self) -> bool {
         match self.renewal.step {
-            RenewalStep::Idle => self.space.pending_removals() > 0 && self.is_full() && self.is_checkpoint_current(),
+            RenewalStep::Idle => {
+                self.space.pending_removals() > 0 && self.is_full() && self.is_checkpoint_current()
+            }
             RenewalStep::Rolling => self.cursors.has_next(),
             RenewalStep::Checkpointing { after, .. } => self.staged() == after,
         }

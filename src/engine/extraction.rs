@@ -164,7 +164,6 @@ pub(crate) enum SegmentRequest {
 /// `Job` is a released type and cannot gain a variant.
 pub(crate) type Extractions = Arc<Mutex<Vec<SegmentRequest>>>;
 
-
 impl<F: Fs> Maintenance<F> {
     pub(super) fn serve_extractions(&mut self) {
         let requests = std::mem::take(&mut *self.removal.extractions.lock());
@@ -174,7 +173,9 @@ impl<F: Fs> Maintenance<F> {
                 SegmentRequest::List(segment, reply) => {
                     let _ = reply.send(self.run_rows(segment, |_| true).map_err(|error| error.to_string()));
                 }
-                SegmentRequest::Purge(boundary, erased, reply) => drop(reply.send(self.purge(boundary, erased))),
+                SegmentRequest::Purge(boundary, erased, reply) => {
+                    drop(reply.send(self.purge(boundary, erased)))
+                }
                 SegmentRequest::Read(mut rest, reply) => {
                     let mut runs = Vec::new();
                     let error = self.extract(&mut rest, &mut runs).err().map(|error| error.to_string());

@@ -41,7 +41,11 @@ pub(crate) struct IndexBacklog<File> {
 
 impl<File> IndexBacklog<File> {
     /// Creates a backlog with the segments that recovery found without an index file.
-    pub(super) fn new(jobs: mpsc::Sender<Job<File>>, sealed: Vec<FileNumber>, resident_bytes_max: u64) -> Self {
+    pub(super) fn new(
+        jobs: mpsc::Sender<Job<File>>,
+        sealed: Vec<FileNumber>,
+        resident_bytes_max: u64,
+    ) -> Self {
         IndexBacklog {
             jobs,
             last_sealed: None,
@@ -58,7 +62,10 @@ impl<File> IndexBacklog<File> {
 
     /// Adds a segment whose seal has become durable.
     pub(super) fn note_sealed(&mut self, segment: FileNumber) {
-        assert!(self.last_sealed < Some(segment), "invariant violated: segment {segment} was sealed out of order");
+        assert!(
+            self.last_sealed < Some(segment),
+            "invariant violated: segment {segment} was sealed out of order"
+        );
         self.last_sealed = Some(segment);
         self.sealed.push(segment);
     }

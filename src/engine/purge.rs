@@ -134,7 +134,10 @@ impl<R: Ring> Engine<R> {
             }
             PurgeStep::RaftLog(boundary) => {
                 let erased = Erased { finished_us: self.clock.wall_us(), ..round };
-                PurgeStep::Files(boundary, self.request(|reply| SegmentRequest::Purge(boundary, erased, reply)))
+                PurgeStep::Files(
+                    boundary,
+                    self.request(|reply| SegmentRequest::Purge(boundary, erased, reply)),
+                )
             }
             PurgeStep::Files(boundary, reply) => match reply.try_recv() {
                 Err(_) => PurgeStep::Files(boundary, reply),

@@ -334,7 +334,13 @@ impl<File> SegmentPool<File> {
             && files.evict(|open| open.table_bytes > 0).is_some()
         {}
         // If another read opened the segment meanwhile, this descriptor is closed.
-        files.open.entry(segment).or_insert(OpenSegment { segment, file, table_bytes, reads: 0, last_use: 0 });
+        files.open.entry(segment).or_insert(OpenSegment {
+            segment,
+            file,
+            table_bytes,
+            reads: 0,
+            last_use: 0,
+        });
         Ok(BorrowedSegment { pool: self, segment, file: files.lend(segment) })
     }
 

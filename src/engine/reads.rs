@@ -180,7 +180,8 @@ mod tests {
         reads.finish_load(2, Ok(None));
         assert!(!reads.is_idle());
         reads.finish_load(1, Ok(Some(Bytes::from_static(b"run"))));
-        let loaded: Vec<_> = reads.take_loaded().into_iter().map(|(key, result)| (key, result.ok())).collect();
+        let loaded: Vec<_> =
+            reads.take_loaded().into_iter().map(|(key, result)| (key, result.ok())).collect();
         assert_eq!(loaded, [(30, None), (10, Some(Bytes::from_static(b"run")))]);
         assert!(reads.is_idle());
     }

@@ -138,7 +138,8 @@ impl DiskSpace {
 
     /// Whether a shortage leaves no segment for pushes after the active one.
     pub(super) fn lacks_segment<F>(&self, segments: &Lane<F>) -> bool {
-        self.shortage(segments).is_some() && (self.is_in_reserve(segments) || !self.has_next_segment(segments))
+        self.shortage(segments).is_some()
+            && (self.is_in_reserve(segments) || !self.has_next_segment(segments))
     }
 
     /// The free bytes, if there is no space for a cursor file after the active one.
@@ -156,7 +157,8 @@ impl DiskSpace {
 
     /// Whether a frame of pushes fits the active segment without using the bytes that are kept at its end.
     fn fits<F>(&self, segments: &Lane<F>, frame_bytes: u64) -> bool {
-        segments.active.takes(frame_bytes) && frame_bytes + self.kept_bytes(segments) <= segments.active.room()
+        segments.active.takes(frame_bytes)
+            && frame_bytes + self.kept_bytes(segments) <= segments.active.room()
     }
 
     /// Decides whether there is space for `run_bytes` more, which grow the open message frame to `frame_bytes`. After
@@ -273,7 +275,12 @@ impl DiskSpace {
     }
 
     /// Describes this node's disk, so that the cluster can compute the allowance.
-    pub(super) fn report<F>(&self, segments: &Lane<F>, lacks_cursor_file: bool, checkpoint_bytes: u64) -> Space {
+    pub(super) fn report<F>(
+        &self,
+        segments: &Lane<F>,
+        lacks_cursor_file: bool,
+        checkpoint_bytes: u64,
+    ) -> Space {
         let uses_reserve = self.reserve_request != ReserveRequest::None || self.has_reserve_segment;
         Space {
             last_segment: segments.last(),
@@ -334,7 +341,8 @@ mod tests {
             epoch: Epoch(1),
             after_seq: Seq(0),
         };
-        let resume = Resume { position: SEGMENT - (free_blocks + 2) * BLOCK, chain: 0, frames: 0, last_seq: Seq(0) };
+        let resume =
+            Resume { position: SEGMENT - (free_blocks + 2) * BLOCK, chain: 0, frames: 0, last_seq: Seq(0) };
         Prepared { number, appender: Appender::new(&header, vec![Arc::new(())], resume) }
     }
 
@@ -386,7 +394,11 @@ mod tests {
     fn a_leader_passes_the_allowance_for_pushes_only_for_compaction() {
         let (mut space, mut segments) = nearly_full();
         segments.supply(segment(2, 60));
-        space.set_allowance(Allowance { pushes: FileNumber(1), moves: FileNumber(2), full_free_bytes: Some(7) });
+        space.set_allowance(Allowance {
+            pushes: FileNumber(1),
+            moves: FileNumber(2),
+            full_free_bytes: Some(7),
+        });
         assert_eq!(room(&space, &segments, 11), Room::Full { free_bytes: 7, copies: false });
         space.want_reserve_segment(&segments);
         assert!(space.roll_if_needed(&mut segments, false));

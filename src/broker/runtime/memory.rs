@@ -176,8 +176,8 @@ impl<R: Ring> Storage<R> {
         let active = core.state.index.segment(core.journal.active_segment());
         // The rows of a segment with small messages must not displace the filters, and must leave space for those of the
         // next segment while its index file is built.
-        let is_short =
-            admission.pressure || core.journal.indexing.id_maps().wanted_bytes.get() > admission.segment_rows_max();
+        let is_short = admission.pressure
+            || core.journal.indexing.id_maps().wanted_bytes.get() > admission.segment_rows_max();
         let rows_max = admission.segment_rows_max() * if is_short { 1 } else { 3 };
         if active.is_some_and(|segment| segment.peak_bytes() >= rows_max) {
             core.journal.roll_soon();

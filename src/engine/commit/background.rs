@@ -47,7 +47,8 @@ impl<R: Ring> Engine<R> {
                     FileKind::Cursor if self.replication.is_some() => self.settings.reserve_bytes / 32,
                     FileKind::Cursor | FileKind::Checkpoint => 0,
                 };
-                if self.jobs.send(Job::Prepare { kind: lane.kind, number, after, keep_free, relief }).is_err() {
+                if self.jobs.send(Job::Prepare { kind: lane.kind, number, after, keep_free, relief }).is_err()
+                {
                     lane.refuse();
                 }
             }

@@ -81,7 +81,10 @@ impl DurabilityMarkers {
 
     /// Records a no-op frame for the commits up to `seq`. Returns whether it is the first that marks `seq`.
     pub(super) fn note_noop(&mut self, seq: Seq) -> bool {
-        assert!(self.marked <= seq && !self.is_closing, "invariant violated: misplaced no-op for commit {seq}");
+        assert!(
+            self.marked <= seq && !self.is_closing,
+            "invariant violated: misplaced no-op for commit {seq}"
+        );
         std::mem::replace(&mut self.marked, seq) != seq
     }
 

@@ -186,7 +186,11 @@ impl<R: Ring> Engine<R> {
             pipeline: CommitPipeline::new(parts.last_seq),
             write_behind: WriteBehind::new(&settings),
             space: DiskSpace::new(settings.segment_bytes, parts.dropped),
-            indexing: IndexBacklog::new(channels.jobs.clone(), parts.unindexed, settings.resident_index_bytes),
+            indexing: IndexBacklog::new(
+                channels.jobs.clone(),
+                parts.unindexed,
+                settings.resident_index_bytes,
+            ),
             settings,
             jobs: channels.jobs,
             outcomes: channels.outcomes,
@@ -307,7 +311,9 @@ impl<R: Ring> Engine<R> {
     /// Returns whether the cursor file can take the open commit's records, after rolling to the next file if necessary.
     fn make_cursor_file_room(&mut self) -> bool {
         let bytes = frame_bytes(self.pipeline.open().deltas.len() + FRAME_HEADER_BYTES);
-        if !self.renewal.rolls_now(&self.cursors, self.pipeline.submitted()) && self.cursors.active.takes(bytes) {
+        if !self.renewal.rolls_now(&self.cursors, self.pipeline.submitted())
+            && self.cursors.active.takes(bytes)
+        {
             return true;
         }
         let Some(number) = self.cursors.roll() else { return false };

@@ -62,7 +62,12 @@ impl OpenCommit {
     }
 
     /// Appends a run, and returns its position in the message frame. The first run gets the frame's buffer from `new`.
-    pub(super) fn add_run(&mut self, run: &RunHeader, entries: &[&[u8]], new: impl FnOnce() -> AlignedBuf) -> u64 {
+    pub(super) fn add_run(
+        &mut self,
+        run: &RunHeader,
+        entries: &[&[u8]],
+        new: impl FnOnce() -> AlignedBuf,
+    ) -> u64 {
         let data = self.messages.get_or_insert_with(new);
         let begin = data.len();
         data.resize_zeroed(begin + RUN_HEADER_BYTES);
@@ -206,7 +211,8 @@ impl CommitPipeline {
 
     /// Removes the oldest commit in flight if it is durable, and raises the watermark to its seq.
     pub(super) fn pop_durable(&mut self) -> Option<InFlightCommit> {
-        let oldest = self.in_flight.front().filter(|oldest| oldest.unfinished_writes == 0 && self.poison.is_none())?;
+        let oldest =
+            self.in_flight.front().filter(|oldest| oldest.unfinished_writes == 0 && self.poison.is_none())?;
         let is_in_order = (self.watermark..=self.submitted).contains(&oldest.seq);
         assert!(is_in_order, "invariant violated: commit {} completed out of order", oldest.seq);
         self.watermark = oldest.seq;

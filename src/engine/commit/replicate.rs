@@ -73,8 +73,7 @@ impl<R: Ring> Engine<R> {
             self.pipeline.fail(format!("the kernel took no writes: {error}"));
         }
         let held = self.replication.as_ref().map_or(0, |replication| replication.held_frames());
-        self.pipeline.unfinished_writes() > held
-            || !self.write_behind.is_empty()
+        self.pipeline.unfinished_writes() > held || !self.write_behind.is_empty()
     }
 
     /// Rolls a follower to the leader's active segment. Returns `false` while a file for that is being prepared.

@@ -35,7 +35,8 @@ impl<R: Ring> Engine<R> {
     #[must_use]
     pub fn takes_more(&self) -> bool {
         let open = self.pipeline.open();
-        open.message_bytes() < self.settings.group_bytes && (open.deltas.len() as u64) < RECORD_BYTES_PER_COMMIT
+        open.message_bytes() < self.settings.group_bytes
+            && (open.deltas.len() as u64) < RECORD_BYTES_PER_COMMIT
     }
 
     /// Whether pushes are rejected for lack of disk space.

@@ -231,7 +231,12 @@ impl<File> WriteBehind<File> {
     }
 
     /// If a batch is due, starts the oldest batches of both files together, so that the device can merge their flushes.
-    pub(super) fn submit_due(&mut self, now_us: u64, pipeline: &mut CommitPipeline, ring: &mut impl Ring<File = File>) {
+    pub(super) fn submit_due(
+        &mut self,
+        now_us: u64,
+        pipeline: &mut CommitPipeline,
+        ring: &mut impl Ring<File = File>,
+    ) {
         if self.due_us(pipeline.submitted()).is_none_or(|due_us| due_us > now_us) {
             return;
         }

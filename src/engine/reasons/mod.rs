@@ -19,7 +19,7 @@ use super::tables::Directory;
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::reason;
 use crate::format::record::Record;
-use crate::io::{Fs};
+use crate::io::Fs;
 use crate::log::appender::Frame;
 use crate::types::{DeadLetterId, FileNumber, Seq};
 
@@ -157,7 +157,12 @@ impl Reasons {
     }
 
     /// Creates a tracker that reads long reasons from this directory. `totals` are those of the recovered state.
-    pub(super) fn on_disk(fs: &impl Fs, layout: &Layout, checkpoint_bytes: u64, totals: ReasonTotals) -> Reasons {
+    pub(super) fn on_disk(
+        fs: &impl Fs,
+        layout: &Layout,
+        checkpoint_bytes: u64,
+        totals: ReasonTotals,
+    ) -> Reasons {
         let other_bytes = checkpoint_bytes.saturating_sub(totals.live_bytes + totals.removed_bytes);
         Reasons { files: Some(Arc::new(Directory::new(fs, layout))), other_bytes, ..Reasons::default() }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::read::Table;
 use crate::format::table::{Section, id_of_value};
-use crate::io::{ReadAt};
+use crate::io::ReadAt;
 use crate::sync::Mutex;
 use crate::types::PartitionId;
 

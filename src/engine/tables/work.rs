@@ -14,7 +14,7 @@ use crate::engine::maintenance::Maintenance;
 use crate::engine::removal::Obsolete;
 use crate::format::index::Filter;
 use crate::format::table::manifest::TableFile;
-use crate::io::{Fs};
+use crate::io::Fs;
 use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 use crate::types::Seq;
@@ -150,4 +150,3 @@ impl<F: Fs> Maintenance<F> {
         }
     }
 }
-
