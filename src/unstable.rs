@@ -7,9 +7,11 @@ pub use crate::archive::tiering::offline::{
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
-pub use crate::broker::state::inventory::{QueuePart, is_matched, timer_prefix};
+pub use crate::broker::state::inventory::{
+    QueuePart, groups_of, has_auto_partitions, has_reused_name, is_matched, other_shards, timer_prefix,
+};
 pub use crate::broker::state::usage::Tally;
-pub use crate::embedded::{held_queues, retained};
+pub use crate::embedded::{held_queues, register_group, retained};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;

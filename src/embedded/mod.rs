@@ -25,6 +25,8 @@ pub use self::evidence::held_queues;
 pub use self::evidence::{Contract, Evidence, Operation, Step};
 use self::executor::Executor;
 pub use self::kv::{Entry, Put};
+#[cfg(feature = "unstable")]
+pub use self::pop::register_group;
 pub use self::pop::{Extended, Message, Pop, Start};
 #[cfg(feature = "unstable")]
 pub use self::push::retained;

@@ -271,3 +271,21 @@ fn decode(group: &str, claimed: Claimed<'_>) -> Result<Vec<Message>, Error> {
     }
     Ok(messages)
 }
+
+/// Registers a group with a start time, or else at the first message, unless it is registered.
+///
+/// # Errors
+/// The name is invalid or reserved, or the directory is closed.
+#[cfg(feature = "unstable")]
+pub fn register_group(
+    comb: &Comb,
+    queue: &str,
+    group: &str,
+    since: Option<crate::types::WallTime>,
+) -> Result<(), Error> {
+    use crate::service::shards::{GroupStart, RegisterGroup};
+
+    let start = Some(since.map_or(GroupStart::All, GroupStart::At));
+    let task = RegisterGroup { queue: queue.to_owned(), group: group.to_owned(), start };
+    comb.executor.run(comb.service.register_group(task)).map(drop)
+}

@@ -3,13 +3,17 @@
 //! `backup`, `restore` and `salvage` copy all records. `export` and `replay` name each part that they do not copy. A
 //! test assigns every kind of record to a part or to the log as a whole, so a new kind cannot be left out unnoticed.
 
+use std::sync::Arc;
+
 use super::{Queue, State};
 use crate::auth::QueueScope;
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::GroupControls;
 use crate::format::attribute::former_name::FormerName;
+use crate::format::attribute::partitions::Predecessors;
 use crate::format::attribute::policy::{Audience, QueuePolicy};
 use crate::format::attribute::policy_definition::{AllOptions, FIELDS, PolicyDefinition};
+use crate::format::delta::StartPolicy;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
@@ -67,6 +71,31 @@ pub fn is_matched(patterns: &[&str], queue: &str) -> bool {
 #[must_use]
 pub fn timer_prefix(queue: &str) -> Vec<u8> {
     row_key(queue, "")
+}
+
+/// The name and start of each group that reads a queue or has subscribed to it.
+#[must_use]
+pub fn groups_of(state: &State, queue: &Queue) -> Vec<(Arc<str>, StartPolicy)> {
+    state.consumers(queue).filter_map(|consumer| state.describe(consumer)).collect()
+}
+
+/// The other shards of this log's deployment that can hold messages of a queue.
+#[must_use]
+pub fn other_shards(state: &State, queue: &str) -> Vec<u8> {
+    let Some(own) = state.assignment() else { return Vec::new() };
+    own.map.shards_of(queue).iter().copied().filter(|shard| *shard != own.shard).collect()
+}
+
+/// Whether a queue spreads the messages that name no partition.
+#[must_use]
+pub fn has_auto_partitions(state: &State, queue: &Queue) -> bool {
+    state.dispatch_options(queue.id).auto_partitions > 0
+}
+
+/// Whether a loaded partition is known to have the name of a removed one. That is recorded only for deduplication.
+#[must_use]
+pub fn has_reused_name(state: &State, partition: PartitionId) -> bool {
+    state.attributes.get::<Predecessors>(Owner::Partition(partition)).is_some()
 }
 
 impl QueuePart {

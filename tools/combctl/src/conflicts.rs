@@ -27,6 +27,10 @@ pub(crate) struct Conflicts {
     unchecked: u64,
     /// The timers that are not copied. They were named when they were found.
     timers: u64,
+    /// The timers that could not be read or that the target rejected. They were named too.
+    rejected_timers: u64,
+    /// The messages that were not sent because of a pending timer. They were named too.
+    withheld: u64,
 }
 
 struct Conflict {
@@ -100,6 +104,25 @@ impl Conflicts {
                 self.timers += 1;
             }
         }
+    }
+
+    /// Notes a timer that cannot be copied. `what` names it and the cause.
+    pub(crate) fn note_rejected_timer(&mut self, what: &str) {
+        if self.rejected_timers < NAMED_MAX as u64 {
+            warn(what);
+        }
+        self.rejected_timers += 1;
+    }
+
+    /// Notes a message that would have ended the pending timer with this key.
+    pub(crate) fn note_withheld(&mut self, unit: &str, item: &Item, key: &str) {
+        if self.withheld < NAMED_MAX as u64 {
+            warn(&format!(
+                "{unit} {} is not stored: it would replace the pending timer {key:?} of queue {:?}, which has its transaction id",
+                item.place, item.queue
+            ));
+        }
+        self.withheld += 1;
     }
 
     /// Examines the duplicates of one request to a shard of the target.
@@ -213,6 +236,16 @@ impl Conflicts {
                 self.timers
             ));
         }
-        (count + gone) as u64 + self.timers
+        if self.rejected_timers > 0 {
+            warn(&format!("timers and delayed messages that could not be copied: {}", self.rejected_timers));
+        }
+        if self.withheld > 0 {
+            warn(&format!(
+                "messages that are not stored because of a pending timer: {}. To store them, use --into with another queue, or \
+                 cancel the timers with `combctl timers cancel` and repeat this",
+                self.withheld
+            ));
+        }
+        (count + gone) as u64 + self.timers + self.rejected_timers + self.withheld
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
+use comb::types::WallTime;
 use comb::{ErrorKind, Push};
 use hyper::Method;
 use serde::Deserialize;
@@ -32,6 +33,8 @@ pub(crate) struct Item {
     pub(crate) repeat_id: Option<String>,
     /// An earlier line has the same transaction id and another payload, and neither says that they are two messages.
     pub(crate) is_ambiguous: bool,
+    /// When its source stored it, if it is from an export.
+    pub(crate) created: Option<WallTime>,
     /// Its line number, or its partition and offset.
     pub(crate) place: String,
     /// The value of `--skip` or `--after` that resumes after this item.
@@ -69,9 +72,10 @@ impl Item {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Status {
+    #[default]
     #[serde(alias = "scheduled")]
     Queued,
     #[serde(alias = "rescheduled")]
@@ -79,7 +83,7 @@ pub(crate) enum Status {
 }
 
 /// What became of an item.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Verdict {
     pub(crate) status: Status,
@@ -150,12 +154,19 @@ impl Destination {
         map.map_or(0, |map| spread::route(&map, queue, partition, transaction_id, &[place, payload]))
     }
 
-    /// Stores items of one shard in one request, and returns a verdict for each. It retries temporary failures, which transaction ids
-    /// make harmless.
-    pub(crate) fn store(&self, shard: u8, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
+    /// Stores items of one shard in one request, and returns a verdict for each. It retries temporary failures. Transaction
+    /// ids make that harmless, except in a queue that does not deduplicate, so `has_stored` is asked before each retry.
+    pub(crate) fn store(
+        &self,
+        shard: u8,
+        items: &[Item],
+        mut has_stored: impl FnMut() -> Result<bool, Rejection>,
+    ) -> Result<Vec<Verdict>, Rejection> {
         let mut attempt = 1;
         loop {
-            let result = match self {
+            let is_stored = if attempt > 1 { has_stored() } else { Ok(false) };
+            let result = is_stored.and_then(|is_stored| match self {
+                _ if is_stored => Ok(items.iter().map(|_| Verdict::default()).collect()),
                 Destination::Running(client) => match post(&client.shard(shard), items) {
                     Err(Rejection::NoQueue(cause)) => {
                         create_queues(client, items, &cause).and_then(|()| post(&client.shard(shard), items))
@@ -163,7 +174,7 @@ impl Destination {
                     result => result,
                 },
                 Destination::Offline(inside) => write(inside, items),
-            };
+            });
             match result {
                 Err(Rejection::Temporary(cause)) if attempt < ATTEMPTS => {
                     if attempt == 1 {
@@ -176,6 +187,19 @@ impl Destination {
             }
         }
     }
+}
+
+/// Repeats a harmless request while the daemon is unavailable, for as long as `store` would.
+pub(crate) fn patiently<T>(mut request: impl FnMut() -> Result<T, Failure>) -> Result<T, Failure> {
+    for attempt in 1..ATTEMPTS {
+        match request() {
+            Err(Failure::Unavailable(cause)) if attempt == 1 => warn(&format!("{cause}; retrying")),
+            Err(Failure::Unavailable(_)) => {}
+            result => return result,
+        }
+        thread::sleep(PAUSE);
+    }
+    request()
 }
 
 fn create_queues(client: &Client, items: &[Item], cause: &str) -> Result<(), Rejection> {

@@ -23,7 +23,7 @@ pub(crate) struct Line<'a> {
     pub(crate) message_id: Option<String>,
     #[serde(default)]
     pub(crate) repeats_id: bool,
-    created_at: Option<String>,
+    pub(crate) created_at: Option<String>,
     #[serde(default, rename = "producerSub")]
     _producer_sub: Option<String>,
 }

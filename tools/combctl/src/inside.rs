@@ -5,7 +5,7 @@ use std::path::Path;
 
 use comb::engine::{Layout, superblock};
 use comb::io::{OsFs, Usage, keep_large_blocks_apart, memory_limit};
-use comb::types::LogId;
+use comb::types::{LogId, WallTime};
 use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::identify;
@@ -103,6 +103,12 @@ impl Inside {
     /// For each queue, partition and offset, whether a message is stored there.
     pub(crate) fn retained(&self, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, comb::Error> {
         if places.is_empty() { Ok(Vec::new()) } else { comb::unstable::retained(&self.comb.borrow(), places) }
+    }
+
+    /// Registers a group with a start time, or else at the first message.
+    pub(crate) fn register(&self, queue: &str, group: &str, since: Option<WallTime>) -> Result<(), Failure> {
+        let registered = comb::unstable::register_group(&self.comb.borrow(), queue, group, since);
+        registered.map_err(|error| Failure::Plain(explain(&error)))
     }
 
     /// Sets `encryptionEnabled` on a queue.

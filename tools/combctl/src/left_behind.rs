@@ -20,12 +20,12 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::Policies => ("team policies", ""),
         QueuePart::Groups => (
             "consumer groups",
-            " (so consumed messages are delivered again, and a group skips all copies unless its first pop has subscriptionMode=all)",
+            " (so consumed messages are delivered again, and a group that the target lacks skips all copies unless its first pop has subscriptionMode=all)",
         ),
         QueuePart::Pauses => ("pauses", " (so the group or schedule runs)"),
         QueuePart::Limits => ("group limits", ""),
         QueuePart::FormerNames => ("former group names", ""),
-        QueuePart::DeadLetters => ("dead letters", ""),
+        QueuePart::DeadLetters => ("dead letters", " (a copied cursor has passed their messages)"),
         QueuePart::Audiences => ("replays to one group", " (every group gets those messages)"),
         QueuePart::Contracts => ("contracts", " (and the evidence)"),
         QueuePart::Streams => ("streams", " (and the state)"),
@@ -34,17 +34,26 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
     }
 }
 
-impl LeftBehind {
-    pub(crate) fn of(state: &State, selection: &Selection, copies_timers: bool) -> LeftBehind {
-        let count = |part| match part {
-            QueuePart::Messages => Some(0),
-            QueuePart::Timers if copies_timers => Some(0),
-            QueuePart::Timers => Some(pending_timers::selected(state, selection).count() as u64),
-            part => QueuePart::count(part, state, &selection.queue),
-        };
-        LeftBehind(QueuePart::ALL.map(|part| (part, count(part))).into())
+/// Names what an offline copy lacks. A replay copies the timers, and gives the number of groups that it has copied.
+pub(crate) fn report(state: &State, selection: &Selection, replayed_groups: Option<u64>) {
+    let queue = &selection.queue;
+    let count = |part| match (part, replayed_groups) {
+        (QueuePart::Messages, _) | (QueuePart::Timers, Some(_)) => Some(0),
+        (QueuePart::Timers, None) => Some(pending_timers::selected(state, selection).count() as u64),
+        (QueuePart::Groups, Some(copied)) => part.count(state, queue).map(|all| all.saturating_sub(copied)),
+        _ => part.count(state, queue),
+    };
+    LeftBehind(QueuePart::ALL.map(|part| (part, count(part))).into()).report(queue);
+    let others = comb::unstable::other_shards(state, queue);
+    if !others.is_empty() {
+        warn(&format!(
+            "this directory is one shard, so this is only its part of queue {queue:?}; copy the rest from the data of {}",
+            crate::live::deployment::named(&others)
+        ));
     }
+}
 
+impl LeftBehind {
     /// Names it on standard error, unless nothing is known to be there.
     pub(crate) fn report(&self, queue: &str) {
         if self.0.iter().all(|(_, count)| count.unwrap_or(0) == 0) {

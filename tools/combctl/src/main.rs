@@ -28,6 +28,7 @@ mod evidence;
 mod export;
 mod failure;
 mod frame_copies;
+mod group_copy;
 mod groups;
 mod headers;
 mod help;
@@ -52,6 +53,7 @@ mod ndjson;
 mod output;
 mod partitions;
 mod pending_timers;
+mod precheck;
 mod progress;
 mod push;
 mod range;
@@ -65,6 +67,7 @@ mod sorter;
 mod spellings;
 mod spool;
 mod table;
+mod target_view;
 mod timeline;
 mod token;
 mod unreadable;
@@ -372,17 +375,18 @@ Examples:
     },
     /// Push exported messages to a daemon or an offline data directory.
     ///
-    /// Messages are deduplicated by transaction id, so an interrupted import can be repeated within the queue's
-    /// dedupWindowSeconds. After that, resume with --skip. Requests that are too large for the target are split.
+    /// An interrupted import can be repeated: the target deduplicates by transaction id, and after its
+    /// dedupWindowSeconds, exported lines are skipped while it retains their copies. Otherwise resume with --skip.
+    /// Requests that are too large for the target are split.
     ///
     /// It uses `queue`, `partition`, `transactionId`, `headers` and `payload`, and rejects fields that `export`
     /// does not write. Messages that share a transaction id are all stored if they differ in `messageId` or
     /// `offset`. If the target holds another payload under an id, or has only the id left, the line is named and
-    /// the exit status is 1; in the first case, import it with `"repeatsId":true` to store it. Requests of up to 4
-    /// MiB are sent one at a time, and retried for at least 30 seconds. A message that is too large stops the
-    /// command.
+    /// the exit status is 1; in the first case, import it with `"repeatsId":true` to store it. The same status follows
+    /// a line that is skipped because it would replace a pending timer. Requests of up to 4 MiB are sent one at a
+    /// time, and retried for at least 30 seconds. A message that is too large stops the command.
     #[command(after_help = "\
-Exit status: 0 success, 1 messages skipped because their transaction id has another payload,
+Exit status: 0 success, 1 messages skipped because their transaction id is in use,
 2 incomplete (standard error has the number of stored messages).
 
 Examples:
@@ -407,10 +411,15 @@ Examples:
     /// copies no timers, and exits with 1. Within the deduplication window, a replay into the source queue stores
     /// nothing.
     ///
+    /// At the end it creates the consumer groups that the target lacks, unless a part of the queue goes --into
+    /// another one. If the whole queue goes to a daemon under its own name, they also get their cursors, except
+    /// under a contract, for streams, and in partitions that had other messages. Otherwise only groups with
+    /// unfinished messages are created, and get all copies. Groups that exist are not changed.
+    ///
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
     /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.
     #[command(after_help = "\
-Exit status: 0 success, 1 unreadable or conflicting messages skipped, 2 incomplete.
+Exit status: 0 success, 1 messages, timers or groups that standard error names are missing, 2 incomplete.
 
 Examples:
   combctl --data /backup/comb replay orders --offsets 100-199 --to http://127.0.0.1:6632 --into orders-again
@@ -529,7 +538,6 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             let is_live = exports_live && archive.source.from.is_none();
             order.check(selection, file, is_live)?;
             let (printer, selection) = file.open(selection)?;
-            selection.warn_if_unchecked();
             if is_live {
                 return live::export(&args.connection, &selection, printer);
             }

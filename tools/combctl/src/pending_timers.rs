@@ -18,7 +18,7 @@ use crate::headers;
 use crate::live::{Client, Route, fetch};
 
 /// The start of the key of a delayed push.
-const PUSH_PREFIX: &str = "push:";
+pub(crate) const PUSH_PREFIX: &str = "push:";
 
 /// A timer is sent as a delay, so its time in the target also depends on the request's latency and on two clocks.
 const SAME_TIME_US: u64 = 60_000_000;
@@ -41,6 +41,14 @@ pub(crate) struct Delay {
 }
 
 impl Delay {
+    /// Names the timer in a report.
+    pub(crate) fn place(&self, transaction_id: &str) -> String {
+        match self.key.starts_with(PUSH_PREFIX) {
+            true => format!("with the id {transaction_id:?}"),
+            false => format!("with the id {transaction_id:?} and the key {:?}", self.key),
+        }
+    }
+
     /// Compares the item with the target's timer that `operation` would replace. A delayed push replaces none.
     pub(crate) fn compare_replaced(&self, target: &Client, item: &Item) -> Result<Option<Met>, Failure> {
         if self.key.starts_with(PUSH_PREFIX) { Ok(None) } else { self.compare_pending(target, item) }
@@ -88,7 +96,7 @@ impl Delay {
         item: &Item,
         verdict: &Verdict,
     ) -> Result<Option<Met>, Failure> {
-        let mut stored = fetch::with_id(target, &item.queue, &item.transaction_id)?;
+        let mut stored = fetch::with_id(target, &item.queue, None, &item.transaction_id)?;
         stored
             .retain(|it| it.partition == item.partition || (it.id.is_some() && it.id == verdict.message_id));
         let met = if !stored.iter().any(|it| is_same_json(it.payload.get(), &item.payload)) {
@@ -129,7 +137,15 @@ impl Delay {
     }
 }
 
-fn now() -> WallTime {
+/// Whether a daemon's pending timer is known to have another payload.
+pub(crate) fn differs(client: &Client, queue: &str, key: &str, payload: &str) -> bool {
+    let timer: Value = client.get(&Route::api(&["timers", queue, key])).unwrap_or_default();
+    let stored = timer.get("payload").and_then(Value::as_str).and_then(|text| STANDARD.decode(text).ok());
+    timer.get("encrypted").is_none_or(|it| it != true)
+        && stored.is_some_and(|stored| !is_same_json(&String::from_utf8_lossy(&stored), payload))
+}
+
+pub(crate) fn now() -> WallTime {
     WallTime(jiff::Timestamp::now().as_microsecond().unsigned_abs())
 }
 

@@ -4,7 +4,7 @@
 //! - One request at a time, in the order of the lines, so that the order within a partition is kept.
 //! - With shards, a batch is sent shard by shard. Until all of it is stored, the progress is the place before it and a
 //!   count for each shard, so that a resumed run sends nothing that was confirmed.
-//! - A request without an answer is repeated: transaction ids make that harmless.
+//! - A request without an answer is repeated: transaction ids make that harmless, or else `precheck` does.
 //!
 //! Must not: know how a message is stored.
 
@@ -17,26 +17,31 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use comb::encryption::Keyring;
+use comb::types::DEFAULT_PARTITION;
 use serde_json::json;
 
 use crate::conflicts::Conflicts;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
-use crate::export::{After, Exported, Order, ProgressFile, Selection, each_message};
+use crate::export::{After, Exported, Order, ProgressFile, Selection, each_message, parse_time};
 use crate::failure::Failure;
+use crate::group_copy::GroupCopy;
 use crate::headers::Headers;
 use crate::import_guard::ImportGuard;
 use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
-use crate::left_behind::LeftBehind;
+use crate::left_behind;
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
 use crate::output::{Output, warn};
+use crate::partitions::Loading;
 use crate::pending_timers::{self, Delay};
+use crate::precheck::{Decision, Precheck};
 use crate::progress::Progress;
 use crate::repeats::Repeats;
+use crate::target_view::TargetView;
 
 /// Maximum size of a request with more than one message, until the target rejects one as too large.
 const REQUEST_BYTES: usize = 4 << 20;
@@ -109,6 +114,9 @@ struct Pusher<'a> {
     duplicates: u64,
     conflicts: Conflicts,
     guard: ImportGuard,
+    precheck: Precheck,
+    /// The source has `autoPartitions`, so its messages in the default partition are older than that option, and ordered.
+    keeps_default_order: bool,
 }
 
 impl<'a> Pusher<'a> {
@@ -117,15 +125,20 @@ impl<'a> Pusher<'a> {
         connection: &Connection,
         keys: &KeySource,
         unit: &'static str,
+        reads_target: bool,
     ) -> Result<Pusher<'a>, Failure> {
-        let (destination, name) = match &target.to_data {
+        let (destination, view, name) = match &target.to_data {
             None => {
                 let client = Client::routing(&connection.import_url(target.to.as_deref()), connection)?;
                 let name = client.url.clone();
-                (Destination::Running(Box::new(client)), name)
+                let client = Box::new(client);
+                (Destination::Running(client.clone()), TargetView::Running(client), name)
             }
             Some(path) => {
-                (Destination::Offline(Box::new(Inside::open(path, keys)?)), path.display().to_string())
+                // If it cannot be read, it is new, or opening it names the cause.
+                let before = reads_target.then(|| Loading::Paged.during(|| Directory::open(path)).ok());
+                let view = before.flatten().map_or(TargetView::Empty, TargetView::offline);
+                (Destination::Offline(Box::new(Inside::open(path, keys)?)), view, path.display().to_string())
             }
         };
         let ahead =
@@ -150,6 +163,8 @@ impl<'a> Pusher<'a> {
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
+            precheck: Precheck::new(view),
+            keeps_default_order: false,
         })
     }
 
@@ -184,6 +199,7 @@ impl<'a> Pusher<'a> {
             headers,
             repeat_id: keeps_id.then(|| line.identity()),
             is_ambiguous: is_repeat && !keeps_id,
+            created: line.created_at.as_deref().and_then(parse_time),
             resume: place.clone(),
             place,
             delay: None,
@@ -200,6 +216,11 @@ impl<'a> Pusher<'a> {
     ) -> Result<(), Failure> {
         let mut item = Item { resume, ..self.item(line, is_repeat, place)? };
         self.guard.prepare(line, &mut item);
+        // The route for a message that keeps its id does not apply `autoPartitions`.
+        if self.precheck.load(&item.queue)? && self.keeps_default_order && item.partition == DEFAULT_PARTITION
+        {
+            item.repeat_id = Some(line.identity());
+        }
         let keeps_id = item.repeat_id.is_some();
         if !self.to_skip.is_empty() && self.to_skip.take(self.destination.route(&mut item)) {
             self.read_place = Some(item.resume);
@@ -209,11 +230,31 @@ impl<'a> Pusher<'a> {
         if keeps_id || is_repeat || self.bytes + item.bytes() > self.request_bytes {
             self.send()?;
         }
+        match self.precheck.decide(&item, self.items.is_empty()) {
+            Decision::Send => {}
+            Decision::AlreadyCopied => return self.skip(item.resume, true),
+            Decision::EndsTimer(key) => {
+                self.conflicts.note_withheld(self.unit, &item, &key);
+                return self.skip(item.resume, false);
+            }
+        }
         self.bytes += item.bytes();
         self.read_place = Some(item.resume.clone());
         self.items.push(item);
         if keeps_id || self.items.len() >= self.target.batch.unwrap_or(100) as usize {
             self.send()?;
+        }
+        Ok(())
+    }
+
+    /// Passes over a message. The progress file gets its place with the next batch.
+    fn skip(&mut self, resume: String, is_stored: bool) -> Result<(), Failure> {
+        self.send()?;
+        (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+        self.read_place = Some(resume);
+        (self.stored_place, self.ahead) = (self.read_place.clone(), self.to_skip.clone());
+        if let Some(file) = &mut self.progress_file {
+            file.messages = file.messages.map(|messages| messages + u64::from(is_stored));
         }
         Ok(())
     }
@@ -235,7 +276,7 @@ impl<'a> Pusher<'a> {
             }
             self.items.extend(routed.into_iter().map(|(_, item)| item));
             let (items, _) = self.items.split_at(count);
-            let verdicts = match self.destination.store(shard, items) {
+            let verdicts = match self.destination.store(shard, items, || self.precheck.has_stored(items)) {
                 Ok(verdicts) => verdicts,
                 Err(Rejection::TooLarge(_)) if count > 1 => {
                     self.request_bytes = bytes / 2;
@@ -298,10 +339,18 @@ impl<'a> Pusher<'a> {
         }
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         for timer in timers {
-            let (line, delay) = timer?;
-            let line = Line::parse(&line)?;
-            let item = self.item(&line, false, format!("with the id {:?}", line.transaction_id))?;
-            let mut item = Item { delay: Some(delay), repeat_id: None, ..item };
+            let item = timer.and_then(|(line, delay)| {
+                let line = Line::parse(&line)?;
+                let item = self.item(&line, false, delay.place(&line.transaction_id))?;
+                Ok(Item { delay: Some(delay), repeat_id: None, ..item })
+            });
+            let mut item = match item {
+                Ok(item) => item,
+                Err(failure) => {
+                    self.reject_timer(&format!("a timer is not copied: {failure}"));
+                    continue;
+                }
+            };
             let owner = self.destination.route(&mut item);
             if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())
                 && let Some(met) = delay.compare_replaced(&client.shard(owner), &item)?
@@ -323,17 +372,34 @@ impl<'a> Pusher<'a> {
         self.send_timers(shard, &batch).map(|()| true)
     }
 
+    fn reject_timer(&mut self, what: &str) {
+        (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+        self.conflicts.note_rejected_timer(what);
+    }
+
     fn send_timers(&mut self, shard: u8, timers: &[Item]) -> Result<(), Failure> {
         if timers.is_empty() {
             return Ok(());
         }
-        let verdicts = self.destination.store(shard, timers).map_err(|rejection| {
-            Failure::Plain(format!(
-                "the messages are stored, but not all timers: {}: {}",
-                self.name,
-                rejection.cause()
-            ))
-        })?;
+        let verdicts = match (self.destination.store(shard, timers, || Ok(false)), timers) {
+            (Ok(verdicts), _) => verdicts,
+            (Err(Rejection::Temporary(cause)), _) => {
+                let name = &self.name;
+                return Err(Failure::Plain(format!(
+                    "the messages are stored, but not all timers: {name}: {cause}"
+                )));
+            }
+            (Err(rejection), [timer]) => {
+                self.reject_timer(&format!("the timer {} is not copied: {}", timer.place, rejection.cause()));
+                return Ok(());
+            }
+            // One timer fails its whole request.
+            (Err(_), _) => {
+                return timers
+                    .chunks(timers.len().div_ceil(2))
+                    .try_for_each(|half| self.send_timers(shard, half));
+            }
+        };
         self.stored += timers.len() as u64;
         let client = self.destination.client().map(|client| client.shard(shard));
         for (item, verdict) in timers.iter().zip(&verdicts) {
@@ -391,6 +457,7 @@ impl<'a> Pusher<'a> {
     /// Prints the summary, and returns whether every message is in the destination.
     fn end(self, output: &Output) -> Result<bool, Failure> {
         self.guard.finish();
+        self.precheck.report();
         let conflicts = self.conflicts.report(self.unit);
         let (new, known) = (self.stored - self.duplicates, self.duplicates - conflicts);
         self.conflicts.report_unchecked();
@@ -428,9 +495,12 @@ pub(crate) fn import(
     output: &Output,
 ) -> Result<bool, Failure> {
     let input = open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
-    let mut pusher = Pusher::new(target, connection, keys, "line")?;
+    let mut pusher = Pusher::new(target, connection, keys, "line", true)?;
     let resume = |place: Option<&str>| Some(format!("--skip {}", place.unwrap_or(&skip.to_string())));
     pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
+    if let Some(client) = pusher.destination.client() {
+        crate::live::warn_if_no_group(client, pusher.precheck.copied_queues());
+    }
     pusher.end(output)
 }
 
@@ -442,7 +512,8 @@ pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<
     let to_data = Some(data.to_owned());
     let target =
         Target { to: None, to_data, into: None, rate: None, batch: Some(1000), stored: Stored::default() };
-    let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message")?;
+    // These messages follow the state of the directory, as they did in the source.
+    let mut pusher = Pusher::new(&target, &Connection::default(), keys, "salvaged message", false)?;
     pusher.guard.is_all_contracted = true;
     pusher.add_file(open(file)?, 0)?;
     pusher.conflicts.report(pusher.unit);
@@ -472,12 +543,15 @@ pub(crate) fn replay(
         )));
     }
     let target = &Target { batch: target.batch.or(target.rate.is_none().then_some(1000)), ..target.clone() };
-    let (mut pusher, mut selection) = (Pusher::new(target, connection, keys, "message")?, selection.clone());
+    let (mut pusher, mut selection) =
+        (Pusher::new(target, connection, keys, "message", true)?, selection.clone());
     pusher.guard.is_source_contracted = crate::salvage::has_contract(directory, &selection.queue);
     if target.into.as_ref().is_none_or(|into| *into == selection.queue) {
         pusher.guard.check_provider_keys(&directory.state, &selection.queue)?;
     }
-    selection.warn_if_unchecked();
+    let source = directory.state.queue_named(&selection.queue);
+    pusher.keeps_default_order =
+        source.is_some_and(|it| comb::unstable::has_auto_partitions(&directory.state, it));
     if let Some(path) = progress_file {
         let Selection { queue, partition, .. } = &selection;
         let partition = partition.as_ref().map(|name| format!(", partition {name},")).unwrap_or_default();
@@ -495,6 +569,8 @@ pub(crate) fn replay(
         }
         pusher.progress_file = Some(file);
     }
+    let into = target.into.as_ref().unwrap_or(&selection.queue);
+    let mut groups = GroupCopy::new(&directory.state, &selection, into, &pusher.destination);
     let progress = Progress::new("replaying");
     // A timer creates its queue only when it fires.
     let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
@@ -510,7 +586,10 @@ pub(crate) fn replay(
     };
     let pushed = pushed.and_then(|lost| {
         pusher.send()?;
-        Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))? && lost == 0)
+        let has_groups = groups.finish(directory, &pusher.destination, &pusher.precheck.view)?;
+        Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
+            && has_groups
+            && lost == 0)
     });
     // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());
@@ -518,6 +597,6 @@ pub(crate) fn replay(
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
-    LeftBehind::of(&directory.state, &selection, true).report(&selection.queue);
+    left_behind::report(&directory.state, &selection, Some(groups.copied()));
     Ok(pusher.end(output)? && is_whole)
 }

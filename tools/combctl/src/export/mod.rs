@@ -27,7 +27,7 @@ pub(crate) use self::resume::{OutputFile, ProgressFile};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
-use crate::left_behind::LeftBehind;
+use crate::left_behind;
 use crate::output::Lines;
 use crate::partitions::Loading;
 use crate::progress::Progress;
@@ -123,6 +123,12 @@ impl After {
 impl Selection {
     /// Names and returns the number of selected messages before the resume position that no earlier run has copied.
     pub(crate) fn report_passed(&self, preceding: u64) -> u64 {
+        if let Some(After { partition, .. }) = self.after.as_ref().filter(|_| self.is_unchecked()) {
+            crate::output::warn(&format!(
+                "messages that --after passes over: {preceding}. If the earlier run has copied fewer, partition {partition:?} \
+                 may have been created again; start again without --after"
+            ));
+        }
         let missing = self.copied.map_or(0, |copied| preceding.saturating_sub(copied));
         if missing > 0 {
             crate::output::warn(&format!(
@@ -133,14 +139,18 @@ impl Selection {
         missing
     }
 
-    /// Warns if `--after` was typed without the time that identifies its partition.
-    pub(crate) fn warn_if_unchecked(&self) {
-        if let Some(After { partition, seen: None, .. }) = &self.after {
-            crate::output::warn(&format!(
-                "--after has no time, so this assumes that partition {partition:?} was not removed and created again; \
-                 otherwise messages are skipped. The value that an interrupted command prints is checked"
-            ));
-        }
+    /// Whether `--after` was typed without the time that identifies its partition.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.after.as_ref().is_some_and(|after| after.seen.is_none())
+    }
+
+    /// Whether it has all messages of the queue, together with the run that it resumes.
+    pub(crate) fn is_whole_queue(&self) -> bool {
+        let Selection { partition, offsets, since, before, seq, .. } = self;
+        (offsets.first, offsets.last) == (0, u64::MAX)
+            && partition.is_none()
+            && since.or(*before).is_none()
+            && seq.is_none()
     }
 }
 
@@ -318,6 +328,6 @@ pub(crate) fn run(
         Ok(lines.put(message.line)?)
     })?;
     lines.end()?;
-    LeftBehind::of(&directory.state, selection, false).report(&selection.queue);
+    left_behind::report(&directory.state, selection, None);
     Ok(lost == 0)
 }

@@ -48,6 +48,29 @@ pub(crate) fn each_message(
     order: Order,
     keys: Option<&Keyring>,
     progress: &Progress,
+    each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
+) -> Result<u64, Failure> {
+    let is_live = directory.live.is_some();
+    read_all(directory, selection, order, keys, progress, each).map_err(|it| explain_removal(it, is_live))
+}
+
+/// A running daemon removes the files that it has compacted.
+fn explain_removal(failure: Failure, is_live: bool) -> Failure {
+    match failure {
+        Failure::File { path, .. } if is_live && !path.exists() => Failure::Plain(format!(
+            "the daemon removed {} while it was read, which is no damage; try again, or export with --url",
+            path.display()
+        )),
+        failure => failure,
+    }
+}
+
+fn read_all(
+    directory: &mut Directory,
+    selection: &Selection,
+    order: Order,
+    keys: Option<&Keyring>,
+    progress: &Progress,
     mut each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
     // One partition can have messages in every segment.
@@ -55,7 +78,8 @@ pub(crate) fn each_message(
     let mut messages = directory.messages();
     messages.set_open_max(open_max);
     let stretches = Stretches::new(directory, selection)?;
-    let preceding = selection.copied.map(|_| stretches.preceding(&mut messages, &mut directory.state));
+    let is_counted = selection.copied.is_some() || selection.is_unchecked();
+    let preceding = is_counted.then(|| stretches.preceding(&mut messages, &mut directory.state));
     let passed = selection.report_passed(preceding.transpose()?.unwrap_or(0));
     let pieces: &mut dyn Pieces = match order {
         Order::Log => &mut LogOrder::new(stretches, &mut messages, &mut directory.state)?,
@@ -176,4 +200,20 @@ fn fill(job: &mut Vec<Piece>, pieces: &mut dyn Pieces, finder: &mut Finder<'_>) 
         job.push(piece);
     }
     Ok(true)
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_that_is_missing_beside_a_daemon_is_reported_as_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let is_removal = |path: &std::path::Path, is_live| {
+            explain_removal(Failure::file(path, 0, "unreadable"), is_live).to_string().contains("try again")
+        };
+        let missing = home.path().join("1.idx");
+        assert!(is_removal(&missing, true) && !is_removal(&missing, false) && !is_removal(home.path(), true));
+    }
 }

@@ -166,8 +166,7 @@ impl ProgressFile {
             selection.after = Some(after.parse().map_err(Failure::Plain)?);
             selection.copied = file.messages;
             crate::output::warn(&format!(
-                "resuming after {after:?}; a request that was interrupted is sent again, which stores it twice unless the \
-                 target's dedupWindowSeconds covers the pause. If the target has lost the earlier messages, delete {} and repeat",
+                "resuming after {after:?}; if the target has lost the earlier messages, delete {} and repeat",
                 path.display()
             ));
         }

@@ -10,7 +10,7 @@ use comb::cursor::read_body;
 use comb::format::run::{RunForm, Runs};
 use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::tables::load_named;
-use comb::unstable::{QueuePart, span_bytes};
+use comb::unstable::{QueuePart, has_reused_name, span_bytes};
 
 use super::Selection;
 use crate::directory::Directory;
@@ -79,6 +79,18 @@ impl<'a> Stretches<'a> {
             && place.seen.zip(state.partitions.get(&id)).is_some_and(|(seen, it)| it.created > seen)
         {
             return Err(place.lost());
+        }
+        if let Some((place, (id, _))) = selection.after.as_ref().zip(after)
+            && selection.is_unchecked()
+            && only != Some(id)
+            && has_reused_name(state, id)
+            && PartitionWalk::new(queue).remaining(state).next() != Some(id)
+        {
+            return Err(Failure::Plain(format!(
+                "partition {:?} was removed and created again, so --after {place} could skip messages; start again without it, \
+                 or use the value that the interrupted command printed",
+                place.partition
+            )));
         }
         let first = only.max(after.map(|(id, _)| id)).unwrap_or_default();
         let walk = PartitionWalk::between(queue, first, only.unwrap_or(PartitionId(u64::MAX)));

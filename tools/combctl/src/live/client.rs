@@ -57,12 +57,12 @@ impl Route {
         Route(path.into())
     }
 
-    pub(super) fn with(&self, key: &str, value: impl Display) -> Route {
+    pub(crate) fn with(&self, key: &str, value: impl Display) -> Route {
         let separator = if self.0.contains('?') { '&' } else { '?' };
         Route(format!("{}{separator}{key}={}", self.0, utf8_percent_encode(&value.to_string(), ESCAPED)))
     }
 
-    pub(super) fn optional(&self, key: &str, value: &Option<impl Display>) -> Route {
+    pub(crate) fn optional(&self, key: &str, value: &Option<impl Display>) -> Route {
         value.as_ref().map_or_else(|| self.clone(), |value| self.with(key, value))
     }
 
@@ -256,12 +256,12 @@ impl Client {
     }
 
     /// A POST that only reads.
-    pub(super) fn query<T: DeserializeOwned>(&self, route: &Route, body: &Value) -> Result<T, Failure> {
+    pub(crate) fn query<T: DeserializeOwned>(&self, route: &Route, body: &Value) -> Result<T, Failure> {
         self.call(&Method::POST, route, body.to_string().into(), false)
     }
 
     /// A request that changes state. It is never resent if its outcome is unknown.
-    pub(super) fn change(&self, method: Method, route: &Route, body: impl Display) -> Result<Value, Failure> {
+    pub(crate) fn change(&self, method: Method, route: &Route, body: impl Display) -> Result<Value, Failure> {
         self.change_as(method, route, body)
     }
 

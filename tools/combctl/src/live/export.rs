@@ -21,6 +21,8 @@ struct Exporter<'a> {
     selection: &'a Selection,
     printer: Printer,
     has_skipped: bool,
+    /// The partitions that were removed after they were listed.
+    removed: u64,
 }
 
 /// Runs the command, and returns whether every message could be read.
@@ -57,7 +59,7 @@ pub(crate) fn export(
             }
         }
     }
-    let mut exporter = Exporter { client, selection, printer, has_skipped: false };
+    let mut exporter = Exporter { client, selection, printer, has_skipped: false, removed: 0 };
     let mut preceding = 0;
     // Partitions are listed in the order of their creation, to which `--after` refers.
     Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
@@ -81,6 +83,12 @@ pub(crate) fn export(
         exporter.page(selected).map(|()| true)
     })?;
     exporter.printer.end()?;
+    if exporter.removed > 0 {
+        warn(&format!(
+            "partitions that were removed from the queue before they were read: {}",
+            exporter.removed
+        ));
+    }
     // This count ignores --before, so it would be too high.
     exporter.has_skipped |= selection.before.is_none() && selection.report_passed(preceding) > 0;
     match inventory::left_behind(client, &selection.queue) {
@@ -171,10 +179,18 @@ impl Exporter<'_> {
                     }
                     entry => entry?,
                 };
-            let is_gone = |entry: &fetch::Entry| {
-                entry.high_watermark <= partition.next || (entry.records.is_empty() && entry.error.is_none())
-            };
-            let Some(entry) = entry.filter(|entry| !is_gone(entry)) else {
+            // Only a removal lowers the end of a partition. A deleted queue has an error of its own.
+            let is_gone = |entry: &fetch::Entry| entry.high_watermark <= partition.next;
+            if entry
+                .as_ref()
+                .is_some_and(|it| is_gone(it) && it.error.as_deref() != Some("UNKNOWN_TOPIC_OR_PARTITION"))
+            {
+                self.removed += 1;
+                return Ok(());
+            }
+            let Some(entry) =
+                entry.filter(|it| !is_gone(it) && (!it.records.is_empty() || it.error.is_some()))
+            else {
                 return Err(Failure::Plain(format!(
                     "partition {:?} has no message at offset {} any more, so the output is incomplete",
                     partition.name, partition.next

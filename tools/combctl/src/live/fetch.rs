@@ -41,7 +41,7 @@ pub(crate) struct Record {
     pub(super) message_id: Option<String>,
     original_transaction_id: Option<String>,
     producer_sub: Option<String>,
-    pub(super) ts: String,
+    pub(crate) ts: String,
     #[serde(default)]
     pub(super) headers: Headers,
     pub(crate) payload: Box<RawValue>,
@@ -84,23 +84,56 @@ pub(crate) fn read<'a>(
     Ok(entries)
 }
 
+/// The message at each queue, partition and offset, if there is a readable one.
+pub(crate) fn one_each(
+    client: &Client,
+    places: &[(&str, &str, u64)],
+) -> Result<Vec<Option<Record>>, Failure> {
+    let mut found = Vec::with_capacity(places.len());
+    while let rest @ [_, ..] = &places[found.len()..] {
+        let entries = read(client, rest.iter().take(ENTRIES_MAX).copied(), 1)?;
+        if entries.is_empty() {
+            return Err(Failure::Plain("the daemon's response to a read has no entries".into()));
+        }
+        for (index, (entry, (.., offset))) in entries.into_iter().zip(rest).enumerate() {
+            // The response was full.
+            if index > 0
+                && entry.records.is_empty()
+                && entry.error.is_none()
+                && *offset < entry.high_watermark
+            {
+                break;
+            }
+            found.push(entry.records.into_iter().next().filter(|record| record.offset == *offset));
+        }
+    }
+    Ok(found)
+}
+
 /// A message that was found by its transaction id.
 #[derive(Deserialize)]
 pub(crate) struct Message {
     pub(crate) id: Option<String>,
     pub(crate) partition: String,
     offset: u64,
+    #[serde(rename = "createdAt")]
+    pub(crate) created_at: String,
     pub(crate) payload: Box<RawValue>,
 }
 
-/// The messages of a queue that have this transaction id.
-pub(crate) fn with_id(client: &Client, queue: &str, transaction_id: &str) -> Result<Vec<Message>, Failure> {
+/// The messages of a queue, or of one partition, that have this transaction id.
+pub(crate) fn with_id(
+    client: &Client,
+    queue: &str,
+    partition: Option<&str>,
+    transaction_id: &str,
+) -> Result<Vec<Message>, Failure> {
     #[derive(Deserialize)]
     struct Found {
         messages: Vec<Message>,
     }
     let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
-    Ok(client.get::<Found>(&route)?.messages)
+    Ok(client.get::<Found>(&route.optional("partition", &partition))?.messages)
 }
 
 /// The payload of the message with this transaction id and offset, if it is in an automatic partition.
@@ -110,7 +143,7 @@ pub(crate) fn routed_payload(
     transaction_id: &str,
     offset: u64,
 ) -> Result<Option<Box<RawValue>>, Failure> {
-    Ok(with_id(client, queue, transaction_id)?
+    Ok(with_id(client, queue, None, transaction_id)?
         .into_iter()
         .find(|it| it.offset == offset && it.partition.starts_with(DEFAULT_PARTITION))
         .map(|it| it.payload))

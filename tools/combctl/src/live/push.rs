@@ -17,12 +17,13 @@ use super::deployment::spread::{self, Counts, Stored};
 use super::input::{self, name};
 use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
-use super::{Client, Route, Session, deployment, timers};
+use super::{Client, Route, Session, deployment, fetch, timers};
 use crate::conflicts::is_same_json;
 use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
 use crate::output::warn;
+use crate::pending_timers;
 use crate::progress::Progress;
 
 /// Maximum size of a request with more than one message, until the daemon rejects one as too large.
@@ -57,7 +58,8 @@ pub(crate) struct Push {
     /// Transaction id of a single message, for deduplication.
     #[arg(long, alias = "id", value_name = "ID", value_parser = name)]
     transaction_id: Option<String>,
-    /// Take each transaction id from this payload field: a name or a JSON pointer.
+    /// Take each transaction id from this payload field: a name or a JSON pointer. The exit status is 1 if the queue
+    /// has one of the ids with another payload.
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["transaction_id", "text"], value_parser = name)]
     id_field: Option<String>,
     #[command(flatten)]
@@ -95,6 +97,9 @@ struct Message {
 struct Tally {
     sent: usize,
     duplicates: u64,
+    /// The duplicates whose id is stored with another payload, and the first of these ids.
+    conflicts: u64,
+    first_conflict: Option<String>,
     partitions: BTreeSet<String>,
     last: Value,
 }
@@ -149,7 +154,7 @@ impl Push {
                 (_, Some(option)) => failure.note(format!("{stored}, so resume with --skip {skip} {option}")),
             });
         }
-        let Tally { sent, duplicates, partitions, last } = tally;
+        let Tally { sent, duplicates, conflicts, first_conflict, partitions, last } = tally;
         let stored = sent as u64 - duplicates;
         let place = match partitions.first().filter(|_| partitions.len() == 1) {
             // `autoPartitions` chooses the partition when the timer fires.
@@ -176,7 +181,44 @@ impl Push {
             session.output,
             &json!({"stored": stored, "duplicates": duplicates, "last": last}),
             &[text],
-        )
+        )?;
+        if let Some(id) = first_conflict {
+            warn(&format!(
+                "skipped messages whose id the queue has with other contents: {conflicts}, the first of them {id:?}; to store \
+                 them, choose a unique --id-field"
+            ));
+        }
+        Ok(conflicts == 0)
+    }
+
+    /// The duplicates of a response whose id is known to have another payload.
+    fn conflicts<'a>(
+        &self,
+        client: &Client,
+        results: &[Value],
+        messages: &[&'a Message],
+    ) -> Vec<&'a Message> {
+        let sent = results.iter().zip(messages.iter().copied());
+        let duplicates = sent.filter(|(result, _)| result["status"] == "duplicate");
+        // A delayed message that is still pending has no offset.
+        let (pending, stored): (Vec<_>, Vec<_>) =
+            duplicates.partition(|(result, _)| result["deliverAt"].is_string());
+        let places: Vec<_> = stored
+            .iter()
+            .map(|(result, message)| {
+                let partition = result["partition"].as_str().unwrap_or(&message.partition);
+                (&*self.queue, partition, print::number(&result["offset"]))
+            })
+            .collect();
+        let records = fetch::one_each(client, &places).unwrap_or_default();
+        let stored = stored.iter().zip(records).filter_map(|((_, message), record)| {
+            let record = record.filter(|record| record.transaction_id == message.id)?;
+            (!is_same_json(record.payload.get(), &message.payload)).then_some(*message)
+        });
+        let pending = pending.iter().filter(|(result, message)| {
+            pending_timers::differs(client, &self.queue, print::text(&result["timerKey"]), &message.payload)
+        });
+        stored.chain(pending.map(|(_, message)| *message)).collect()
     }
 
     fn is_delayed(&self) -> bool {
@@ -242,6 +284,12 @@ impl Push {
                     .partitions
                     .insert(result["partition"].as_str().unwrap_or(&message.partition).to_owned());
                 result["warning"].as_str().into_iter().for_each(warn);
+            }
+            if self.id_field.is_some() {
+                for message in self.conflicts(&client.shard(shard), rows(&response), messages) {
+                    tally.conflicts += 1;
+                    tally.first_conflict.get_or_insert_with(|| message.id.clone());
+                }
             }
             tally.last = rows(&response).last().cloned().unwrap_or_default();
             tally.sent += batch.len();

@@ -207,14 +207,15 @@ async fn a_replay_goes_no_faster_than_it_may() {
     assert_eq!(to.partition("one").ids().await, ["one-0", "one-1", "one-2", "one-3"]);
 }
 
-/// Takes one push, and answers it with this or nothing. Returns its body. A request without a body gets 404.
+/// Takes one push, and answers it with this or nothing. Returns its body. Other requests get 404.
 fn answer(listener: &TcpListener, answer: Option<(&str, &str)>) -> String {
     let (mut stream, _) = listener.accept().unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
-    let mut length = 0;
+    let (mut length, mut is_push) = (0, false);
     loop {
         let mut line = String::new();
         reader.read_line(&mut line).unwrap();
+        is_push |= line.starts_with("POST /api/v1/push");
         if let Some(bytes) = line.to_lowercase().strip_prefix("content-length:") {
             length = bytes.trim().parse().unwrap();
         }
@@ -222,14 +223,14 @@ fn answer(listener: &TcpListener, answer: Option<(&str, &str)>) -> String {
             break;
         }
     }
-    if length == 0 {
+    let mut body = vec![0; length];
+    reader.read_exact(&mut body).unwrap();
+    if !is_push {
         stream
             .write_all(b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
             .unwrap();
         return self::answer(listener, answer);
     }
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body).unwrap();
     if let Some((status, text)) = answer {
         let head =
             format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", text.len());

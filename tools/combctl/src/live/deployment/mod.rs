@@ -401,7 +401,7 @@ fn union(lists: &[&[u8]]) -> Vec<u8> {
 }
 
 /// `shard 1`, `shards 0, 2`.
-pub(super) fn named(shards: &[u8]) -> String {
+pub(crate) fn named(shards: &[u8]) -> String {
     let numbers: Vec<_> = shards.iter().map(u8::to_string).collect();
     format!("shard{} {}", if shards.len() == 1 { "" } else { "s" }, numbers.join(", "))
 }

@@ -10,6 +10,7 @@ mod dispatch;
 mod memory;
 mod messages;
 mod migrate;
+mod moves;
 mod operations;
 pub(crate) mod problems;
 mod schedules;

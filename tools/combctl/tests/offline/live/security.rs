@@ -123,3 +123,17 @@ fn missing_credentials_are_named() {
         assert!(said.error.contains(message), "{line}: {said:?}");
     }
 }
+
+#[test]
+fn a_replay_names_the_groups_that_its_token_cannot_create() {
+    let cli = Secured::start();
+    let source = testkit::lane::Lane::on(Daemon::start(testkit::SMALL_FILES).into(), "moved");
+    let from = super::Cli::of(&source);
+    for line in ["push Q 1", "pop Q -g billing --start all"] {
+        from.text(line);
+    }
+    let replay = format!("--data {} replay {}", source.api.daemon.data().display(), source.queue);
+    let error = cli.run(&cli.token("--role write-only"), &replay, 1).error;
+    assert!(error.contains("\"billing\"") && error.contains("could not be checked or created"), "{error}");
+    assert!(cli.run(&cli.token("--role read-write"), &replay, 0).error.contains("was created"));
+}

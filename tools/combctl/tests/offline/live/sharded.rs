@@ -353,3 +353,27 @@ async fn a_receipt_finds_the_shard_of_its_message() {
     assert_eq!(cli.feed("ack", &popped, 0).out.matches(": completed\n").count(), PARTITIONS);
     assert_eq!(cli.json("queues show orders")["totals"]["completed"], PARTITIONS);
 }
+
+#[tokio::test]
+async fn a_replay_into_shards_copies_groups_and_valid_timers_and_one_shard_is_named_as_a_part() {
+    let (cli, lanes) = deploy().await;
+    let source =
+        Lane { queue: "orders".to_owned(), ..Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "unused") };
+    let from = Cli::of(&source);
+    from.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    for partition in 0..PARTITIONS {
+        let reader = source.partition(&format!("{partition}p")).group("billing");
+        reader.complete(&reader.pop(1).await).await;
+    }
+    from.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    from.feed("push orders --partition-field p --delay 1h", payloads(PARTITIONS), 0);
+    from.text("timers schedule orders elsewhere 1 --in 1h -p 3p");
+    let replay = format!("--data {} replay orders", source.api.daemon.data().display());
+    cli.fails(&replay, 1, "the key \"elsewhere\" is not copied");
+    assert_eq!(cli.rows("timers list orders").len(), PARTITIONS);
+    let lags = shares(&cli, "groups list", "/0/totalLag").map(|lag| lag.as_u64().unwrap());
+    assert!(lags[0] > 0 && lags[1] > 0 && lags[0] + lags[1] == PARTITIONS as u64, "{lags:?}");
+
+    let part = ctl(&lanes[0].api.daemon.data(), &["export", "orders"]);
+    assert!(part.status == 0 && part.error.contains("from the data of shard 1"), "{part:?}");
+}

@@ -1,0 +1,413 @@
+//! Creates the consumer groups of a replayed queue in the target, so that none skips a message that it had not finished.
+//!
+//! This runs after the messages are stored, and depends on nothing that an interrupted run knew. A group that the target
+//! has is never changed. Only a replay of a whole queue under its own name is a move, in which a new group also passes
+//! the messages that it had finished; any other replay is meant to deliver its messages again.
+//!
+//! A cursor is set only if the target's partition begins with the copies. That is the case if the first and the last
+//! finished message are at the offsets that they would have in an empty partition.
+
+use std::sync::Arc;
+
+use comb::broker::state::State;
+use comb::format::delta::StartPolicy;
+use comb::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
+use comb::unstable::groups_of;
+use comb::unstable::tables::load_named;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::destination::{Destination, patiently};
+use crate::directory::Directory;
+use crate::export::{Selection, parse_time};
+use crate::failure::Failure;
+use crate::live::deployment::spread;
+use crate::live::{Client, Route, fetch};
+use crate::messages::Messages;
+use crate::output::warn;
+use crate::partitions::{BATCH, PartitionWalk};
+use crate::pending_timers::now;
+use crate::target_view::TargetView;
+
+struct Group {
+    name: Arc<str>,
+    /// `None` if it has only subscribed.
+    id: Option<GroupId>,
+    /// Its start time, unless it starts at the first message.
+    since: Option<WallTime>,
+    is_conflating: bool,
+    /// A cursor is not all of its progress: a contract can have parked messages, and a stream has state.
+    has_other_state: bool,
+    finished: u64,
+    unfinished: u64,
+    /// The target lacked it before the first message was sent.
+    was_absent: bool,
+    /// The finished messages that its new cursors have passed.
+    passed: u64,
+    outcome: Outcome,
+}
+
+enum Outcome {
+    Omitted,
+    Existed,
+    Created,
+    /// It exists in the target, and starts after copies that it had not finished.
+    Skips,
+    Failed(String),
+}
+
+/// What to find out about a group on one shard.
+#[derive(Clone, Copy)]
+enum Task {
+    SetCursors,
+    CheckStart(WallTime),
+}
+
+/// Two messages of a source partition, each with the offset that its copy should have.
+struct Probe {
+    group: usize,
+    task: Task,
+    partition: String,
+    ends: [(u64, String); 2],
+}
+
+pub(crate) struct GroupCopy<'a> {
+    selection: &'a Selection,
+    /// The target queue.
+    queue: &'a str,
+    is_move: bool,
+    began: WallTime,
+    groups: Vec<Group>,
+}
+
+fn registration(queue: &str, group: &str) -> Route {
+    Route::api(&["consumer-groups", group, "queues", queue, "register"])
+}
+
+/// The start of a group in one daemon or shard, if it is registered there. With `start`, it is afterwards.
+fn register(
+    client: &Client,
+    queue: &str,
+    group: &str,
+    start: Option<&str>,
+) -> Result<Option<String>, Failure> {
+    let response: Value = patiently(|| client.query(&registration(queue, group), &json!({"start": start})))?;
+    Ok(response.get("start").and_then(Value::as_str).map(str::to_owned))
+}
+
+fn shards(client: &Client, queue: &str) -> Result<Vec<u8>, Failure> {
+    Ok(patiently(|| client.discover())?.map_or(vec![0], |map| map.shards_of(queue).to_vec()))
+}
+
+/// The offset from which a group's next pop in the source would read.
+fn cursor(
+    messages: &mut Messages,
+    state: &mut State,
+    id: PartitionId,
+    group: &Group,
+) -> Result<Offset, Failure> {
+    let Some(partition) = state.partitions.get(&id) else { return Ok(Offset(0)) };
+    let start = partition.start;
+    let next = match (group.id, group.since) {
+        (Some(group), _) => messages.cursor(state, id, group)?.map(|cursor| cursor.next),
+        (None, Some(since)) => Some(messages.first_since(state, partition, since)?.start),
+        (None, None) => None,
+    };
+    Ok(next.map_or(start, |next| next.max(start)))
+}
+
+/// The transaction id of a source message, if it is readable.
+fn id_at(
+    messages: &mut Messages,
+    state: &mut State,
+    partition: PartitionId,
+    offset: Offset,
+) -> Option<String> {
+    let (run, mut id) = (messages.run(state, partition, offset).ok()??, None);
+    messages
+        .read(partition, &run, (offset, offset), |_, entry| id = Some(entry.transaction_id.to_string()))
+        .ok()?;
+    id
+}
+
+impl<'a> GroupCopy<'a> {
+    /// Call it before the first message is sent.
+    pub(crate) fn new(state: &State, selection: &'a Selection, queue: &'a str, target: &Destination) -> Self {
+        let (is_whole, is_renamed) = (selection.is_whole_queue(), queue != selection.queue);
+        // A part of a queue that goes to another one is read by other workers.
+        let source = state.queue_named(&selection.queue).filter(|_| is_whole || !is_renamed);
+        let group = |(name, start): (Arc<str>, StartPolicy)| {
+            let id = source.and_then(|queue| queue.groups.get(&name)).copied();
+            let is_absent = |client: &Client| {
+                let shard =
+                    client.discover().ok()?.map_or(Some(0), |map| map.shards_of(queue).first().copied())?;
+                let response: Value =
+                    client.shard(shard).query(&registration(queue, &name), &json!({})).ok()?;
+                response.get("start").map(Value::is_null)
+            };
+            Group {
+                since: if let StartPolicy::From(time) = start { Some(time) } else { None },
+                is_conflating: id.and_then(|id| state.groups.get(&id)).is_some_and(|it| it.conflating),
+                has_other_state: id.is_some_and(|id| state.ledger.contract(id).is_some())
+                    || name.starts_with("streams."),
+                finished: 0,
+                unfinished: 0,
+                was_absent: target.client().and_then(is_absent).unwrap_or(false),
+                passed: 0,
+                outcome: Outcome::Omitted,
+                name,
+                id,
+            }
+        };
+        let mut groups: Vec<_> = source.into_iter().flat_map(|it| groups_of(state, it)).map(group).collect();
+        groups.sort_by(|a, b| a.name.cmp(&b.name));
+        GroupCopy { selection, queue, is_move: is_whole && !is_renamed, began: now(), groups }
+    }
+
+    /// Creates the groups, and names what differs. Returns false if one would skip messages, or could not be created.
+    pub(crate) fn finish(
+        &mut self,
+        directory: &mut Directory,
+        target: &Destination,
+        view: &TargetView,
+    ) -> Result<bool, Failure> {
+        if self.groups.is_empty() {
+            return Ok(true);
+        }
+        let (mut messages, state) = (directory.messages(), &mut directory.state);
+        let mut walk = self.walk(state)?;
+        while let Some(id) = walk.next(state)? {
+            let Some((start, end)) = state.partitions.get(&id).map(|it| (it.start, it.next)) else {
+                continue;
+            };
+            for group in &mut self.groups {
+                let next = cursor(&mut messages, state, id, group)?;
+                group.finished += next.0.saturating_sub(start.0);
+                group.unfinished += end.0.saturating_sub(next.0);
+            }
+        }
+        match target {
+            Destination::Running(client) => {
+                for shard in shards(client, self.queue)? {
+                    let tasks = self.register_all(client, shard);
+                    self.run_tasks((client, shard), &tasks, &mut messages, state)?;
+                }
+            }
+            Destination::Offline(inside) => {
+                for group in &mut self.groups {
+                    if view.has_offline_group(self.queue, &group.name) {
+                        group.outcome = Outcome::Existed;
+                    } else if group.needs_creation(false) {
+                        let created = inside.register(self.queue, &group.name, group.since);
+                        group.note(created.map(|()| Outcome::Created));
+                    }
+                }
+            }
+        }
+        Ok(self.groups.iter().filter(|group| !group.report(self.queue)).count() == 0)
+    }
+
+    /// How many of the groups are in the target as they were in the source.
+    pub(crate) fn copied(&self) -> u64 {
+        let is_copied = |it: &&Group| matches!(it.outcome, Outcome::Created) && it.passed == it.finished;
+        self.groups.iter().filter(is_copied).count() as u64
+    }
+
+    fn walk(&self, state: &mut State) -> Result<PartitionWalk, Failure> {
+        let Selection { queue, partition, .. } = self.selection;
+        let only = partition.as_ref().map(|name| load_named(state, queue, name)).transpose()?.flatten();
+        let queue = state.queue_named(queue).map(|queue| queue.id).unwrap_or_default();
+        Ok(only.map_or(PartitionWalk::new(queue), |id| PartitionWalk::between(queue, id, id)))
+    }
+
+    /// All groups are registered before any cursor moves, because retention removes what all groups have finished.
+    fn register_all(&mut self, client: &Client, shard: u8) -> Vec<(usize, Task)> {
+        let (queue, own, mut tasks) = (self.queue, client.shard(shard), Vec::new());
+        for (index, group) in self.groups.iter_mut().enumerate() {
+            let sets_cursors = self.is_move && !group.has_other_state;
+            let outcome = match register(&own, queue, &group.name, None) {
+                Ok(Some(start)) => {
+                    // With the same start, it is the source's group in a restored directory.
+                    let time =
+                        parse_time(&start).filter(|time| group.unfinished > 0 && Some(*time) != group.since);
+                    // A worker that was already waiting for the queue has an earlier start.
+                    let is_late = group.was_absent && time > Some(self.began);
+                    tasks.extend(time.filter(|_| !is_late).map(|time| (index, Task::CheckStart(time))));
+                    Ok(if is_late { Outcome::Skips } else { Outcome::Existed })
+                }
+                Ok(None) if group.needs_creation(sets_cursors) => {
+                    let since = group.since.filter(|_| !self.is_move);
+                    let start = since.map_or("all".to_owned(), comb::http::wire_time);
+                    let stored = spread::configure(client, queue, true)
+                        .and_then(|()| register(&own, queue, &group.name, Some(&start)));
+                    stored.map(|stored| {
+                        if since.is_none() && stored.as_deref() != Some("all") {
+                            return Outcome::Skips;
+                        }
+                        tasks.extend(
+                            (sets_cursors && group.finished > 0).then_some((index, Task::SetCursors)),
+                        );
+                        Outcome::Created
+                    })
+                }
+                Ok(None) => continue,
+                // The built-in group starts at the first message anyway.
+                Err(_) if group.unfinished == 0 || *group.name == *QUEUE_MODE_GROUP => continue,
+                Err(failure) => Err(failure),
+            };
+            group.note(outcome);
+        }
+        tasks
+    }
+
+    fn run_tasks(
+        &mut self,
+        (client, shard): (&Client, u8),
+        tasks: &[(usize, Task)],
+        messages: &mut Messages,
+        state: &mut State,
+    ) -> Result<(), Failure> {
+        let (mut walk, map, mut probes) = (self.walk(state)?, client.map(), Vec::new());
+        while !tasks.is_empty()
+            && let Some(id) = walk.next(state)?
+        {
+            let Some(it) = state.partitions.get(&id) else { continue };
+            let (partition, start, end) = (it.name.to_string(), it.start, it.next);
+            for &(index, task) in tasks {
+                let Some(group) = self.groups.get(index) else { continue };
+                let next = cursor(messages, state, id, group)?;
+                let offsets = match task {
+                    Task::SetCursors if next > start => [start, Offset(next.0 - 1)],
+                    Task::CheckStart(_) if next < end => [next, next],
+                    _ => continue,
+                };
+                let [Some(first), Some(last)] =
+                    offsets.map(|offset| Some((offset.0 - start.0, id_at(messages, state, id, offset)?)))
+                else {
+                    continue;
+                };
+                if map
+                    .as_ref()
+                    .is_none_or(|map| map.owner_of_message(self.queue, &partition, &last.1) == shard)
+                {
+                    probes.push(Probe {
+                        group: index,
+                        task,
+                        partition: partition.clone(),
+                        ends: [first, last],
+                    });
+                }
+            }
+            if probes.len() >= BATCH {
+                self.settle(&client.shard(shard), map.is_some(), &std::mem::take(&mut probes));
+            }
+        }
+        self.settle(&client.shard(shard), map.is_some(), &probes);
+        Ok(())
+    }
+
+    fn settle(&mut self, client: &Client, is_shard: bool, probes: &[Probe]) {
+        if let Err(failure) = self.try_settle(client, is_shard, probes) {
+            for probe in probes.iter().filter(|probe| matches!(probe.task, Task::SetCursors)) {
+                if let Some(group) = self.groups.get_mut(probe.group) {
+                    group.outcome = Outcome::Failed(format!(
+                        "was created, but not all its cursors ({failure}), so it gets finished messages again; delete it \
+                         there and repeat this"
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Compares the probes with the target, and sets the cursors of those that match.
+    fn try_settle(&mut self, client: &Client, is_shard: bool, probes: &[Probe]) -> Result<(), Failure> {
+        let queue = self.queue;
+        let places: Vec<_> =
+            probes.iter().flat_map(|it| it.ends.iter().map(|end| (queue, &*it.partition, end.0))).collect();
+        let (records, mut positions) = (patiently(|| fetch::one_each(client, &places))?, Vec::new());
+        for (probe, records) in probes.iter().zip(records.chunks(2)) {
+            let found = records.iter().zip(&probe.ends);
+            let copies: Vec<_> = found
+                .filter_map(|(record, end)| record.as_ref().filter(|it| it.transaction_id == end.1))
+                .collect();
+            let ([copy, _], Some(group)) = (copies.as_slice(), self.groups.get_mut(probe.group)) else {
+                continue;
+            };
+            match probe.task {
+                Task::CheckStart(start) if parse_time(&copy.ts) < Some(start) => {
+                    group.outcome = Outcome::Skips
+                }
+                Task::CheckStart(_) => {}
+                Task::SetCursors => {
+                    let (partition, offset) = (&probe.partition, probe.ends[1].0 + 1);
+                    positions.push(
+                        json!({"queue": queue, "consumerGroup": &*group.name, "partition": partition, "offset": offset}),
+                    );
+                    group.passed += offset;
+                }
+            }
+        }
+        if positions.is_empty() {
+            return Ok(());
+        }
+        let mut request = json!({"positions": positions});
+        if is_shard {
+            crate::inspect::add(&mut request, "shardLocal", true.into());
+        }
+        let response = patiently(|| client.change(Method::POST, &Route::api(&["transaction"]), &request))?;
+        match response.get("error").and_then(Value::as_str) {
+            Some(error) => Err(Failure::Plain(error.to_owned())),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Group {
+    /// Whether to create it in a target that lacks it. Without cursors, it would only repeat what it had finished.
+    fn needs_creation(&mut self, sets_cursors: bool) -> bool {
+        if self.is_conflating && self.unfinished > 0 {
+            self.note(Err(Failure::Plain("only a pop with conflation=true can create it".into())));
+        }
+        !self.is_conflating && (sets_cursors || self.unfinished > 0)
+    }
+
+    /// Records the outcome on one shard. A problem on another one stays.
+    fn note(&mut self, outcome: Result<Outcome, Failure>) {
+        if !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_)) {
+            self.outcome = outcome.unwrap_or_else(|failure| {
+                Outcome::Failed(format!(
+                    "could not be checked or created ({failure}); if it is new there, it skips the copies unless its first \
+                     pop has subscriptionMode=all"
+                ))
+            });
+        }
+    }
+
+    /// Says what became of it, and returns whether that is acceptable.
+    fn report(&self, queue: &str) -> bool {
+        let repeated = self.finished.saturating_sub(self.passed);
+        let text = match &self.outcome {
+            Outcome::Omitted => return true,
+            Outcome::Existed if repeated == 0 => return true,
+            Outcome::Existed => {
+                format!(
+                    "keeps its cursors, so it can get messages that it had finished in the source (up to {repeated})"
+                )
+            }
+            Outcome::Created if repeated == 0 => {
+                "was created, and gets the messages that it had not finished".into()
+            }
+            Outcome::Created => {
+                format!("was created, and also gets messages that it had finished (up to {repeated})")
+            }
+            Outcome::Skips => {
+                "started after messages were copied, and skips some that it had not finished; unless you \
+                               have moved it since, use `combctl groups seek`"
+                    .into()
+            }
+            Outcome::Failed(text) => text.clone(),
+        };
+        warn(&format!("group {:?} of the target's queue {queue:?} {text}", self.name));
+        !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_))
+    }
+}

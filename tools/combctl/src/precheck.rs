@@ -1,0 +1,183 @@
+//! Finds the messages that an import or replay must not send, because the target would store them twice or lose a timer.
+//!
+//! The target recognizes an earlier copy only within its deduplication window, so older copies are looked up by their
+//! transaction id. To save requests, this looks up only the first message of each batch until it finds one. Earlier
+//! copies are the first messages of their partitions, so from then on it looks up the message after each copy, and the
+//! first of each partition.
+
+use std::collections::{BTreeMap, HashMap};
+
+use comb::types::{DEFAULT_PARTITION, WallTime};
+
+use crate::destination::{Item, Rejection, patiently};
+use crate::export::parse_time;
+use crate::failure::Failure;
+use crate::output::warn;
+use crate::pending_timers::{PUSH_PREFIX, now};
+use crate::target_view::{TargetQueue, TargetTimer, TargetView};
+
+/// A copy that leaves the window sooner than this is not left to the target's deduplication.
+const MARGIN_SECONDS: u64 = 120;
+
+pub(crate) enum Decision {
+    Send,
+    AlreadyCopied,
+    /// Storing it would remove the pending timer with this key, or make it a duplicate.
+    EndsTimer(String),
+}
+
+struct Known {
+    queue: TargetQueue,
+    /// The pending timers by transaction id. They fit into the target's `timers.memory_bytes`.
+    timers: HashMap<String, Vec<TargetTimer>>,
+    has_exported_lines: bool,
+    was_spread: bool,
+}
+
+impl Known {
+    fn is_routed(&self, item: &Item) -> bool {
+        self.queue.has_auto_partitions && item.partition == DEFAULT_PARTITION && item.repeat_id.is_none()
+    }
+
+    fn window_end(&self, start: WallTime) -> u64 {
+        start.0 + self.queue.window_seconds * 1_000_000
+    }
+
+    /// The timer that would store nothing after this item.
+    fn timer_for(&self, item: &Item) -> Option<&TargetTimer> {
+        self.timers.get(&item.transaction_id)?.iter().find(|timer| {
+            let is_automatic = self.queue.has_auto_partitions
+                && timer.partition == DEFAULT_PARTITION
+                && item.partition.starts_with(DEFAULT_PARTITION);
+            let is_removed = timer.timer_key.starts_with(PUSH_PREFIX) && item.repeat_id.is_none();
+            let is_due = parse_time(&timer.deliver_at).is_none_or(|due| due.0 <= self.window_end(now()));
+            (timer.partition == item.partition || is_automatic) && (is_removed || is_due)
+        })
+    }
+}
+
+pub(crate) struct Precheck {
+    pub(crate) view: TargetView,
+    /// `None` if the queue cannot be read.
+    queues: BTreeMap<String, Option<Known>>,
+    /// The partition of the last message that was looked up, and whether it had a copy.
+    previous: (String, bool),
+    copies: u64,
+    has_failed: bool,
+}
+
+impl Precheck {
+    pub(crate) fn new(view: TargetView) -> Precheck {
+        Precheck {
+            view,
+            queues: BTreeMap::new(),
+            previous: (String::new(), false),
+            copies: 0,
+            has_failed: false,
+        }
+    }
+
+    fn note_failure(&mut self, failure: &Failure) {
+        if !std::mem::replace(&mut self.has_failed, true) {
+            warn(&format!(
+                "cannot read the target ({failure}), so a message is stored again if its earlier copy has left the \
+                 deduplication window, and replaces a delayed message with its id"
+            ));
+        }
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Known>, Failure> {
+        let Some(queue) = self.view.queue(name)? else { return Ok(None) };
+        let mut timers = HashMap::<_, Vec<_>>::new();
+        if queue.window_seconds > 0 {
+            for timer in self.view.timers(name)? {
+                timers.entry(timer.txn.clone()).or_default().push(timer);
+            }
+        }
+        Ok(Some(Known { queue, timers, has_exported_lines: false, was_spread: false }))
+    }
+
+    /// Reads a queue at its first use, and returns whether it has `autoPartitions`.
+    pub(crate) fn load(&mut self, queue: &str) -> Result<bool, Failure> {
+        if !self.queues.contains_key(queue) {
+            let known = match patiently(|| self.read(queue)) {
+                Ok(known) => known,
+                Err(Failure::Unavailable(cause)) => return Err(Failure::Plain(cause)),
+                Err(failure) => {
+                    self.note_failure(&failure);
+                    None
+                }
+            };
+            self.queues.insert(queue.to_owned(), known);
+        }
+        Ok(self.queues.get(queue).and_then(Option::as_ref).is_some_and(|it| it.queue.has_auto_partitions))
+    }
+
+    /// Call it for the messages in order, after `load`.
+    pub(crate) fn decide(&mut self, item: &Item, begins_batch: bool) -> Decision {
+        let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Decision::Send };
+        let is_routed = known.is_routed(item);
+        known.has_exported_lines |= item.created.is_some();
+        if is_routed && item.created.is_some() && !std::mem::replace(&mut known.was_spread, true) {
+            warn(&format!(
+                "queue {:?} has autoPartitions, so the messages of {DEFAULT_PARTITION:?} are spread and lose their order; to keep \
+                 it, set that option after the copy",
+                item.queue
+            ));
+        }
+        let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
+        let mut failure = None;
+        if known.queue.exists && !self.has_failed && (begins_batch || (self.copies > 0 && is_next)) {
+            let stored = patiently(|| self.view.copy_of(item, is_routed)).map_err(|it| failure = Some(it));
+            let is_old = |stored| known.window_end(stored) < now().0 + MARGIN_SECONDS * 1_000_000;
+            self.previous = (item.partition.clone(), stored.ok().flatten().is_some_and(is_old));
+            if self.previous.1 {
+                self.copies += 1;
+                return Decision::AlreadyCopied;
+            }
+        }
+        // A later message with the same payload is the timer's own, or has replaced it in the source too.
+        let ended = known.timer_for(item).filter(|timer| {
+            item.created <= parse_time(&timer.created_at) || self.view.timer_differs(&timer.timer_key, item)
+        });
+        let decision = ended.map_or(Decision::Send, |timer| Decision::EndsTimer(timer.timer_key.clone()));
+        if let Some(failure) = failure {
+            self.note_failure(&failure);
+        }
+        decision
+    }
+
+    /// Whether a request that failed has stored its exported items, if the target would not recognize them again.
+    pub(crate) fn has_stored(&mut self, items: &[Item]) -> Result<bool, Rejection> {
+        let mut found = 0;
+        for item in items {
+            let known = self.queues.get(&item.queue).and_then(Option::as_ref);
+            if let Some(known) = known.filter(|it| it.queue.window_seconds < MARGIN_SECONDS) {
+                match self.view.copy_of(item, known.is_routed(item)) {
+                    Err(Failure::Unavailable(cause)) => return Err(Rejection::Temporary(cause)),
+                    copy => found += usize::from(matches!(copy, Ok(Some(_)))),
+                }
+            }
+        }
+        if found == 0 || found == items.len() {
+            return Ok(found > 0);
+        }
+        Err(Rejection::Final("a request failed after some of its messages were stored".into()))
+    }
+
+    /// The queues that have received lines of an export.
+    pub(crate) fn copied_queues(&self) -> impl Iterator<Item = &str> {
+        let queues = self.queues.iter();
+        queues.filter(|(_, it)| it.as_ref().is_some_and(|it| it.has_exported_lines)).map(|(name, _)| &**name)
+    }
+
+    pub(crate) fn report(&self) {
+        if self.copies > 0 {
+            warn(&format!(
+                "messages that were skipped because an earlier run has copied them: {}; to deliver them again, use \
+                 `combctl groups seek`, or --into with another queue",
+                self.copies
+            ));
+        }
+    }
+}

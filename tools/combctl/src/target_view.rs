@@ -1,0 +1,186 @@
+//! Reads what the target of an import or replay already has.
+
+use comb::format::entry::Entry;
+use comb::format::id_hash;
+use comb::format::row::Space;
+use comb::format::timer::Timer;
+use comb::types::{DEFAULT_PARTITION, WallTime};
+use comb::unstable::tables::load_named;
+use comb::unstable::{has_auto_partitions, timer_prefix};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::conflicts::is_same_json;
+use crate::destination::Item;
+use crate::directory::Directory;
+use crate::export::parse_time;
+use crate::failure::Failure;
+use crate::live::{Client, Route, fetch};
+use crate::messages::Messages;
+use crate::{headers, keys, pending_timers};
+
+pub(crate) enum TargetView {
+    Running(Box<Client>),
+    /// An offline target as it was before this command opened it for writing.
+    Offline(Box<(Directory, Messages)>),
+    Empty,
+}
+
+pub(crate) struct TargetQueue {
+    pub(crate) exists: bool,
+    pub(crate) window_seconds: u64,
+    pub(crate) has_auto_partitions: bool,
+}
+
+/// A pending timer or delayed message.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TargetTimer {
+    pub(crate) timer_key: String,
+    pub(crate) txn: String,
+    pub(crate) partition: String,
+    pub(crate) created_at: String,
+    pub(crate) deliver_at: String,
+}
+
+/// Whether a stored payload is that of an item. An encrypted one cannot be compared, and passes.
+fn is_payload_of(item: &Item, stored: &[u8]) -> bool {
+    keys::encrypted_field(stored).is_some()
+        || is_same_json(&String::from_utf8_lossy(headers::split(stored).1), &item.payload)
+}
+
+impl TargetView {
+    pub(crate) fn offline(directory: Directory) -> TargetView {
+        let messages = directory.messages();
+        TargetView::Offline(Box::new((directory, messages)))
+    }
+
+    pub(crate) fn queue(&self, name: &str) -> Result<Option<TargetQueue>, Failure> {
+        Ok(match self {
+            TargetView::Running(client) => {
+                let preview: Value =
+                    client.query(&Route::api(&["configure", "preview"]), &json!({"queue": name}))?;
+                let window = preview.pointer("/options/dedupWindowSeconds").and_then(Value::as_u64);
+                let count = preview.pointer("/options/autoPartitions");
+                window.map(|window_seconds| TargetQueue {
+                    exists: preview.get("exists").is_some_and(|it| it == true),
+                    window_seconds,
+                    has_auto_partitions: count.is_some_and(|it| it == "each" || it.as_u64() > Some(0)),
+                })
+            }
+            TargetView::Offline(view) => {
+                let queue = view.0.state.queue_named(name);
+                let defaults = comb::types::QueueOptions::created_on_use();
+                Some(TargetQueue {
+                    exists: queue.is_some(),
+                    window_seconds: queue.map_or(&defaults, |it| &it.options).dedup_window_seconds.into(),
+                    has_auto_partitions: queue.is_some_and(|it| has_auto_partitions(&view.0.state, it)),
+                })
+            }
+            TargetView::Empty => None,
+        })
+    }
+
+    pub(crate) fn timers(&self, queue: &str) -> Result<Vec<TargetTimer>, Failure> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Page {
+            rows: Vec<TargetTimer>,
+            next_after: Option<String>,
+        }
+        let mut timers = Vec::new();
+        match self {
+            TargetView::Running(client) => {
+                let (route, mut after) = (Route::api(&["timers", queue]).with("limit", 1000), None);
+                loop {
+                    let page: Page = client.get(&route.optional("after", &after))?;
+                    timers.extend(page.rows);
+                    after = page.next_after;
+                    if after.is_none() {
+                        break;
+                    }
+                }
+            }
+            TargetView::Offline(view) => {
+                for row in view.0.state.rows(Space::Timers).scan(&timer_prefix(queue), None) {
+                    let timer = Timer::decode(row.key(), row.value())?;
+                    timers.push(TargetTimer {
+                        timer_key: timer.key.to_owned(),
+                        txn: Entry::decode(timer.entry)?.0.transaction_id.to_string(),
+                        partition: timer.partition.to_owned(),
+                        created_at: comb::http::wire_time(timer.created),
+                        deliver_at: comb::http::wire_time(timer.deliver_at),
+                    });
+                }
+            }
+            TargetView::Empty => {}
+        }
+        Ok(timers)
+    }
+
+    /// Whether the timer with this key is known to have another payload than the item.
+    pub(crate) fn timer_differs(&self, key: &str, item: &Item) -> bool {
+        match self {
+            TargetView::Running(client) => pending_timers::differs(client, &item.queue, key, &item.payload),
+            TargetView::Offline(view) => {
+                let key = [timer_prefix(&item.queue), key.into()].concat();
+                let row = view.0.state.rows(Space::Timers).scan(&key, None).next();
+                let timer = row.as_ref().and_then(|row| Timer::decode(row.key(), row.value()).ok());
+                let entry = timer.and_then(|timer| Entry::decode(timer.entry).ok());
+                entry.is_some_and(|(entry, _)| !is_payload_of(item, entry.payload))
+            }
+            TargetView::Empty => false,
+        }
+    }
+
+    /// When a copy of an exported item was stored: a later message with its transaction id and payload, and with its
+    /// message id if a copy keeps that. `is_routed`: it may be in any automatic partition.
+    pub(crate) fn copy_of(&mut self, item: &Item, is_routed: bool) -> Result<Option<WallTime>, Failure> {
+        let Some(created) = item.created else { return Ok(None) };
+        // A line has whole milliseconds, and the message itself is no copy.
+        let is_copy = |id: Option<&str>, stored: WallTime| {
+            stored.0 / 1000 > created.0 / 1000 && item.repeat_id.as_deref().is_none_or(|own| id == Some(own))
+        };
+        match self {
+            TargetView::Running(client) => {
+                let shard = client.map().map_or(0, |map| {
+                    map.owner_of_message(&item.queue, &item.partition, &item.transaction_id)
+                });
+                let only = Some(&*item.partition).filter(|_| !is_routed);
+                let found = fetch::with_id(&client.shard(shard), &item.queue, only, &item.transaction_id)?;
+                Ok(found.iter().find_map(|it| {
+                    let is_same = is_same_json(it.payload.get(), &item.payload)
+                        && (!is_routed || it.partition.starts_with(DEFAULT_PARTITION));
+                    parse_time(&it.created_at).filter(|stored| is_same && is_copy(it.id.as_deref(), *stored))
+                }))
+            }
+            TargetView::Offline(view) => {
+                let (directory, messages) = &mut **view;
+                let (hash, state) = (id_hash(directory.log(), &item.transaction_id), &mut directory.state);
+                comb::unstable::tables::release_partitions(state);
+                let Some(id) = load_named(state, &item.queue, &item.partition)? else {
+                    return Ok(None);
+                };
+                let start = state.partitions.get(&id).map(|it| it.start).unwrap_or_default();
+                for hit in messages.find(state, id, hash)?.iter().filter(|hit| hit.offset >= start) {
+                    let Some(run) = messages.run(state, id, hit.offset)? else { continue };
+                    let mut is_same = false;
+                    messages.read(id, &run, (hit.offset, hit.offset), |_, entry| {
+                        is_same = is_payload_of(item, entry.payload);
+                    })?;
+                    if is_same && is_copy(Some(&hit.id.text()), run.created) {
+                        return Ok(Some(run.created));
+                    }
+                }
+                Ok(None)
+            }
+            TargetView::Empty => Ok(None),
+        }
+    }
+
+    /// Whether an offline target has this group.
+    pub(crate) fn has_offline_group(&self, queue: &str, group: &str) -> bool {
+        let TargetView::Offline(view) = self else { return false };
+        view.0.state.queue_named(queue).is_some_and(|queue| queue.groups.contains_key(group))
+    }
+}

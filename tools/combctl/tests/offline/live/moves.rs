@@ -1,0 +1,245 @@
+//! A copy of a queue neither loses nor repeats work in its target.
+
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::json;
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+use crate::ctl::{Said, ctl};
+use crate::setups::{lane_on, target};
+
+fn fresh() -> (Lane, Cli) {
+    let lane = Lane { queue: "q".to_owned(), ..Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "unused") };
+    let cli = Cli::of(&lane);
+    (lane, cli)
+}
+
+fn replay(source: &Lane, target: &Cli, flags: &str, status: i32) -> Said {
+    target.feed(&format!("--data {} replay q{flags}", source.api.daemon.data().display()), "", status)
+}
+
+/// The ids that a pop with the default start gets.
+async fn popped(lane: &Lane, group: &str) -> Vec<String> {
+    let path = format!("/api/v1/pop/queue/{}?consumerGroup={group}&batch=100&partitions=9", lane.queue);
+    let response = lane.api.get(&path).await;
+    if response.status == 204 {
+        return Vec::new();
+    }
+    let messages = response.json()["messages"].as_array().unwrap().clone();
+    let mut ids: Vec<_> =
+        messages.iter().map(|it| it["transactionId"].as_str().unwrap().to_owned()).collect();
+    ids.sort();
+    ids
+}
+
+/// `billing` has finished `a0` and `b0`, and `late` has started after those.
+async fn half_consumed() -> Lane {
+    let (source, _) = fresh();
+    for (partition, id) in [("a", "a0"), ("b", "b0")] {
+        let reader = source.partition(partition).group("billing");
+        reader.push(&[id]).await;
+        reader.complete(&reader.pop(1).await).await;
+    }
+    assert!(popped(&source, "late").await.is_empty());
+    source.partition("a").push(&["a1", "a2"]).await;
+    source
+}
+
+#[tokio::test]
+async fn a_moved_group_gets_what_it_had_not_finished() {
+    let (source, (moved, cli)) = (half_consumed().await, fresh());
+    // An interrupted run has stored the first message.
+    cli.feed("import -", Cli::of(&source).text("export q --partition a --offsets 0"), 0);
+    assert!(!replay(&source, &cli, "", 0).error.contains("consumer group"));
+    for group in ["billing", "late"] {
+        assert_eq!(popped(&moved, group).await, ["a1", "a2"], "{group}");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_that_is_no_move_creates_groups_at_its_first_message() {
+    let (source, (copy, cli)) = (half_consumed().await, fresh());
+    assert!(replay(&source, &cli, " --into other", 0).error.contains("had finished (up to 2)"));
+    let all = ["a0", "a1", "a2", "b0"];
+    assert_eq!(popped(&Lane { queue: "other".to_owned(), ..copy }, "late").await, all);
+    replay(&source, &cli, " --into part --offsets 1", 0);
+    assert!(cli.rows("groups list").iter().all(|group| group["queueName"] == "other"));
+
+    let (_home, path) = target();
+    replay(&source, &cli, &format!(" --to-data {}", path.display()), 0);
+    assert_eq!(popped(&lane_on(Daemon::start_on(&path, SMALL_FILES), &source), "late").await, all);
+}
+
+#[tokio::test]
+async fn a_replay_moves_no_existing_group_and_passes_no_other_message() {
+    let (source, (copy, cli)) = (half_consumed().await, fresh());
+    copy.partition("a").push(&["own"]).await;
+    let register = "/api/v1/consumer-groups/late/queues/q/register";
+    assert_eq!(copy.api.post(register, &json!({"start": "all"})).await.status, 200);
+    assert!(replay(&source, &cli, "", 0).error.contains("keeps its cursors"));
+    assert_eq!(popped(&copy, "late").await, ["a0", "a1", "a2", "b0", "own"]);
+    assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "own"]);
+}
+
+#[tokio::test]
+async fn a_group_that_would_skip_copies_fails_the_replay() {
+    let (source, (copy, cli)) = (half_consumed().await, fresh());
+    let imported = cli.feed("import -", Cli::of(&source).text("export q"), 0);
+    assert!(imported.error.contains("subscriptionMode=all"), "{imported:?}");
+    assert!(popped(&copy, "billing").await.is_empty());
+    source.partition("a").group("prices").pop_with(&[("conflation", "true")]).await;
+    let error = replay(&source, &cli, "", 1).error;
+    let line = |group: &str| error.lines().find(|line| line.contains(group)).unwrap();
+    assert!(line("billing").contains("skips some") && line("prices").contains("conflation=true"), "{error}");
+}
+
+#[tokio::test]
+async fn a_worker_that_waits_for_the_queue_is_not_taken_for_a_late_one() {
+    let (source, (copy, cli)) = (half_consumed().await, fresh());
+    let pop = "/api/v1/pop/queue/q/partition/a?consumerGroup=billing";
+    assert_eq!(copy.api.get(pop).await.status, 204);
+    let data = source.api.daemon.data();
+    let mut command = cli.command(&format!("--data {} replay q --rate 4 --batch 1", data.display()));
+    let mut running = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    testkit::wait::until(async || copy.api.get(pop).await.status == 200).await;
+    assert_eq!(running.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn an_imported_message_does_not_cancel_a_delayed_one() {
+    let ((_, source), (lane, cli)) = (fresh(), fresh());
+    source.text("push q 1 --id old");
+    for id in ["old", "fired", "other"] {
+        cli.text(&format!("push q 1 --id {id} --delay 1h"));
+    }
+    source.text("push q 1 --id fired");
+    source.text("push q 2 --id other");
+    let lines = source.text("export q");
+    let said = cli.feed("import - --json", &lines, 1);
+    assert_eq!(said.json(), json!({"stored": 1, "duplicates": 0, "conflicts": 2}));
+    assert!(said.error.contains("push:old:") && said.error.contains("push:other:"), "{said:?}");
+    lane.api.daemon.kill();
+    let offline = format!("import - --json --to-data {}", lane.api.daemon.data().display());
+    assert_eq!(cli.feed(&offline, &lines, 1).json()["conflicts"], 2);
+    lane.api.daemon.restart_in_place();
+    assert_eq!(cli.rows("timers list q").len(), 2);
+}
+
+#[tokio::test]
+async fn a_copy_is_not_repeated_in_a_queue_that_does_not_deduplicate() {
+    let ((source, from), (copy, cli)) = (fresh(), fresh());
+    for cli in [&from, &cli] {
+        cli.text("queues configure q dedupWindowSeconds=0");
+    }
+    for (partition, id) in [("a", "1"), ("a", "2"), ("b", "1"), ("b", "1")] {
+        source.partition(partition).push(&[id]).await;
+    }
+    replay(&source, &cli, " --offsets 0", 0);
+    assert_eq!(replay(&source, &cli, " --json", 0).json(), json!({"stored": 2, "duplicates": 2}));
+    let (lines, none) = (from.text("export q"), json!({"stored": 0, "duplicates": 4}));
+    assert_eq!(cli.feed("import - --json", &lines, 0).json(), none);
+    copy.api.daemon.kill();
+    let offline = format!("import - --json --to-data {}", copy.api.daemon.data().display());
+    assert_eq!(cli.feed(&offline, &lines, 0).json(), none);
+    // The messages themselves are no copies.
+    assert_eq!(replay(&source, &from, " --json --partition a", 0).json()["stored"], 2);
+}
+
+/// The URL of a proxy that loses the response to the first push.
+fn lossy_proxy(daemon: &Daemon) -> String {
+    let (listener, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), daemon.address().to_string());
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let has_lost = Arc::new(AtomicBool::new(false));
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client.unwrap(), TcpStream::connect(&address).unwrap());
+            let (mut from, mut to) = (client.try_clone().unwrap(), server.try_clone().unwrap());
+            let (is_push, has_lost) = (Arc::new(AtomicBool::new(false)), has_lost.clone());
+            let mark = is_push.clone();
+            std::thread::spawn(move || -> io::Result<()> {
+                let mut bytes = [0; 4096];
+                while let count @ 1.. = from.read(&mut bytes)? {
+                    mark.fetch_or(bytes.starts_with(b"POST /api/v1/push"), Ordering::SeqCst);
+                    to.write_all(&bytes[..count])?;
+                }
+                Ok(())
+            });
+            std::thread::spawn(move || {
+                let mut bytes = [0; 4096];
+                while let count @ 1.. = server.read(&mut bytes)?
+                    && (!is_push.load(Ordering::SeqCst) || has_lost.swap(true, Ordering::SeqCst))
+                {
+                    client.write_all(&bytes[..count])?;
+                }
+                client.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn a_request_whose_response_is_lost_is_stored_once_without_deduplication() {
+    let ((source, _), (copy, cli)) = (fresh(), fresh());
+    source.push(&["a", "b"]).await;
+    cli.text("queues configure q dedupWindowSeconds=0");
+    let said = replay(&source, &cli, &format!(" --to {}", lossy_proxy(&copy.api.daemon)), 0);
+    assert!(said.error.contains("retrying"), "{said:?}");
+    assert_eq!(cli.text("export q").lines().count(), 2);
+}
+
+#[test]
+fn a_live_export_continues_after_a_partition_that_was_removed_meanwhile() {
+    let (_lane, cli) = fresh();
+    let line = |number| format!("{}\n", json!({"p": format!("p{number}"), "text": "x".repeat(40_000)}));
+    cli.feed("push q --partition-field p --batch 1", (0..42).map(line).collect::<String>(), 0);
+    // The first response has only some partitions, and does not fit into the pipe, so the export waits there.
+    let mut export = cli.command("export q").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(export.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    cli.text("queues delete-partition q p40 --yes");
+    assert_eq!((lines.count(), export.wait().unwrap().code()), (40, Some(0)));
+}
+
+#[test]
+fn a_typed_position_in_a_partition_that_was_created_again_is_not_trusted() {
+    let (lane, cli) = fresh();
+    for line in ["push q 1 -p a", "push q 1 -p b", "queues delete-partition q a --yes", "push q 2 -p a"] {
+        cli.text(line);
+    }
+    let said = ctl(&lane.api.daemon.data(), &["export", "q", "--after", "a:0"]);
+    assert!(said.status == 2 && said.error.contains("created again"), "{said:?}");
+    cli.fails("export q --after a:0", 0, "passes over: 2");
+}
+
+#[test]
+fn a_push_of_a_file_fails_if_the_queue_has_an_id_with_other_contents() {
+    let (_lane, cli) = fresh();
+    for push in ["push q --csv --id-field id", "push later --csv --id-field id --delay 1h"] {
+        for _ in 0..2 {
+            cli.feed(push, "id,total\n7,1\n8,1\n", 0);
+        }
+        let error = cli.feed(push, "id,total\n7,1\n8,2\n9,1\n", 1).error;
+        assert!(error.contains("contents: 1, the first of them \"8\""), "{error}");
+    }
+}
+
+#[test]
+fn messages_from_before_auto_partitions_keep_their_order() {
+    let ((source, from), (_lane, cli)) = (fresh(), fresh());
+    from.feed("push q", "1\n2\n3\n", 0);
+    for (cli, queue) in [(&from, "q"), (&cli, "q"), (&cli, "other")] {
+        cli.text(&format!("queues configure {queue} autoPartitions=8"));
+    }
+    for stored in [3, 0] {
+        assert_eq!(replay(&source, &cli, " --json", 0).json()["stored"], stored);
+    }
+    assert_eq!(cli.text("peek q -p Default --raw"), "1\n2\n3\n");
+    assert!(cli.feed("import - --into other", from.text("export q"), 0).error.contains("lose their order"));
+}
