@@ -6,7 +6,7 @@ use super::Result;
 use super::object::{FILES, Manifest, StoredFile};
 use super::snapshots::readable;
 use super::store::Store;
-use crate::format::stub::{Header, RemoteCopy};
+use crate::format::stub::{RemoteCopy, StubHeader};
 
 /// A receipt has at least this size, which normally includes its first header.
 const RECEIPT_START_BYTES: u64 = 8192;
@@ -41,7 +41,7 @@ impl Inventory {
         for name in names {
             if !self.copies.contains_key(name) && listing.get(name) >= Some(&RECEIPT_START_BYTES) {
                 let start = readable(store.get_range(name, Some(0..RECEIPT_START_BYTES)))?;
-                let copy = match start.and_then(|start| Header::decode(&start).ok()) {
+                let copy = match start.and_then(|start| StubHeader::decode(&start).ok()) {
                     Some(header) => Some(header.copy),
                     None => readable(store.copy(name))?,
                 };

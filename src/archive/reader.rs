@@ -253,7 +253,7 @@ impl Archive {
             let is_receipt = segment_in(&name).is_some();
             let data =
                 data.and_then(|data| if is_receipt { Ok(data.into()) } else { Part::contents(&name, data) });
-            match readable(data)?.map(|data| crate::format::stub::Header::decode(&data)) {
+            match readable(data)?.map(|data| crate::format::stub::StubHeader::decode(&data)) {
                 Some(Ok(header)) => copies.push(header.copy),
                 // A well compressed segment is as small as a stub.
                 Some(Err(_)) if !is_receipt => {}

@@ -14,7 +14,7 @@ use super::tiering::Stores;
 use super::{ArchiveError, Result, batch};
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::{FrameKind, frame_bytes};
-use crate::format::stub::Header;
+use crate::format::stub::StubHeader;
 use crate::io::{BLOCK_BYTES, Clock};
 use crate::log::appender::{Appender, Stamp, empty_body};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
@@ -71,7 +71,7 @@ impl Fetch<'_> {
             for (name, position) in file.parts() {
                 self.check_time()?;
                 let contents = Part::contents(&name, self.store.get(&name)?)?;
-                match Header::decode(&contents) {
+                match StubHeader::decode(&contents) {
                     Ok(stub) if position == 0 => copy = Some(stub.copy),
                     _ => self.send(&contents)?,
                 }

@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::hkdf;
 
-use crate::format::envelope::{HEADER_BYTES, Header, KeyId, Salt, TAG_BYTES};
+use crate::format::envelope::{EnvelopeHeader, HEADER_BYTES, KeyId, Salt, TAG_BYTES};
 use crate::io::entropy::random_bytes;
 use crate::sync::Mutex;
 use crate::types::MessageId;
@@ -64,7 +64,7 @@ pub(super) struct Subkey {
 }
 
 impl Subkey {
-    pub(super) fn matches(&self, header: &Header) -> bool {
+    pub(super) fn matches(&self, header: &EnvelopeHeader) -> bool {
         (self.key, self.salt) == (header.key, header.salt)
     }
 
@@ -105,7 +105,7 @@ impl Session {
         self.sequence.take_if(|sequence| sequence.counter >= COUNTER_MAX);
         let fresh = || Sequence { subkey: self.key.subkey(random_bytes()), counter: 0 };
         let Sequence { subkey, counter } = self.sequence.get_or_insert_with(fresh);
-        let header = Header { key: subkey.key, salt: subkey.salt, counter: *counter };
+        let header = EnvelopeHeader { key: subkey.key, salt: subkey.salt, counter: *counter };
         let used = u32::try_from(1 + payload.len() / BYTES_PER_COUNT).unwrap_or(u32::MAX);
         *counter = counter.saturating_add(used);
 
@@ -135,7 +135,8 @@ mod tests {
     use super::*;
 
     fn next(session: &mut Session, bytes: usize) -> (Salt, u32) {
-        let (header, _) = Header::split(session.encrypt(MessageId(1), &vec![0; bytes])).expect("an envelope");
+        let (header, _) =
+            EnvelopeHeader::split(session.encrypt(MessageId(1), &vec![0; bytes])).expect("an envelope");
         (header.salt, header.counter)
     }
 

@@ -12,7 +12,7 @@ use crate::auth::KeyError;
 use crate::auth::files::parse_file;
 use crate::config::Settings;
 use crate::format::entry::Entry;
-use crate::format::envelope::{Header, KeyId};
+use crate::format::envelope::{EnvelopeHeader, KeyId};
 use crate::types::MessageId;
 
 /// A list of keys, possibly empty. The first one encrypts, and all of them decrypt.
@@ -115,7 +115,7 @@ impl Decryptor<'_> {
     /// # Errors
     /// Its key is missing, or it was modified.
     pub fn payload<'a>(&'a mut self, id: MessageId, stored: &'a [u8]) -> Result<&'a [u8], EncryptionError> {
-        let Some((header, ciphertext)) = Header::split(stored) else { return Ok(stored) };
+        let Some((header, ciphertext)) = EnvelopeHeader::split(stored) else { return Ok(stored) };
         if !self.last.as_ref().is_some_and(|subkey| subkey.matches(&header)) {
             let keys = self.keys.0.load();
             self.last = keys.iter().find(|key| key.id == header.key).map(|key| key.subkey(header.salt));

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 pub use self::batch::Batch;
-pub(crate) use self::batch::{Member, Stored};
+pub(crate) use self::batch::{AlikeMember, OperationRef};
 use super::DecodeError;
 use super::ledger::{Evidence, LedgerDelta, Operation};
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{Offset, OperationId};
 
 const WHAT: &str = "operations alike";
@@ -137,7 +137,7 @@ fn encode_next(
 
 /// Reads the fields, all of `body`.
 pub(super) fn decode(body: &[u8]) -> Result<Vec<Arc<Operation>>, DecodeError> {
-    let mut reader = Reader::new(WHAT, body);
+    let mut reader = FieldReader::new(WHAT, body);
     let mut last = Operation::read(&mut reader)?;
     if last.deliveries.len() != 1 {
         return Err(reader.field("messages of the first", last.deliveries.len() as u64));

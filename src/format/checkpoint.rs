@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::delta::{Delta, Deltas};
 use super::file_header::{FileHeader, FileKind};
 use super::record::Record;
-use super::wire::{Cells, Reader};
+use super::wire::{FieldReader, FieldWriter};
 use super::{BLOCK_BYTES, DecodeError};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
@@ -60,20 +60,20 @@ pub struct CheckpointInfo {
 impl CheckpointInfo {
     fn encode(&self) -> [u8; FOOTER_BYTES] {
         let mut bytes = [0; FOOTER_BYTES];
-        let mut cells = Cells::new(&mut bytes);
-        cells.put(self.seq.0.to_le_bytes());
-        cells.put(self.log_time.0.to_le_bytes());
-        cells.put(self.last_stamp.0.to_le_bytes());
-        cells.put(self.cursor_file.to_le_bytes());
-        cells.put(self.records.to_le_bytes());
-        cells.put(self.segment.0.to_le_bytes());
-        cells.put(self.segment_position.to_le_bytes());
-        cells.put(self.until.0.to_le_bytes());
+        let mut writer = FieldWriter::new(&mut bytes);
+        writer.put(self.seq.0.to_le_bytes());
+        writer.put(self.log_time.0.to_le_bytes());
+        writer.put(self.last_stamp.0.to_le_bytes());
+        writer.put(self.cursor_file.to_le_bytes());
+        writer.put(self.records.to_le_bytes());
+        writer.put(self.segment.0.to_le_bytes());
+        writer.put(self.segment_position.to_le_bytes());
+        writer.put(self.until.0.to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8]) -> Result<CheckpointInfo, DecodeError> {
-        let mut reader = Reader::new(FOOTER, bytes);
+        let mut reader = FieldReader::new(FOOTER, bytes);
         let info = CheckpointInfo {
             seq: Seq(reader.u64()?),
             log_time: LogTime(reader.u64()?),
@@ -96,10 +96,10 @@ impl CheckpointInfo {
 /// that a chunk of another place, length or count does not match.
 fn chunk_hash(log: LogId, seq: Seq, header: [u8; HASHED_HEADER_BYTES], contents: &[u8]) -> u64 {
     let mut place = [0; 24 + HASHED_HEADER_BYTES];
-    let mut cells = Cells::new(&mut place);
-    cells.put(log.0.to_le_bytes());
-    cells.put(seq.0.to_le_bytes());
-    cells.put(header);
+    let mut writer = FieldWriter::new(&mut place);
+    writer.put(log.0.to_le_bytes());
+    writer.put(seq.0.to_le_bytes());
+    writer.put(header);
     xxh3_64_with_seed(contents, xxh3_64(&place))
 }
 
@@ -199,16 +199,16 @@ impl Encoder {
             return;
         };
         let mut hashed = [0; HASHED_HEADER_BYTES];
-        let mut cells = Cells::new(&mut hashed);
-        cells.put(magic.to_le_bytes());
+        let mut writer = FieldWriter::new(&mut hashed);
+        writer.put(magic.to_le_bytes());
         // One record passes the target at most, and a record's parts are bounded far below 4 GiB.
-        cells.put(u32::try_from(contents.len()).unwrap_or(u32::MAX).to_le_bytes());
-        cells.put(self.chunk_records.to_le_bytes());
-        cells.put(self.chunks.to_le_bytes());
+        writer.put(u32::try_from(contents.len()).unwrap_or(u32::MAX).to_le_bytes());
+        writer.put(self.chunk_records.to_le_bytes());
+        writer.put(self.chunks.to_le_bytes());
         let hash = chunk_hash(self.log, self.seq, hashed, contents);
-        let mut cells = Cells::new(header);
-        cells.put(hashed);
-        cells.put(hash.to_le_bytes());
+        let mut writer = FieldWriter::new(header);
+        writer.put(hashed);
+        writer.put(hash.to_le_bytes());
         self.chunk = self.out.len();
         self.chunk_records = 0;
         self.chunks += 1;
@@ -260,7 +260,7 @@ pub(crate) fn is_from_newer_build(error: &DecodeError) -> bool {
     }
 }
 
-fn wrong(what: &'static str, field: &'static str, got: u64) -> DecodeError {
+fn invalid_field(what: &'static str, field: &'static str, got: u64) -> DecodeError {
     DecodeError::Field { what, field, got }
 }
 
@@ -276,10 +276,10 @@ struct ChunkHeader {
 
 impl ChunkHeader {
     fn decode(bytes: &[u8]) -> Result<ChunkHeader, DecodeError> {
-        let mut reader = Reader::new(CHUNK, bytes);
+        let mut reader = FieldReader::new(CHUNK, bytes);
         let hashed = reader.take::<HASHED_HEADER_BYTES>()?;
         let hash = reader.u64()?;
-        let mut header = Reader::new(CHUNK, &hashed);
+        let mut header = FieldReader::new(CHUNK, &hashed);
         let magic = header.u32()?;
         if magic != CHUNK_MAGIC && magic != FOOTER_MAGIC {
             return Err(DecodeError::Magic { what: CHUNK });
@@ -290,7 +290,7 @@ impl ChunkHeader {
             Ok(bytes) if (1..=CHUNK_BYTES_MAX).contains(&bytes) => {
                 Ok(ChunkHeader { hashed, hash, magic, length: bytes, records, index })
             }
-            _ => Err(wrong(CHUNK, "length", u64::from(length))),
+            _ => Err(invalid_field(CHUNK, "length", u64::from(length))),
         }
     }
 }
@@ -321,7 +321,7 @@ where
         let first = read(0, first)?;
         let header = FileHeader::decode(first.as_ref(), FileKind::Checkpoint, FileNumber(seq.0))?;
         if header.log != log {
-            return Err(wrong(WHAT, "log id, low half", header.log.0 as u64).into());
+            return Err(invalid_field(WHAT, "log id, low half", header.log.0 as u64).into());
         }
         if header.file_bytes > file_bytes {
             let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -329,7 +329,7 @@ where
             return Err(DecodeError::Short { what: WHAT, need, got }.into());
         }
         if header.file_bytes != file_bytes {
-            return Err(wrong(WHAT, "file bytes", header.file_bytes).into());
+            return Err(invalid_field(WHAT, "file bytes", header.file_bytes).into());
         }
         let info = walk(&mut read, &header, &mut |_, _| Ok(()))?;
         Ok(Decoder { read, header, info })
@@ -403,11 +403,13 @@ fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
             return Err(DecodeError::Checksum { what: CHUNK }.into());
         }
         if chunk.index != index {
-            return Err(wrong(WHAT, "chunk index", u64::from(chunk.index)).into());
+            return Err(invalid_field(WHAT, "chunk index", u64::from(chunk.index)).into());
         }
         if chunk.magic == FOOTER_MAGIC {
             if chunk.records != 0 {
-                return Err(wrong(WHAT, "records of the footer chunk", u64::from(chunk.records)).into());
+                return Err(
+                    invalid_field(WHAT, "records of the footer chunk", u64::from(chunk.records)).into()
+                );
             }
             break (CheckpointInfo::decode(contents)?, left);
         }
@@ -417,23 +419,23 @@ fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
             counted += 1;
         }
         if counted != u64::from(chunk.records) {
-            return Err(wrong(WHAT, "records of a chunk", u64::from(chunk.records)).into());
+            return Err(invalid_field(WHAT, "records of a chunk", u64::from(chunk.records)).into());
         }
         records += counted;
         index = index.saturating_add(1);
     };
     if info.seq != seq {
-        return Err(wrong(WHAT, "seq of the footer", info.seq.0).into());
+        return Err(invalid_field(WHAT, "seq of the footer", info.seq.0).into());
     }
     if info.records != records {
-        return Err(wrong(WHAT, "records of the footer", info.records).into());
+        return Err(invalid_field(WHAT, "records of the footer", info.records).into());
     }
     match usize::try_from(left) {
         Ok(0) => {}
         Ok(bytes) if bytes < BLOCK_BYTES => {
-            Reader::new(WHAT, take(WHAT, bytes)?.0.as_ref()).zeros("padding")?
+            FieldReader::new(WHAT, take(WHAT, bytes)?.0.as_ref()).zeros("padding")?
         }
-        _ => return Err(wrong(WHAT, "bytes after the footer", left).into()),
+        _ => return Err(invalid_field(WHAT, "bytes after the footer", left).into()),
     }
     Ok(info)
 }

@@ -3,7 +3,7 @@
 //! Invariants: fields in one order under a version of their own, as queue options are. Must not: judge values.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 
 /// Version of the fields. A longer list raises it.
 const CONTRACT_VERSION: u8 = 1;
@@ -117,7 +117,7 @@ fn put_list(out: &mut Vec<u8>, list: &[String]) {
     list.iter().for_each(|text| put_varint_text(out, text));
 }
 
-fn take_list(reader: &mut Reader<'_>, field: &'static str) -> Result<Vec<String>, DecodeError> {
+fn take_list(reader: &mut FieldReader<'_>, field: &'static str) -> Result<Vec<String>, DecodeError> {
     let count = reader.varint_len()?; // each takes a byte at least
     (0..count).map(|_| reader.varint_text(field).map(str::to_owned)).collect()
 }
@@ -127,7 +127,7 @@ fn put_optional(out: &mut Vec<u8>, value: Option<u32>) {
     put_varint(out, value.map_or(0, |value| u64::from(value) + 1));
 }
 
-fn take_optional(reader: &mut Reader<'_>, field: &'static str) -> Result<Option<u32>, DecodeError> {
+fn take_optional(reader: &mut FieldReader<'_>, field: &'static str) -> Result<Option<u32>, DecodeError> {
     match reader.varint()? {
         0 => Ok(None),
         value => u32::try_from(value - 1).map(Some).map_err(|_| reader.field(field, value)),
@@ -179,7 +179,7 @@ impl Contract {
     }
 
     /// Reads the fields.
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Contract, DecodeError> {
+    pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Contract, DecodeError> {
         reader.u8_in("version of the contract's fields", CONTRACT_VERSION..=CONTRACT_VERSION)?;
         let flags = reader.u8()?;
         let has = |flag: u8| flags & flag != 0;
@@ -202,10 +202,9 @@ impl Contract {
             lease_total_seconds_max: take_optional(reader, "lease seconds")?,
             fingerprint_fields: take_list(reader, "fingerprint field")?,
             forbidden: take_list(reader, "forbidden field")?,
-            retryable_reasons: match reader.u8()? {
-                0 => None,
-                1 => Some(take_list(reader, "retryable reason")?),
-                other => return Err(reader.field("retryable reasons", u64::from(other))),
+            retryable_reasons: match reader.flag("retryable reasons")? {
+                false => None,
+                true => Some(take_list(reader, "retryable reason")?),
             },
             require_result: has(REQUIRE_RESULT),
             attempts: if has(ATTEMPTS_OPTIONAL) { Attempts::Optional } else { Attempts::Required },

@@ -6,7 +6,7 @@ use super::ledger::{self, LedgerDelta};
 use super::record::{Record, Records};
 use super::subscription::Subscription;
 use super::trace::TraceDef;
-use super::wire::{Reader, VARINT_MAX_BYTES, put_varint, put_varint_text, unzigzag, zigzag};
+use super::wire::{FieldReader, VARINT_MAX_BYTES, put_varint, put_varint_text, unzigzag, zigzag};
 use super::{DecodeError, options};
 use crate::types::{
     DeadLetterId, FileNumber, GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, QueueOptions,
@@ -459,84 +459,21 @@ impl<'a> Delta<'a> {
     /// When bytes are missing or left over inside the record, its kind is unknown or reserved, or a field holds what
     /// no writer writes. `bytes` is then left alone.
     pub fn decode(bytes: &mut &'a [u8]) -> Result<Delta<'a>, DecodeError> {
-        let mut reader = Reader::new(WHAT, bytes);
+        let mut reader = FieldReader::new(WHAT, bytes);
         let (kind, body) = take_record(&mut reader)?;
         let delta = match kind {
             kind::QUEUE => decode_queue(body)?,
-            kind::QUEUE_DELETED => {
-                let mut reader = Reader::new("queue deletion", body);
-                let queue = QueueId(reader.varint()?);
-                reader.end()?;
-                Delta::QueueDeleted(queue)
-            }
             kind::PARTITION => decode_partition(body)?,
             kind::GROUP => decode_group(body)?,
             kind::CURSOR => Delta::Cursor(decode_cursor(body)?),
             kind::DEAD_LETTER => decode_dead_letter(body)?,
-            kind::DEAD_LETTER_REMOVED => {
-                let mut reader = Reader::new("dead letter removal", body);
-                let id = DeadLetterId(reader.u128()?);
-                reader.end()?;
-                Delta::DeadLetterRemoved(id)
-            }
-            kind::NEXT_IDS => {
-                let mut reader = Reader::new("next ids", body);
-                let delta = Delta::NextIds {
-                    queue: QueueId(reader.varint()?),
-                    partition: PartitionId(reader.varint()?),
-                    group: GroupId(reader.varint()?),
-                };
-                reader.end()?;
-                delta
-            }
-            kind::SEGMENTS_DROPPED => {
-                let mut reader = Reader::new("dropped segments", body);
-                let (first, last) = (FileNumber(reader.varint()?), FileNumber(reader.varint()?));
-                if first == FileNumber(0) || last < first {
-                    return Err(reader.field("last", last.0));
-                }
-                reader.end()?;
-                Delta::SegmentsDropped { first, last }
-            }
-            kind::PARTITION_START => {
-                let mut reader = Reader::new("partition start", body);
-                let partition = PartitionId(reader.varint()?);
-                let start = Offset(reader.varint()?);
-                reader.end()?;
-                Delta::PartitionStart { partition, start }
-            }
-            kind::PARTITION_DELETED => {
-                let mut reader = Reader::new("partition deletion", body);
-                let partition = PartitionId(reader.varint()?);
-                reader.end()?;
-                Delta::PartitionDeleted(partition)
-            }
-            kind::GROUP_DELETED => {
-                let mut reader = Reader::new("group deletion", body);
-                let group = GroupId(reader.varint()?);
-                reader.end()?;
-                Delta::GroupDeleted(group)
-            }
             kind::TRACE => Delta::Trace(TraceDef::decode(body)?),
-            kind::TRACES_GONE => {
-                let mut reader = Reader::new("end of traces", body);
-                let until = WallTime(reader.varint()?);
-                reader.end()?;
-                Delta::TracesGone(until)
-            }
             kind::SUBSCRIBED => {
                 let (subscription, since) = Subscription::decode(body)?;
                 Delta::Subscribed { subscription, since }
             }
-            kind::UNSUBSCRIBED => {
-                let mut reader = Reader::new("end of subscriptions", body);
-                let until = WallTime(reader.varint()?);
-                let group = if reader.rest().is_empty() { None } else { Some(reader.u64()?) };
-                reader.end()?;
-                Delta::Unsubscribed { group, until }
-            }
             other if ledger::is_known(other) => Delta::Ledger(LedgerDelta::decode(other, body)?),
-            other => return Err(unknown_kind(other)),
+            other => decode_short(other, body)?,
         };
         *bytes = reader.rest();
         Ok(delta)
@@ -544,7 +481,7 @@ impl<'a> Delta<'a> {
 }
 
 /// Kind and fields of the next record.
-fn take_record<'a>(reader: &mut Reader<'a>) -> Result<(u8, &'a [u8]), DecodeError> {
+fn take_record<'a>(reader: &mut FieldReader<'a>) -> Result<(u8, &'a [u8]), DecodeError> {
     let kind = reader.u8()?;
     if !kind::is_known(kind) {
         // Before the length: of a kind that is not known, not even the length is believed.
@@ -614,7 +551,7 @@ fn encode_cursor(delta: &CursorDelta, out: &mut Vec<u8>) {
 }
 
 fn decode_cursor(body: &[u8]) -> Result<CursorDelta, DecodeError> {
-    let mut reader = Reader::new("cursor delta", body);
+    let mut reader = FieldReader::new("cursor delta", body);
     let flags = reader.u8()?;
     let code = flags & CURSOR_CAUSE;
     let cause = Cause::from_code(code).ok_or_else(|| reader.field("cause", u64::from(code)))?;
@@ -648,8 +585,55 @@ fn decode_cursor(body: &[u8]) -> Result<CursorDelta, DecodeError> {
     Ok(CursorDelta { partition, group, cause, state })
 }
 
+/// Decodes the kinds of deltas that consist of a few numbers.
+fn decode_short(kind: u8, body: &[u8]) -> Result<Delta<'static>, DecodeError> {
+    let what = match kind {
+        kind::QUEUE_DELETED => "queue deletion",
+        kind::DEAD_LETTER_REMOVED => "dead letter removal",
+        kind::NEXT_IDS => "next ids",
+        kind::SEGMENTS_DROPPED => "dropped segments",
+        kind::PARTITION_START => "partition start",
+        kind::PARTITION_DELETED => "partition deletion",
+        kind::GROUP_DELETED => "group deletion",
+        kind::TRACES_GONE => "end of traces",
+        kind::UNSUBSCRIBED => "end of subscriptions",
+        _ => WHAT,
+    };
+    let mut reader = FieldReader::new(what, body);
+    let delta = match kind {
+        kind::QUEUE_DELETED => Delta::QueueDeleted(QueueId(reader.varint()?)),
+        kind::DEAD_LETTER_REMOVED => Delta::DeadLetterRemoved(DeadLetterId(reader.u128()?)),
+        kind::NEXT_IDS => Delta::NextIds {
+            queue: QueueId(reader.varint()?),
+            partition: PartitionId(reader.varint()?),
+            group: GroupId(reader.varint()?),
+        },
+        kind::SEGMENTS_DROPPED => {
+            let (first, last) = (FileNumber(reader.varint()?), FileNumber(reader.varint()?));
+            if first == FileNumber(0) || last < first {
+                return Err(reader.field("last", last.0));
+            }
+            Delta::SegmentsDropped { first, last }
+        }
+        kind::PARTITION_START => {
+            let partition = PartitionId(reader.varint()?);
+            Delta::PartitionStart { partition, start: Offset(reader.varint()?) }
+        }
+        kind::PARTITION_DELETED => Delta::PartitionDeleted(PartitionId(reader.varint()?)),
+        kind::GROUP_DELETED => Delta::GroupDeleted(GroupId(reader.varint()?)),
+        kind::TRACES_GONE => Delta::TracesGone(WallTime(reader.varint()?)),
+        kind::UNSUBSCRIBED => {
+            let until = WallTime(reader.varint()?);
+            let group = if reader.rest().is_empty() { None } else { Some(reader.u64()?) };
+            Delta::Unsubscribed { group, until }
+        }
+        other => return Err(unknown_kind(other)),
+    };
+    reader.end().map(|()| delta)
+}
+
 fn decode_queue(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
-    let mut reader = Reader::new("queue definition", body);
+    let mut reader = FieldReader::new("queue definition", body);
     let def = QueueDef {
         queue: QueueId(reader.varint()?),
         created: WallTime(reader.varint()?),
@@ -663,7 +647,7 @@ fn decode_queue(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 }
 
 fn decode_partition(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
-    let mut reader = Reader::new("partition definition", body);
+    let mut reader = FieldReader::new("partition definition", body);
     let flags = reader.u8_in("flags", 0..=PARTITION_LANE)?;
     let (partition, queue) = (PartitionId(reader.varint()?), QueueId(reader.varint()?));
     let group = if flags == 0 { None } else { Some(GroupId(reader.varint()?)) };
@@ -684,7 +668,7 @@ fn decode_partition(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 }
 
 fn decode_group(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
-    let mut reader = Reader::new("group definition", body);
+    let mut reader = FieldReader::new("group definition", body);
     let flags = reader.u8_in("flags", 0..=GROUP_FROM | GROUP_CONFLATING | GROUP_RETIRED)?;
     let def = GroupDef {
         group: GroupId(reader.varint()?),
@@ -704,7 +688,7 @@ fn decode_group(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
 }
 
 fn decode_dead_letter(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
-    let mut reader = Reader::new("dead letter", body);
+    let mut reader = FieldReader::new("dead letter", body);
     let def = DeadLetterDef {
         id: DeadLetterId(reader.u128()?),
         partition: PartitionId(reader.varint()?),

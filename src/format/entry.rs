@@ -9,7 +9,7 @@ use std::ops::Deref;
 
 use thiserror::Error;
 
-use super::wire::{Reader, check_bound_crc_at, seal_crc_at};
+use super::wire::{FieldReader, check_bound_crc_at, store_crc_at};
 use super::{DecodeError, uuid_text};
 use crate::types::{IdHash, MessageId, Offset, PartitionId};
 
@@ -263,7 +263,7 @@ impl Entry<'_> {
         }
         out.extend_from_slice(self.payload);
         if let Some(entry) = out.get_mut(start..) {
-            seal_crc_at(entry, CRC_AT);
+            store_crc_at(entry, CRC_AT);
         }
     }
 }
@@ -294,7 +294,7 @@ impl<'a> Entry<'a> {
     /// When bytes are missing, the crc32 does not match, or a field holds what no writer writes. An entry that was bound to a
     /// place is read by `decode_at` alone.
     pub fn decode(bytes: &'a [u8]) -> Result<(Entry<'a>, usize), DecodeError> {
-        Entry::decode_sealed(bytes, 0)
+        Entry::decode_masked(bytes, 0)
     }
 
     /// The same for the message of a partition at an offset. One that was bound to another place is refused.
@@ -306,13 +306,13 @@ impl<'a> Entry<'a> {
         partition: PartitionId,
         offset: Offset,
     ) -> Result<(Entry<'a>, usize), DecodeError> {
-        Entry::decode_sealed(bytes, seal_of(partition, offset))
+        Entry::decode_masked(bytes, crc_mask(partition, offset))
     }
 
-    fn decode_sealed(bytes: &'a [u8], seal: u32) -> Result<(Entry<'a>, usize), DecodeError> {
+    fn decode_masked(bytes: &'a [u8], mask: u32) -> Result<(Entry<'a>, usize), DecodeError> {
         let bytes = bytes.get(..skip(bytes)?).unwrap_or_default();
-        check_bound_crc_at(WHAT, bytes, CRC_AT, seal)?;
-        let mut reader = Reader::new(WHAT, bytes);
+        check_bound_crc_at(WHAT, bytes, CRC_AT, mask)?;
+        let mut reader = FieldReader::new(WHAT, bytes);
         reader.bytes(PREFIX_BYTES)?;
         let flags = reader.u8()?;
         if flags & RESERVED != 0 {
@@ -353,7 +353,7 @@ impl<'a> Entry<'a> {
 
 /// What the crc32 of a message's entry is combined with. Two offsets of a partition have the same one only if they are a multiple
 /// of 2³² apart.
-pub(super) fn seal_of(partition: PartitionId, offset: Offset) -> u32 {
+pub(super) fn crc_mask(partition: PartitionId, offset: Offset) -> u32 {
     let place = partition.0 ^ offset.0.rotate_left(32);
     (place.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
 }
@@ -363,10 +363,10 @@ pub(super) fn seal_of(partition: PartitionId, offset: Offset) -> u32 {
 pub(crate) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
     let (mut rest, mut offset) = (entries, base);
     while let Ok(bytes) = skip(rest) {
-        let (entry, behind) = rest.split_at_mut(bytes);
-        let seal = seal_of(partition, offset).to_le_bytes();
-        entry.iter_mut().skip(CRC_AT).zip(seal).for_each(|(byte, seal)| *byte ^= seal);
-        (rest, offset) = (behind, offset.next());
+        let (entry, after) = rest.split_at_mut(bytes);
+        let mask = crc_mask(partition, offset).to_le_bytes();
+        entry.iter_mut().skip(CRC_AT).zip(mask).for_each(|(byte, mask)| *byte ^= mask);
+        (rest, offset) = (after, offset.next());
     }
 }
 
@@ -375,7 +375,7 @@ pub(crate) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
 /// # Errors
 /// When bytes are missing or the length is below the least.
 pub fn skip(bytes: &[u8]) -> Result<usize, DecodeError> {
-    let mut reader = Reader::new(WHAT, bytes);
+    let mut reader = FieldReader::new(WHAT, bytes);
     let length = reader.u32()?;
     let body = usize::try_from(length).unwrap_or(usize::MAX);
     if body < BODY_MIN_BYTES {
@@ -393,7 +393,7 @@ pub fn skip(bytes: &[u8]) -> Result<usize, DecodeError> {
 /// As `skip`.
 pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
     let total = skip(bytes)?;
-    let mut reader = Reader::new(WHAT, bytes);
+    let mut reader = FieldReader::new(WHAT, bytes);
     reader.bytes(PREFIX_BYTES)?;
     let _flags = reader.u8()?;
     Ok((IdHash(reader.u128()?), MessageId(reader.u128()?), total))
@@ -401,7 +401,7 @@ pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
 
 /// The stored form of the transaction id of the entry that `bytes` begins with: 16 bytes for a UUID, or else its text.
 pub(crate) fn peek_transaction_id(bytes: &[u8]) -> Result<&[u8], DecodeError> {
-    let mut reader = Reader::new(WHAT, bytes);
+    let mut reader = FieldReader::new(WHAT, bytes);
     reader.bytes(PREFIX_BYTES)?;
     let (flags, _hash, id) = (reader.u8()?, reader.u128()?, reader.bytes(16)?);
     match flags & ID_FORM {
@@ -422,7 +422,7 @@ pub(crate) fn peek_transaction_text(bytes: &[u8]) -> Option<TransactionId<'_>> {
 
 /// The payload of the entry that `bytes` begins with, without verifying it.
 pub(super) fn peek_payload(bytes: &[u8]) -> Result<&[u8], DecodeError> {
-    let mut reader = Reader::new(WHAT, bytes.get(PREFIX_BYTES..skip(bytes)?).unwrap_or_default());
+    let mut reader = FieldReader::new(WHAT, bytes.get(PREFIX_BYTES..skip(bytes)?).unwrap_or_default());
     let flags = reader.u8()?;
     reader.bytes(BODY_MIN_BYTES - 1)?;
     let id_bytes = match flags & ID_FORM {

@@ -19,7 +19,7 @@ impl KeyId {
     /// The key of a stored payload; `None` for plaintext.
     #[must_use]
     pub fn of_payload(payload: &[u8]) -> Option<KeyId> {
-        Header::split(payload).map(|(header, _)| header.key)
+        EnvelopeHeader::split(payload).map(|(header, _)| header.key)
     }
 
     /// The key of the first of these encoded entries. All entries of a pushed run have the same one.
@@ -42,13 +42,13 @@ impl fmt::Debug for KeyId {
 
 /// What precedes the ciphertext and its tag.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Header {
+pub(crate) struct EnvelopeHeader {
     pub(crate) key: KeyId,
     pub(crate) salt: Salt,
     pub(crate) counter: u32,
 }
 
-impl Header {
+impl EnvelopeHeader {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.key.0);
@@ -57,10 +57,10 @@ impl Header {
     }
 
     /// The header and the bytes after it; `None` for plaintext.
-    pub(crate) fn split(payload: &[u8]) -> Option<(Header, &[u8])> {
+    pub(crate) fn split(payload: &[u8]) -> Option<(EnvelopeHeader, &[u8])> {
         let (key, rest) = payload.strip_prefix(&MAGIC)?.split_first_chunk()?;
         let (salt, rest) = rest.split_first_chunk()?;
         let (counter, rest) = rest.split_first_chunk()?;
-        Some((Header { key: KeyId(*key), salt: *salt, counter: u32::from_le_bytes(*counter) }, rest))
+        Some((EnvelopeHeader { key: KeyId(*key), salt: *salt, counter: u32::from_le_bytes(*counter) }, rest))
     }
 }

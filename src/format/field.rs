@@ -3,13 +3,13 @@
 use super::DecodeError;
 use super::delta::StartPolicy;
 use super::envelope::KeyId;
-use super::wire::{Reader, put_varint};
+use super::wire::{FieldReader, put_varint};
 use crate::types::{FileNumber, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// A part of a record. Numbers are varints, and a collection starts with its length.
 pub(super) trait Field: Sized {
     fn put(&self, out: &mut Vec<u8>);
-    fn get(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
+    fn get(reader: &mut FieldReader<'_>) -> Result<Self, DecodeError>;
 }
 
 /// Implements `Field` through a conversion to and from another field.
@@ -21,7 +21,7 @@ macro_rules! converted {
                 convert(*self).put(out);
             }
 
-            fn get(reader: &mut Reader<'_>) -> Result<$type, DecodeError> {
+            fn get(reader: &mut FieldReader<'_>) -> Result<$type, DecodeError> {
                 <$other>::get(reader).map($from)
             }
         }
@@ -48,7 +48,7 @@ impl Field for u64 {
         put_varint(out, *self);
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<u64, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<u64, DecodeError> {
         reader.varint()
     }
 }
@@ -59,7 +59,7 @@ impl<T: Field> Field for Option<T> {
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<Option<T>, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<Option<T>, DecodeError> {
         bool::get(reader)?.then(|| T::get(reader)).transpose()
     }
 }
@@ -70,7 +70,7 @@ impl<T: Field> Field for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<Vec<T>, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<Vec<T>, DecodeError> {
         (0..reader.varint_len()?).map(|_| T::get(reader)).collect()
     }
 }

@@ -1,6 +1,6 @@
 //! The first block of every segment, cursor file and checkpoint.
 
-use super::wire::{Cells, Prefix, seal_block};
+use super::wire::{FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, Seq, enum_table};
 
@@ -76,19 +76,20 @@ impl FileHeader {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
-        let mut cells = Cells::new(&mut block);
-        Prefix { magic: self.kind.magic(), version: LAYOUT_VERSION, kind: self.kind.code() }.put(&mut cells);
-        cells.put(BLOCK.to_le_bytes());
-        cells.put(self.log.0.to_le_bytes());
-        cells.put(self.number.0.to_le_bytes());
-        cells.put(self.shard.to_le_bytes());
-        cells.put(self.shards.to_le_bytes());
-        cells.put(self.pipeline_depth.to_le_bytes());
-        cells.put(self.file_bytes.to_le_bytes());
-        cells.put(self.max_frame_bytes.to_le_bytes());
-        cells.put(self.epoch.0.to_le_bytes());
-        cells.put(self.after_seq.0.to_le_bytes());
-        seal_block(&mut block);
+        let mut writer = FieldWriter::new(&mut block);
+        HeaderPrefix { magic: self.kind.magic(), version: LAYOUT_VERSION, kind: self.kind.code() }
+            .put(&mut writer);
+        writer.put(BLOCK.to_le_bytes());
+        writer.put(self.log.0.to_le_bytes());
+        writer.put(self.number.0.to_le_bytes());
+        writer.put(self.shard.to_le_bytes());
+        writer.put(self.shards.to_le_bytes());
+        writer.put(self.pipeline_depth.to_le_bytes());
+        writer.put(self.file_bytes.to_le_bytes());
+        writer.put(self.max_frame_bytes.to_le_bytes());
+        writer.put(self.epoch.0.to_le_bytes());
+        writer.put(self.after_seq.0.to_le_bytes());
+        store_header_crc(&mut block);
         block
     }
 
@@ -110,11 +111,8 @@ impl FileHeader {
     /// # Errors
     /// As `decode`, apart from kind and number.
     pub fn decode_any(bytes: &[u8]) -> Result<FileHeader, DecodeError> {
-        let magic = Prefix::magic_of(bytes).ok_or(DecodeError::Short {
-            what: WHAT,
-            need: BLOCK_BYTES,
-            got: bytes.len(),
-        })?;
+        let short = DecodeError::Short { what: WHAT, need: BLOCK_BYTES, got: bytes.len() };
+        let magic = u32::from_le_bytes(*bytes.first_chunk().ok_or(short)?);
         match FileKind::ALL.into_iter().find(|kind| kind.magic() == magic) {
             Some(kind) => decode_as(bytes, kind),
             None => Err(DecodeError::Magic { what: WHAT }),
@@ -123,14 +121,7 @@ impl FileHeader {
 }
 
 fn decode_as(bytes: &[u8], kind: FileKind) -> Result<FileHeader, DecodeError> {
-    let (code, mut reader) = Prefix::check(kind.what(), bytes, BLOCK_BYTES, kind.magic())?;
-    if code != kind.code() {
-        return Err(reader.field("kind", u64::from(code)));
-    }
-    let block = reader.u32()?;
-    if block != BLOCK {
-        return Err(reader.field("block size", u64::from(block)));
-    }
+    let mut reader = HeaderPrefix::check_block(kind.what(), bytes, kind.magic(), kind.code())?;
     let log = LogId(reader.u128()?);
     let number = FileNumber(reader.u64()?);
     let shard = reader.u16()?;

@@ -6,7 +6,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::wire::{Cells, Prefix, Reader, seal_block};
+use super::wire::{FieldReader, FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, enum_table};
 
@@ -96,19 +96,19 @@ impl FrameHeader {
     /// Writes the header; every byte of `out` is set.
     pub fn encode(&self, out: &mut [u8; FRAME_HEADER_BYTES]) {
         *out = [0; FRAME_HEADER_BYTES];
-        let mut cells = Cells::new(out);
-        Prefix { magic: FRAME_MAGIC, version: LAYOUT_VERSION, kind: self.kind.code() }.put(&mut cells);
-        cells.put(self.body_bytes.to_le_bytes());
-        cells.put(self.file.0.to_le_bytes());
-        cells.put(self.epoch.0.to_le_bytes());
-        cells.put(self.seq.0.to_le_bytes());
-        cells.put(self.watermark.0.to_le_bytes());
-        cells.put(self.chain.to_le_bytes());
-        cells.put(self.records.to_le_bytes());
-        cells.put(self.mark.to_le_bytes());
-        cells.put(self.body_hash.to_le_bytes());
-        cells.put(self.log_time.0.to_le_bytes());
-        seal_block(out);
+        let mut writer = FieldWriter::new(out);
+        HeaderPrefix { magic: FRAME_MAGIC, version: LAYOUT_VERSION, kind: self.kind.code() }.put(&mut writer);
+        writer.put(self.body_bytes.to_le_bytes());
+        writer.put(self.file.0.to_le_bytes());
+        writer.put(self.epoch.0.to_le_bytes());
+        writer.put(self.seq.0.to_le_bytes());
+        writer.put(self.watermark.0.to_le_bytes());
+        writer.put(self.chain.to_le_bytes());
+        writer.put(self.records.to_le_bytes());
+        writer.put(self.mark.to_le_bytes());
+        writer.put(self.body_hash.to_le_bytes());
+        writer.put(self.log_time.0.to_le_bytes());
+        store_header_crc(out);
     }
 
     /// Reads a header from the first bytes of `bytes`, which may be longer.
@@ -117,7 +117,7 @@ impl FrameHeader {
     /// When it is not a valid header of a frame that was written for `file`: another magic, a crc32 that does not
     /// match, a newer version, another file's number (bytes of an earlier life), or a field no writer writes.
     pub fn decode(bytes: &[u8], file: FileNumber) -> Result<FrameHeader, DecodeError> {
-        let (kind, mut reader) = Prefix::check(WHAT, bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
+        let (kind, mut reader) = HeaderPrefix::check(WHAT, bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
         let kind = FrameKind::from_code(kind).ok_or_else(|| reader.field("kind", u64::from(kind)))?;
         let body_bytes = reader.u32()?;
         let header = FrameHeader {
@@ -193,10 +193,10 @@ pub fn mark(log: LogId, file: FileNumber) -> u32 {
 #[must_use]
 pub fn body_hash(log: LogId, file: FileNumber, seq: Seq, body: &[u8]) -> u64 {
     let mut place = [0; 32];
-    let mut cells = Cells::new(&mut place);
-    cells.put(log.0.to_le_bytes());
-    cells.put(file.0.to_le_bytes());
-    cells.put(seq.0.to_le_bytes());
+    let mut writer = FieldWriter::new(&mut place);
+    writer.put(log.0.to_le_bytes());
+    writer.put(file.0.to_le_bytes());
+    writer.put(seq.0.to_le_bytes());
     xxh3_64_with_seed(body, xxh3_64(&place))
 }
 
@@ -213,12 +213,12 @@ impl MessageRef {
     pub(crate) fn encoded(reference: Option<&MessageRef>, has_copy: bool) -> [u8; MessageRef::BYTES] {
         let mut bytes = [0; MessageRef::BYTES];
         if let Some(reference) = reference {
-            let mut cells = Cells::new(&mut bytes);
-            cells.put([1 + u8::from(has_copy), 0, 0, 0]);
-            cells.put(reference.body_bytes.to_le_bytes());
-            cells.put(reference.segment.0.to_le_bytes());
-            cells.put(reference.position.to_le_bytes());
-            cells.put(reference.body_hash.to_le_bytes());
+            let mut writer = FieldWriter::new(&mut bytes);
+            writer.put([1 + u8::from(has_copy), 0, 0, 0]);
+            writer.put(reference.body_bytes.to_le_bytes());
+            writer.put(reference.segment.0.to_le_bytes());
+            writer.put(reference.position.to_le_bytes());
+            writer.put(reference.body_hash.to_le_bytes());
         }
         bytes
     }
@@ -229,15 +229,15 @@ impl MessageRef {
     /// When bytes are missing, the marker is invalid, a reserved byte or a byte of an absent reference is
     /// not zero, or the position is not a block after the file header. `bytes` is then left alone.
     pub fn decode_option(bytes: &mut &[u8]) -> Result<Option<MessageRef>, DecodeError> {
-        let mut reader = Reader::new(MESSAGE_REF, bytes);
-        let mut own = Reader::new(MESSAGE_REF, reader.bytes(MessageRef::BYTES)?);
+        let mut reader = FieldReader::new(MESSAGE_REF, bytes);
+        let mut own = FieldReader::new(MESSAGE_REF, reader.bytes(MessageRef::BYTES)?);
         let reference = match own.u8()? {
             0 => {
                 own.zeros("byte of an absent reference")?;
                 None
             }
             marker @ (1 | 2) => {
-                Reader::new(MESSAGE_REF, &own.take::<3>()?).zeros("reserved")?;
+                FieldReader::new(MESSAGE_REF, &own.take::<3>()?).zeros("reserved")?;
                 let body_bytes = own.u32()?;
                 let segment = FileNumber(own.u64()?);
                 let position = own.u64()?;
@@ -273,7 +273,7 @@ impl SealBody {
     /// # Errors
     /// When it is shorter or longer than `BYTES`.
     pub fn decode(body: &[u8]) -> Result<SealBody, DecodeError> {
-        let mut reader = Reader::new("seal body", body);
+        let mut reader = FieldReader::new("seal body", body);
         let seal = SealBody {
             frames: reader.u64()?,
             last_seq: Seq(reader.u64()?),

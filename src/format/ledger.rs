@@ -11,7 +11,7 @@ use smol_str::SmolStr;
 use super::DecodeError;
 use super::alike;
 use super::contract::Contract;
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{
     GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime, enum_table,
 };
@@ -333,7 +333,7 @@ impl LedgerDelta {
 
     /// Reads the fields of a record of a known kind, all of `body`.
     pub(super) fn decode(kind: u8, body: &[u8]) -> Result<LedgerDelta, DecodeError> {
-        let mut reader = Reader::new("ledger record", body);
+        let mut reader = FieldReader::new("ledger record", body);
         let delta = match kind {
             kind::OPERATION => return Ok(LedgerDelta::Operation(Arc::new(Operation::decode(body)?))),
             kind::ALIKE => return Ok(LedgerDelta::Alike(alike::decode(body)?)),
@@ -384,7 +384,7 @@ impl Operation {
     }
 
     /// Like `encode`, with the fields and the result of a member of its batch instead of its own.
-    pub(super) fn encode_as(&self, member: Option<(&alike::Member, &str)>, out: &mut Vec<u8>) {
+    pub(super) fn encode_as(&self, member: Option<(&alike::AlikeMember, &str)>, out: &mut Vec<u8>) {
         let (member, result) = member.unzip();
         let owner_lease = self.owner.and_then(|owner| owner.lease);
         let flags = [
@@ -459,14 +459,14 @@ impl Operation {
     /// # Errors
     /// Bytes are missing or left over, or a field holds what no writer writes.
     pub fn decode(body: &[u8]) -> Result<Operation, DecodeError> {
-        let mut reader = Reader::new(WHAT, body);
+        let mut reader = FieldReader::new(WHAT, body);
         let operation = Operation::read(&mut reader)?;
         reader.end()?;
         Ok(operation)
     }
 
     /// Reads the fields and leaves what is behind them.
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+    pub(super) fn read(reader: &mut FieldReader<'_>) -> Result<Operation, DecodeError> {
         let flags = reader.u8()?;
         let has = |flag: u8| flags & flag != 0;
         if flags > 0b0111_1111 || (has(OWNER_LEASE) && !has(OWNER)) {
@@ -563,7 +563,7 @@ fn encode_evidence(result: &str, evidence: &Evidence, out: &mut Vec<u8>) {
     put_varint(out, evidence.recorded.0);
 }
 
-fn decode_evidence(reader: &mut Reader<'_>) -> Result<Evidence, DecodeError> {
+fn decode_evidence(reader: &mut FieldReader<'_>) -> Result<Evidence, DecodeError> {
     Ok(Evidence {
         result: reader.varint_text("result id")?.into(),
         source: reader.varint_text("source")?.into(),
@@ -584,7 +584,7 @@ impl ContractDef {
 
     /// Reads the fields, all of `body`.
     pub(super) fn decode(body: &[u8]) -> Result<ContractDef, DecodeError> {
-        let mut reader = Reader::new("contract", body);
+        let mut reader = FieldReader::new("contract", body);
         let def = ContractDef {
             group: GroupId(reader.varint()?),
             version: reader.varint32("version")?,
@@ -610,7 +610,7 @@ impl LeaseUse {
 
     /// Reads the fields, all of `body`.
     pub(super) fn decode(body: &[u8]) -> Result<LeaseUse, DecodeError> {
-        let mut reader = Reader::new("use of a lease", body);
+        let mut reader = FieldReader::new("use of a lease", body);
         let lease_use = LeaseUse {
             lease: LeaseId(reader.u128()?),
             extensions: reader.varint32("extensions")?,

@@ -4,7 +4,7 @@
 //! more options reads the shorter list of an earlier one. Must not: judge values; that is whoever configures.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint_text};
+use super::wire::{FieldReader, put_varint_text};
 use crate::types::QueueOptions;
 
 /// Version of the option fields inside a queue record. A longer list of options raises it.
@@ -58,7 +58,7 @@ pub(super) fn encode(options: &QueueOptions, out: &mut Vec<u8>) {
 }
 
 /// Reads the options of a queue record.
-pub(super) fn decode(reader: &mut Reader<'_>) -> Result<QueueOptions, DecodeError> {
+pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<QueueOptions, DecodeError> {
     reader.u8_in("version of the options", OPTIONS_VERSION..=OPTIONS_VERSION)?;
     let switches = reader.u8_in("switches", 0..=0b1111)?;
     // Fields of a struct expression are read in the order written here, which is the order on disk.

@@ -14,8 +14,8 @@
 use super::DecodeError;
 use super::entry::Entry;
 use super::run::{BARE_BYTES, Packing, RunHeader, put_bare};
-use super::wire::{Reader, check_crc_at, crc_of};
-use super::zstd_frame::{Inflater, declared};
+use super::wire::{FieldReader, check_crc_at, crc_of};
+use super::zstd_frame::{ZstdDecompressor, declared_size};
 use crate::types::{IdHash, MessageId, Offset};
 
 const WHAT: &str = "packed messages";
@@ -43,7 +43,7 @@ pub fn head(ids: impl ExactSizeIterator<Item = (IdHash, MessageId)>, frame: &[u8
 
 /// Splits a packed run's body into ids and frame.
 fn split<'a>(run: &RunHeader, body: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), DecodeError> {
-    let mut reader = Reader::new(WHAT, body);
+    let mut reader = FieldReader::new(WHAT, body);
     reader.bytes(CRC_BYTES)?;
     let ids = usize::try_from(run.count).unwrap_or(usize::MAX).saturating_mul(BARE_BYTES);
     Ok((reader.bytes(ids)?, reader.rest()))
@@ -70,7 +70,8 @@ impl<'a> Packed<'a> {
     pub fn open(run: &RunHeader, body: &'a [u8]) -> Result<Packed<'a>, DecodeError> {
         check_crc_at(WHAT, body, 0)?;
         let (ids, frame) = split(run, body)?;
-        let inflated_bytes = declared(frame).map_err(|detail| compressed(detail.to_owned()))?.unwrap_or(0);
+        let inflated_bytes =
+            declared_size(frame).map_err(|detail| compressed(detail.to_owned()))?.unwrap_or(0);
         if Packing::of(inflated_bytes) != Some(run.packing) {
             return Err(DecodeError::Field { what: WHAT, field: "declared size", got: inflated_bytes });
         }
@@ -91,7 +92,7 @@ impl<'a> Packed<'a> {
     /// It does not inflate to what it declares.
     pub fn inflate(&self) -> Result<Inflated, DecodeError> {
         let mut frames = vec![0; self.inflated_bytes];
-        Inflater::new().inflate(self.frame, &mut frames).map_err(compressed)?;
+        ZstdDecompressor::new().inflate(self.frame, &mut frames).map_err(compressed)?;
         Ok(Inflated { ids: self.ids.to_vec(), frames })
     }
 }
@@ -115,7 +116,7 @@ impl Inflated {
         last: Offset,
         mut each: impl FnMut(Offset, &Entry<'_>),
     ) -> Result<(), DecodeError> {
-        let mut frames = Reader::new("message", &self.frames);
+        let mut frames = FieldReader::new("message", &self.frames);
         let mut offset = base;
         while offset < first {
             let length = frames.u32()?;
@@ -124,7 +125,7 @@ impl Inflated {
         }
         let passed = usize::try_from(first.0.saturating_sub(base.0)).unwrap_or(usize::MAX);
         let ids = self.ids.get(passed.saturating_mul(BARE_BYTES)..).unwrap_or_default();
-        let (mut rest, mut ids) = (frames.rest(), Reader::new(WHAT, ids));
+        let (mut rest, mut ids) = (frames.rest(), FieldReader::new(WHAT, ids));
         while offset <= last {
             let (Framed { transaction_id, payload, .. }, bytes) = Framed::decode(rest)?;
             rest = rest.get(bytes..).unwrap_or_default();
@@ -170,9 +171,9 @@ impl<'a> Framed<'a> {
         bytes: &'a [u8],
         allowed: u8,
     ) -> Result<(Framed<'a>, Option<&'a str>, usize), DecodeError> {
-        let mut outer = Reader::new("message", bytes);
+        let mut outer = FieldReader::new("message", bytes);
         let length = usize::try_from(outer.u32()?).unwrap_or(usize::MAX);
-        let mut reader = Reader::new("message", outer.bytes(length)?);
+        let mut reader = FieldReader::new("message", outer.bytes(length)?);
         let flags = reader.u8()?;
         if flags & !allowed != 0 {
             return Err(reader.field("flags", u64::from(flags)));

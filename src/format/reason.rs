@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::delta::{DeadLetterDef, Delta, kind};
 use super::record::Record;
-use super::wire::Reader;
+use super::wire::FieldReader;
 use crate::types::DeadLetterId;
 
 /// A reason of at most this size stays in memory, because its location would take about as much.
@@ -47,7 +47,7 @@ pub(crate) fn long_in<'a>(record: &'a Record<'a>) -> Option<&'a DeadLetterDef<'a
 /// The dead letters with a long reason among valid records, each with the position at which its reason ends. Other
 /// records are skipped without being decoded.
 pub(crate) fn long_ends(records: &[u8]) -> Vec<(DeadLetterId, u64)> {
-    let (mut reader, mut ends) = (Reader::new("record", records), Vec::new());
+    let (mut reader, mut ends) = (FieldReader::new("record", records), Vec::new());
     while reader.rest().len() > SHORT_BYTES {
         let mut encoded = reader.rest();
         let (Ok(kind), Ok(length)) = (reader.u8(), reader.varint_len()) else { break };

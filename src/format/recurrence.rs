@@ -1,7 +1,7 @@
 //! The part of a timer's row that makes it a schedule.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{Offset, PartitionId, WallTime, enum_table};
 
 /// The format version that introduced schedules.
@@ -69,7 +69,7 @@ impl<'a> Recurrence<'a> {
         }
     }
 
-    pub(super) fn read(reader: &mut Reader<'a>) -> Result<Recurrence<'a>, DecodeError> {
+    pub(super) fn read(reader: &mut FieldReader<'a>) -> Result<Recurrence<'a>, DecodeError> {
         let (cron, timezone) = (reader.varint_text("cron")?, reader.varint_text("time zone")?);
         let (every_seconds, catch_up) = (reader.varint32("interval")?, reader.u8()?);
         let catch_up = *CatchUp::ALL
@@ -118,6 +118,6 @@ mod tests {
         let mut bytes = Vec::new();
         recurrence.encode(&mut bytes);
         assert_eq!(bytes, b"\x01c\x01z\x09\x02\x01\0\x02\x03\x04\x05\x06\x07\x01t");
-        assert_eq!(Recurrence::read(&mut Reader::new("test", &bytes)), Ok(recurrence));
+        assert_eq!(Recurrence::read(&mut FieldReader::new("test", &bytes)), Ok(recurrence));
     }
 }

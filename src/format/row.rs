@@ -1,7 +1,7 @@
 //! Rows: values under byte keys, for state that grows with use, such as key-value entries and timers.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint};
+use super::wire::{FieldReader, put_varint};
 use crate::types::WallTime;
 
 /// Maximum size of a key.
@@ -103,9 +103,9 @@ impl<'a> RowRecord<'a> {
     /// Decodes the next record and advances `bytes`, if that record is a row.
     pub(super) fn decode(bytes: &mut &'a [u8]) -> Result<Option<RowRecord<'a>>, DecodeError> {
         let Some(rest) = bytes.strip_prefix(&[KIND]) else { return Ok(None) };
-        let mut outer = Reader::new(NAME, rest);
+        let mut outer = FieldReader::new(NAME, rest);
         let length = outer.varint_len()?;
-        let mut body = Reader::new(NAME, outer.bytes(length)?);
+        let mut body = FieldReader::new(NAME, outer.bytes(length)?);
         let (space, form, key_bytes) = (body.u8()?, body.u8()?, body.u16()?);
         let space = *Space::ALL.get(usize::from(space)).ok_or_else(|| body.field("table", space.into()))?;
         let mut record = RowRecord::remove(space, body.bytes(key_bytes.into())?);

@@ -5,7 +5,7 @@ use thiserror::Error;
 use super::DecodeError;
 use super::entry::{self, ENTRY_MIN_BYTES, Entry};
 use super::packed::{self, Packed};
-use super::wire::{Cells, Reader, check_crc_at, seal_crc_at};
+use super::wire::{FieldReader, FieldWriter, check_crc_at, store_crc_at};
 use crate::types::{IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
 /// Bytes of an encoded run header.
@@ -120,22 +120,22 @@ impl RunHeader {
 
     fn encode_with(&self, flags: u8) -> [u8; RUN_HEADER_BYTES] {
         let mut bytes = [0; RUN_HEADER_BYTES];
-        let mut cells = Cells::new(&mut bytes);
+        let mut writer = FieldWriter::new(&mut bytes);
         let form = match self.form {
             RunForm::Pushed => 0,
             RunForm::Moved => MOVED,
             RunForm::Bare => BARE,
         };
-        cells.put([RUN_MAGIC, flags | form | if self.packing.is_packed() { PACKED } else { 0 }]);
-        cells.put(self.packing.0.to_le_bytes());
-        cells.put([0; 4]);
-        cells.put(self.partition.0.to_le_bytes());
-        cells.put(self.base.0.to_le_bytes());
-        cells.put(self.created.0.to_le_bytes());
-        cells.put(self.logged.0.to_le_bytes());
-        cells.put(self.count.to_le_bytes());
-        cells.put(self.bytes.to_le_bytes());
-        seal_crc_at(&mut bytes, CRC_AT);
+        writer.put([RUN_MAGIC, flags | form | if self.packing.is_packed() { PACKED } else { 0 }]);
+        writer.put(self.packing.0.to_le_bytes());
+        writer.put([0; 4]);
+        writer.put(self.partition.0.to_le_bytes());
+        writer.put(self.base.0.to_le_bytes());
+        writer.put(self.created.0.to_le_bytes());
+        writer.put(self.logged.0.to_le_bytes());
+        writer.put(self.count.to_le_bytes());
+        writer.put(self.bytes.to_le_bytes());
+        store_crc_at(&mut bytes, CRC_AT);
         bytes
     }
 
@@ -145,12 +145,8 @@ impl RunHeader {
     /// When bytes are missing, magic or crc32 are wrong, a flag or reserved byte is set, the run is empty, too
     /// short for its count, or would pass the last offset.
     pub fn decode(bytes: &[u8]) -> Result<RunHeader, DecodeError> {
-        let bytes = bytes.first_chunk::<RUN_HEADER_BYTES>().ok_or(DecodeError::Short {
-            what: WHAT,
-            need: RUN_HEADER_BYTES,
-            got: bytes.len(),
-        })?;
-        let mut reader = Reader::new(WHAT, bytes);
+        let bytes = FieldReader::new(WHAT, bytes).bytes(RUN_HEADER_BYTES)?;
+        let mut reader = FieldReader::new(WHAT, bytes);
         if reader.u8()? != RUN_MAGIC {
             return Err(DecodeError::Magic { what: WHAT });
         }
@@ -303,7 +299,7 @@ impl RunItem<'_> {
         let mut rest = if is_packed { packed::ids(&self.header, self.entries)? } else { self.entries };
         while !rest.is_empty() {
             let (hash, id, bytes) = if only_ids {
-                let mut reader = Reader::new("bare message", rest);
+                let mut reader = FieldReader::new("bare message", rest);
                 (IdHash(reader.u128()?), MessageId(reader.u128()?), BARE_BYTES)
             } else {
                 entry::peek(rest)?
@@ -340,9 +336,9 @@ impl<'a> Runs<'a> {
         Runs { rest: body, position: 0 }
     }
 
-    fn step(&mut self) -> Result<RunItem<'a>, DecodeError> {
+    fn read_run(&mut self) -> Result<RunItem<'a>, DecodeError> {
         let header = RunHeader::decode(self.rest)?;
-        let mut reader = Reader::new("run", self.rest);
+        let mut reader = FieldReader::new("run", self.rest);
         reader.bytes(RUN_HEADER_BYTES)?;
         let entries = reader.bytes(usize::try_from(header.bytes).unwrap_or(usize::MAX))?;
         let position = u32::try_from(self.position)
@@ -360,11 +356,7 @@ impl<'a> Iterator for Runs<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        let item = self.step();
-        if item.is_err() {
-            self.rest = &[];
-        }
-        Some(item)
+        Some(self.read_run().inspect_err(|_| self.rest = &[]))
     }
 }
 

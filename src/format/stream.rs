@@ -1,7 +1,7 @@
 //! The keys and values of the streams table. Numbers in keys are big-endian, so that rows sort by them.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint_text};
+use super::wire::{FieldReader, put_varint_text};
 use crate::types::PartitionId;
 
 /// Followed by a name. The value is a [`Query`].
@@ -70,7 +70,7 @@ impl Query<'_> {
     }
 
     pub(crate) fn decode(value: &[u8]) -> Result<Query<'_>, DecodeError> {
-        let mut reader = Reader::new("stream query", value);
+        let mut reader = FieldReader::new("stream query", value);
         let query = Query {
             state: StateId { query: reader.u128()?, resets: reader.u32()? },
             source: reader.varint_text("source")?,

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId, Seq};
@@ -88,7 +88,7 @@ impl Stored {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Stored, DecodeError> {
+    fn decode(reader: &mut FieldReader<'_>) -> Result<Stored, DecodeError> {
         let (logical_bytes, bytes, mut chunks) = (reader.varint()?, reader.varint()?, Vec::new());
         for _ in 0..bytes.div_ceil(CHUNK_BYTES) {
             let (hash, serves) = (reader.u64()?, reader.varint()?..reader.varint()?);
@@ -181,17 +181,17 @@ impl Excerpt {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct StubHeader {
     pub(crate) half: Half,
     pub(crate) copy: RemoteCopy,
     /// In ascending order.
     pub(crate) excerpts: Vec<Excerpt>,
 }
 
-impl Header {
+impl StubHeader {
     /// The size of the header that starts with these bytes.
     pub(crate) fn bytes(start: &[u8]) -> Result<usize, DecodeError> {
-        let mut reader = Reader::new(WHAT, start);
+        let mut reader = FieldReader::new(WHAT, start);
         if reader.take()? != MAGIC {
             return Err(DecodeError::Magic { what: WHAT });
         }
@@ -201,8 +201,9 @@ impl Header {
         }
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
-        let mut reader = Reader::new(WHAT, Reader::new(WHAT, bytes).bytes(Header::bytes(bytes)?)?);
+    pub(crate) fn decode(bytes: &[u8]) -> Result<StubHeader, DecodeError> {
+        let mut reader =
+            FieldReader::new(WHAT, FieldReader::new(WHAT, bytes).bytes(StubHeader::bytes(bytes)?)?);
         let (_magic_and_size, hash) = (reader.u64()?, reader.u64()?);
         if hash != xxh3_64(reader.rest()) {
             return Err(DecodeError::Checksum { what: WHAT });
@@ -233,20 +234,20 @@ impl Header {
             ends = (logical.end, stored.end);
             excerpts.push(Excerpt { logical, stored, hash: reader.u64()? });
         }
-        Ok(Header { half, copy, excerpts })
+        Ok(StubHeader { half, copy, excerpts })
     }
 }
 
 /// A whole stub.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stub {
-    pub(crate) header: Header,
+    pub(crate) header: StubHeader,
     body: Vec<u8>,
 }
 
 impl Stub {
     pub(crate) fn new(half: Half, copy: RemoteCopy) -> Stub {
-        Stub { header: Header { half, copy, excerpts: Vec::new() }, body: Vec::new() }
+        Stub { header: StubHeader { half, copy, excerpts: Vec::new() }, body: Vec::new() }
     }
 
     /// Adds an excerpt after the earlier ones.
@@ -259,7 +260,7 @@ impl Stub {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Header { half, copy, excerpts } = &self.header;
+        let StubHeader { half, copy, excerpts } = &self.header;
         let mut fields =
             [&SINCE_FORMAT.to_le_bytes()[..], &[*half as u8], &copy.log.0.to_le_bytes()].concat();
         fields.extend([copy.segment.0, copy.digest, copy.last_seq.0].map(u64::to_le_bytes).as_flattened());
@@ -281,8 +282,9 @@ impl Stub {
 
     /// Verifies the stub at the start of `bytes`, and returns it with the bytes after its padding.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Stub, &[u8]), DecodeError> {
-        let (header, mut reader, mut body) = (Header::decode(bytes)?, Reader::new(WHAT, bytes), Vec::new());
-        reader.bytes(Header::bytes(bytes)?)?;
+        let (header, mut reader, mut body) =
+            (StubHeader::decode(bytes)?, FieldReader::new(WHAT, bytes), Vec::new());
+        reader.bytes(StubHeader::bytes(bytes)?)?;
         for excerpt in &header.excerpts {
             let frame = reader.bytes((excerpt.stored.end - excerpt.stored.start) as usize)?;
             excerpt.open(frame)?;

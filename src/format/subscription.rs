@@ -6,7 +6,7 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint};
+use super::wire::{FieldReader, put_varint};
 use crate::types::{LogId, WallTime};
 
 /// What a group asks for.
@@ -59,7 +59,7 @@ impl Subscription {
     }
 
     pub(super) fn decode(body: &[u8]) -> Result<(Subscription, WallTime), DecodeError> {
-        let mut reader = Reader::new("subscription", body);
+        let mut reader = FieldReader::new("subscription", body);
         let subscription = Subscription { group: reader.u64()?, wanted: reader.u64()? };
         let since = WallTime(reader.varint()?);
         reader.end()?;

@@ -1,6 +1,6 @@
 //! The superblock: two 4 KiB slots, written in turn; the valid one with the higher generation counts.
 
-use super::wire::{Cells, Prefix, seal_block};
+use super::wire::{FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
 use crate::types::{Epoch, LogId, Seq};
 
@@ -45,19 +45,19 @@ impl Superblock {
     /// A slot's bytes in a directory of this format version.
     pub(crate) fn encode_as(&self, version: u16) -> [u8; BLOCK_BYTES] {
         let mut block = [0; BLOCK_BYTES];
-        let mut cells = Cells::new(&mut block);
-        Prefix { magic: SUPERBLOCK_MAGIC, version, kind: KIND }.put(&mut cells);
-        cells.put(BLOCK.to_le_bytes());
-        cells.put(self.log.0.to_le_bytes());
-        cells.put(self.generation.to_le_bytes());
-        cells.put(self.shard.to_le_bytes());
-        cells.put(self.shards.to_le_bytes());
-        cells.put([0; 4]);
-        cells.put(self.epoch.0.to_le_bytes());
-        cells.put(self.checkpoint.0.to_le_bytes());
-        cells.put(self.previous_checkpoint.0.to_le_bytes());
-        cells.put(self.clean_seq.0.to_le_bytes());
-        seal_block(&mut block);
+        let mut writer = FieldWriter::new(&mut block);
+        HeaderPrefix { magic: SUPERBLOCK_MAGIC, version, kind: KIND }.put(&mut writer);
+        writer.put(BLOCK.to_le_bytes());
+        writer.put(self.log.0.to_le_bytes());
+        writer.put(self.generation.to_le_bytes());
+        writer.put(self.shard.to_le_bytes());
+        writer.put(self.shards.to_le_bytes());
+        writer.put([0; 4]);
+        writer.put(self.epoch.0.to_le_bytes());
+        writer.put(self.checkpoint.0.to_le_bytes());
+        writer.put(self.previous_checkpoint.0.to_le_bytes());
+        writer.put(self.clean_seq.0.to_le_bytes());
+        store_header_crc(&mut block);
         block
     }
 
@@ -66,14 +66,7 @@ impl Superblock {
     /// # Errors
     /// When it is short, was never written, is damaged, of a newer version, or holds a field no writer writes.
     pub fn decode(bytes: &[u8]) -> Result<Superblock, DecodeError> {
-        let (kind, mut reader) = Prefix::check(WHAT, bytes, BLOCK_BYTES, SUPERBLOCK_MAGIC)?;
-        if kind != KIND {
-            return Err(reader.field("kind", u64::from(kind)));
-        }
-        let block = reader.u32()?;
-        if block != BLOCK {
-            return Err(reader.field("block size", u64::from(block)));
-        }
+        let mut reader = HeaderPrefix::check_block(WHAT, bytes, SUPERBLOCK_MAGIC, KIND)?;
         let log = LogId(reader.u128()?);
         let generation = reader.u64()?;
         let shard = reader.u16()?;

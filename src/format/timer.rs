@@ -2,7 +2,7 @@
 
 use super::DecodeError;
 use super::recurrence::Recurrence;
-use super::wire::Reader;
+use super::wire::FieldReader;
 use crate::types::WallTime;
 
 /// Separates the queue from the timer's key. It does not occur in UTF-8.
@@ -101,11 +101,11 @@ impl<'a> Timer<'a> {
     /// # Errors
     /// The row is not a timer.
     pub fn decode(row_key: &'a [u8], value: &'a [u8]) -> Result<Timer<'a>, DecodeError> {
-        let mut names = Reader::new("timer key", row_key);
+        let mut names = FieldReader::new("timer key", row_key);
         let queue = names.text("queue", queue_of(row_key).len())?;
         let is_schedule = names.u8()? == SCHEDULE_SEPARATOR;
         let key = names.text("key", names.rest().len())?;
-        let mut reader = Reader::new("timer", value);
+        let mut reader = FieldReader::new("timer", value);
         let (due_us, deliver_at, created) = (reader.u64()?, WallTime(reader.u64()?), WallTime(reader.u64()?));
         let (client_encrypted, repeats_id) = match reader.u8()? {
             flags @ 4.. => return Err(reader.field("flags", flags.into())),

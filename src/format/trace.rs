@@ -1,7 +1,7 @@
 //! A trace: what a consumer says about a message on its way, as one record.
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint, put_varint_text};
+use super::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{LogTime, PartitionId, TraceId, WallTime};
 
 /// A trace. Nothing in it refers to anything that has to exist.
@@ -49,7 +49,7 @@ impl<'a> TraceDef<'a> {
     /// # Errors
     /// When bytes are missing or left over, a text is not UTF-8, or names are not in order.
     pub fn decode(body: &'a [u8]) -> Result<TraceDef<'a>, DecodeError> {
-        let mut reader = Reader::new("trace", body);
+        let mut reader = FieldReader::new("trace", body);
         let mut def = TraceDef {
             id: TraceId(reader.u128()?),
             created: WallTime(reader.varint()?),

@@ -20,14 +20,14 @@ const CRC_AT: usize = 8;
 
 /// A reader over the bytes of one structure.
 #[derive(Clone, Debug)]
-pub(super) struct Reader<'a> {
+pub(super) struct FieldReader<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> Reader<'a> {
-        Reader { what, rest: bytes }
+impl<'a> FieldReader<'a> {
+    pub(super) fn new(what: &'static str, bytes: &'a [u8]) -> FieldReader<'a> {
+        FieldReader { what, rest: bytes }
     }
 
     /// What was not read yet.
@@ -201,11 +201,11 @@ pub(super) fn unzigzag(from: u64, coded: u64) -> u64 {
 }
 
 /// A writer over a structure of fixed size, whose remaining bytes stay as they are.
-pub(super) struct Cells<'a>(&'a mut [u8]);
+pub(super) struct FieldWriter<'a>(&'a mut [u8]);
 
-impl<'a> Cells<'a> {
-    pub(super) fn new(out: &'a mut [u8]) -> Cells<'a> {
-        Cells(out)
+impl<'a> FieldWriter<'a> {
+    pub(super) fn new(out: &'a mut [u8]) -> FieldWriter<'a> {
+        FieldWriter(out)
     }
 
     /// Writes the next field.
@@ -232,7 +232,7 @@ fn crc_around(bytes: &[u8], at: usize) -> Option<(u32, u32)> {
 }
 
 /// Stores at `at` the crc32 of every other byte of the structure.
-pub(super) fn seal_crc_at(bytes: &mut [u8], at: usize) {
+pub(super) fn store_crc_at(bytes: &mut [u8], at: usize) {
     let (crc, _) = crc_around(bytes, at).expect("every layout has room for its crc32");
     if let Some(cell) = bytes.get_mut(at..at + 4) {
         cell.copy_from_slice(&crc.to_le_bytes());
@@ -249,33 +249,28 @@ pub(super) fn check_bound_crc_at(
     what: &'static str,
     bytes: &[u8],
     at: usize,
-    seal: u32,
+    mask: u32,
 ) -> Result<(), DecodeError> {
     match crc_around(bytes, at) {
-        Some((computed, stored)) if computed == stored || computed ^ seal == stored => Ok(()),
+        Some((computed, stored)) if computed == stored || computed ^ mask == stored => Ok(()),
         Some(_) => Err(DecodeError::Checksum { what }),
         None => Err(DecodeError::Short { what, need: at + 4, got: bytes.len() }),
     }
 }
 
 /// The twelve bytes that every block structure begins with, in every version.
-pub(super) struct Prefix {
+pub(super) struct HeaderPrefix {
     pub(super) magic: u32,
     pub(super) version: u16,
     pub(super) kind: u8,
 }
 
-impl Prefix {
+impl HeaderPrefix {
     /// Writes magic, version, kind, no flags and room for the crc32.
-    pub(super) fn put(&self, cells: &mut Cells<'_>) {
-        cells.put(self.magic.to_le_bytes());
-        cells.put(self.version.to_le_bytes());
-        cells.put([self.kind, 0, 0, 0, 0, 0]);
-    }
-
-    /// Reads the magic alone, for tools that ask what something is.
-    pub(super) fn magic_of(bytes: &[u8]) -> Option<u32> {
-        bytes.first_chunk().map(|magic| u32::from_le_bytes(*magic))
+    pub(super) fn put(&self, writer: &mut FieldWriter<'_>) {
+        writer.put(self.magic.to_le_bytes());
+        writer.put(self.version.to_le_bytes());
+        writer.put([self.kind, 0, 0, 0, 0, 0]);
     }
 
     /// Checks magic, crc32 and version, in this order, over exactly `size` bytes, and leaves the reader behind the
@@ -285,9 +280,9 @@ impl Prefix {
         bytes: &'a [u8],
         size: usize,
         magic: u32,
-    ) -> Result<(u8, Reader<'a>), DecodeError> {
+    ) -> Result<(u8, FieldReader<'a>), DecodeError> {
         let bytes = bytes.get(..size).ok_or(DecodeError::Short { what, need: size, got: bytes.len() })?;
-        let mut reader = Reader::new(what, bytes);
+        let mut reader = FieldReader::new(what, bytes);
         if reader.u32()? != magic {
             return Err(DecodeError::Magic { what });
         }
@@ -304,11 +299,28 @@ impl Prefix {
         let _crc = reader.u32()?;
         Ok((kind, reader))
     }
+
+    /// Like `check` for a header that fills a block. Also checks its kind, and the block size that follows the prefix.
+    pub(super) fn check_block<'a>(
+        what: &'static str,
+        bytes: &'a [u8],
+        magic: u32,
+        kind: u8,
+    ) -> Result<FieldReader<'a>, DecodeError> {
+        let (found, mut reader) = HeaderPrefix::check(what, bytes, super::BLOCK_BYTES, magic)?;
+        if found != kind {
+            return Err(reader.field("kind", found.into()));
+        }
+        match reader.u32()? {
+            block if block as usize == super::BLOCK_BYTES => Ok(reader),
+            block => Err(reader.field("block size", block.into())),
+        }
+    }
 }
 
 /// Stores the crc32 of a block structure.
-pub(super) fn seal_block(bytes: &mut [u8]) {
-    seal_crc_at(bytes, CRC_AT);
+pub(super) fn store_header_crc(bytes: &mut [u8]) {
+    store_crc_at(bytes, CRC_AT);
 }
 
 #[cfg(test)]
@@ -322,17 +334,17 @@ mod tests {
         {
             let mut out = Vec::new();
             put_varint(&mut out, value);
-            let mut reader = Reader::new("test", &out);
+            let mut reader = FieldReader::new("test", &out);
             assert_eq!(reader.varint(), Ok(value));
             reader.end().unwrap();
         }
         for overlong in [&[0x80, 0x00][..], &[0xff, 0x80, 0x00], &[0xff; 11], &[0x80; 10]] {
-            assert!(matches!(Reader::new("test", overlong).varint(), Err(DecodeError::Field { .. })));
+            assert!(matches!(FieldReader::new("test", overlong).varint(), Err(DecodeError::Field { .. })));
         }
         let mut above = [0xff; 10];
         above[9] = 0x02;
-        assert!(Reader::new("test", &above).varint().is_err());
-        assert!(matches!(Reader::new("test", &[0x80]).varint(), Err(DecodeError::Short { .. })));
+        assert!(FieldReader::new("test", &above).varint().is_err());
+        assert!(matches!(FieldReader::new("test", &[0x80]).varint(), Err(DecodeError::Short { .. })));
     }
 
     #[test]

@@ -15,7 +15,7 @@ const WINDOW_BYTES_MAX: u64 = 8 << 20;
 ///
 /// # Errors
 /// What is wrong with it.
-pub(crate) fn declared(frame: &[u8]) -> Result<Option<u64>, &'static str> {
+pub(crate) fn declared_size(frame: &[u8]) -> Result<Option<u64>, &'static str> {
     if !frame.starts_with(&MAGIC) {
         return Err("is not a zstd frame");
     }
@@ -29,21 +29,21 @@ pub(crate) fn declared(frame: &[u8]) -> Result<Option<u64>, &'static str> {
 
 /// Whether every decoder takes a frame: one that inflates bit by bit needs a window as large as the frame says, and refuses
 /// more than it is ready to allocate. Here, where all of the result is in memory, that does not matter.
-pub(crate) fn is_common(frame: &[u8]) -> bool {
+pub(crate) fn has_portable_window(frame: &[u8]) -> bool {
     let [_, _, _, _, flags, window, ..] = frame else { return false };
     if flags & SINGLE_SEGMENT != 0 {
-        return declared(frame).is_ok_and(|size| size.is_some_and(|size| size <= WINDOW_BYTES_MAX));
+        return declared_size(frame).is_ok_and(|size| size.is_some_and(|size| size <= WINDOW_BYTES_MAX));
     }
     let base = 1_u64 << (10 + (window >> 3));
     base + base / 8 * u64::from(window & 7) <= WINDOW_BYTES_MAX
 }
 
 /// Inflates frames, one after the other.
-pub(crate) struct Inflater(Decompressor<'static>);
+pub(crate) struct ZstdDecompressor(Decompressor<'static>);
 
-impl Inflater {
-    pub(crate) fn new() -> Inflater {
-        Inflater(Decompressor::default())
+impl ZstdDecompressor {
+    pub(crate) fn new() -> ZstdDecompressor {
+        ZstdDecompressor(Decompressor::default())
     }
 
     /// Fills `into` with what a frame holds.

@@ -8,13 +8,13 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use crate::format::stub::{Header, MAGIC, RemoteCopy, Stub};
+use crate::format::stub::{MAGIC, RemoteCopy, Stub, StubHeader};
 use crate::io::{BLOCK_BYTES, FsFile, ReadAt, Unavailable};
 use crate::types::LogId;
 
 /// An open stub, and the reader for the archived file once one is attached.
 pub(crate) struct Offloaded {
-    pub(crate) header: Header,
+    pub(crate) header: StubHeader,
     header_bytes: u64,
     pub(crate) remote: OnceLock<Arc<dyn ReadAt>>,
 }
@@ -28,8 +28,8 @@ impl fmt::Debug for Offloaded {
 impl Offloaded {
     /// Opens `file` as a stub. `start` is its first block. Returns `None` if it has no valid stub header.
     pub(crate) fn open(file: &impl FsFile, start: &[u8]) -> io::Result<Option<Offloaded>> {
-        let Ok(bytes) = Header::bytes(start) else { return Ok(None) };
-        let header = Header::decode(&file.read_at(0, bytes.min(file.bytes()? as usize))?).ok();
+        let Ok(bytes) = StubHeader::bytes(start) else { return Ok(None) };
+        let header = StubHeader::decode(&file.read_at(0, bytes.min(file.bytes()? as usize))?).ok();
         Ok(header.map(|header| Offloaded { header, header_bytes: bytes as u64, remote: OnceLock::new() }))
     }
 

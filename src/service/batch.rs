@@ -16,7 +16,7 @@ use crate::config::Limits;
 use crate::encryption::{Encryptor, KeyId};
 use crate::format::entry::{ENTRY_MIN_BYTES, Entry, TransactionId};
 use crate::format::headers::{SINCE_FORMAT, join_headers};
-use crate::format::zstd_frame::is_common;
+use crate::format::zstd_frame::has_portable_window;
 use crate::format::{id_hash, packed};
 use crate::types::{DEFAULT_PARTITION, IdHash, MessageId};
 
@@ -340,7 +340,10 @@ impl<'a> PushBatch<'a> {
         let is_whole = group.items.len() == frame.messages as usize
             && group.items.iter().all(|item| item.repeat_of.is_none());
         let bytes = packed::head_bytes(frame.messages) + frame.bytes.len() as u64;
-        if is_whole && is_common(&frame.bytes) && bytes + bytes / PACKED_GAIN <= group.entries.len() as u64 {
+        if is_whole
+            && has_portable_window(&frame.bytes)
+            && bytes + bytes / PACKED_GAIN <= group.entries.len() as u64
+        {
             group.packed = PackedMessages::new(&group.items, frame.bytes, frame.inflated_bytes as u64);
         }
     }

@@ -26,7 +26,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::rows::Row;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
-use crate::format::alike::Stored;
+use crate::format::alike::OperationRef;
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::Entry;
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
@@ -329,7 +329,7 @@ fn is_to_be_passed(state: &State, operation: &Operation) -> bool {
 }
 
 /// Operations as an archive has them, each under an id: its own, or one that is to lead to it.
-pub(super) fn encode_archived(cx: &Staging<'_>, operations: &[(OperationId, Stored<'_>)]) -> Archived {
+pub(super) fn encode_archived(cx: &Staging<'_>, operations: &[(OperationId, OperationRef<'_>)]) -> Archived {
     let entries = Vec::with_capacity(operations.len() * ENTRY_BYTES);
     let mut archived = Archived { entries, ids: Vec::with_capacity(operations.len()) };
     let (mut payload, now_us) = (Vec::new(), cx.ids.wall_us());

@@ -20,7 +20,7 @@ use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::alike::{Batch, Member};
+use crate::format::alike::{AlikeMember, Batch};
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Evidence, Operation, Place};
 use crate::format::note;
@@ -111,7 +111,8 @@ impl EvidenceKeeper {
         let (shared, fence) = (first.evidence.clone().filter(|_| !note::HISTORY.is_on(&first))?, first.fence);
         let has_local_commit = calls.first()?.evidence.as_ref()?.has_local_commit();
         let mut batch = Box::new(Batch::new(first, calls.len()));
-        for (&Member { id, fingerprint, offset, .. }, call) in known.members().iter().zip(calls).skip(1) {
+        for (&AlikeMember { id, fingerprint, offset, .. }, call) in known.members().iter().zip(calls).skip(1)
+        {
             let sent =
                 call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|named| named == id))?;
             let token = self.tokens.get(cx.state.log(), (partition, offset), id, fence);

@@ -21,7 +21,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::places;
-use crate::format::alike::Stored;
+use crate::format::alike::OperationRef;
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::note::{Event, EventKind};
 use crate::sorted::SharedSort as _;
@@ -84,7 +84,8 @@ impl EvidenceKeeper {
             let is_taken = |id| operation.conflicting && before.intent.keyed() == Some(id);
             let alias = seems.filter(|seems| *seems != operation.id && !is_taken(*seems)).map(|seems| {
                 let trail = moved.items.first().filter(|_| !is_home).map(|item| OperationId(item.hash.0));
-                let entries = [seems].into_iter().chain(trail).map(|id| (id, Stored::Whole(&operation)));
+                let entries =
+                    [seems].into_iter().chain(trail).map(|id| (id, OperationRef::Whole(&operation)));
                 encode_archived(cx, &entries.collect::<Vec<_>>())
             });
             let event = Event {

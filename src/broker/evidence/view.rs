@@ -9,7 +9,7 @@ use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::format::alike::{Batch, Stored};
+use crate::format::alike::{Batch, OperationRef};
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
 
@@ -29,7 +29,7 @@ pub(in crate::broker) fn record_bytes(operation: &Operation) -> u64 {
 
 /// The sum of `record_bytes` over the operations of a batch.
 pub(in crate::broker) fn batch_bytes(batch: &Batch) -> u64 {
-    let shared = record_bytes(&batch.first) - Stored::Whole(&batch.first).result().len() as u64;
+    let shared = record_bytes(&batch.first) - OperationRef::Whole(&batch.first).result().len() as u64;
     batch.members().iter().map(|member| shared + batch.result(member).len() as u64).sum()
 }
 

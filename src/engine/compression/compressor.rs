@@ -14,7 +14,7 @@ use crate::engine::Layout;
 use crate::engine::maintenance::Maintenance;
 use crate::engine::pins::Pins;
 use crate::engine::superblock::WrittenVersion;
-use crate::format::compressed::{self, Header};
+use crate::format::compressed::{self, CompressedHeader};
 use crate::format::file_header::FileKind;
 use crate::io::idle::IdleThread;
 use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker};
@@ -228,9 +228,9 @@ impl<F: Fs> Compressor<F> {
     fn inspect(&mut self, id: SealedFileId) -> io::Result<()> {
         let file = self.fs.open(&self.path(id), OpenMode::Read)?;
         let (first, since_us) = (file.read_at(0, BLOCK_BYTES)?, self.clock.boot_us());
-        let form = match Header::decode(&first) {
+        let form = match CompressedHeader::decode(&first) {
             Ok(header) => FileState::Compressed { original_bytes: header.original_bytes.into() },
-            Err(_) if self.mode == Mode::Off || !Header::is_ruled_out(&first) => FileState::Skipped,
+            Err(_) if self.mode == Mode::Off || !CompressedHeader::is_uncompressed(&first) => FileState::Skipped,
             Err(_) => FileState::Pending {
                 since_us,
                 due_us: since_us + if self.mode == Mode::Idle { DELAY_US } else { 0 },

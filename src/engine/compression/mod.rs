@@ -15,7 +15,7 @@ pub use self::compressor::Compressor;
 pub(crate) use self::shared::{Link, Outlook, Outlooks, Shared, Totals};
 use super::Layout;
 use super::pins::Pins;
-use crate::format::compressed::Header;
+use crate::format::compressed::CompressedHeader;
 use crate::format::file_header::FileKind;
 use crate::io::{BLOCK_BYTES, Fs, OpenMode, ReadAt};
 use crate::log::content::{Inline, Replacement};
@@ -36,7 +36,7 @@ pub(crate) enum Mode {
 fn is_original(fs: &impl Fs, path: &Path) -> io::Result<bool> {
     match fs.open(path, OpenMode::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        file => Ok(Header::is_ruled_out(&file?.read_at(0, BLOCK_BYTES)?)),
+        file => Ok(CompressedHeader::is_uncompressed(&file?.read_at(0, BLOCK_BYTES)?)),
     }
 }
 

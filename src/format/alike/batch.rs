@@ -8,7 +8,7 @@ use crate::types::{Offset, OperationId};
 
 /// The fields in which alike operations differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct AlikeMember {
     pub(crate) id: OperationId,
     pub(crate) fingerprint: [u8; 32],
     /// The offset of its only message.
@@ -22,7 +22,7 @@ pub(crate) struct Member {
 pub struct Batch {
     /// The first operation. It has exactly one message.
     pub(crate) first: Operation,
-    members: Vec<Member>,
+    members: Vec<AlikeMember>,
     /// The results that the members' evidence names.
     results: String,
 }
@@ -45,22 +45,22 @@ impl Batch {
             |results: &String| u32::try_from(results.len()).expect("a request is shorter than 4 GiB");
         let start = length(&self.results);
         self.results.push_str(result);
-        self.members.push(Member { id, fingerprint, offset, result: (start, length(&self.results)) });
+        self.members.push(AlikeMember { id, fingerprint, offset, result: (start, length(&self.results)) });
     }
 
     /// All members, including the first operation.
-    pub(crate) fn members(&self) -> &[Member] {
+    pub(crate) fn members(&self) -> &[AlikeMember] {
         &self.members
     }
 
     #[inline]
-    pub(crate) fn result(&self, &Member { result: (start, end), .. }: &Member) -> &str {
+    pub(crate) fn result(&self, &AlikeMember { result: (start, end), .. }: &AlikeMember) -> &str {
         self.results.get(start as usize..end as usize).expect("the member belongs to this batch")
     }
 
     /// The operation of one member.
-    pub(crate) fn operation(&self, member: &Member) -> Operation {
-        let Member { id, fingerprint, offset, .. } = *member;
+    pub(crate) fn operation(&self, member: &AlikeMember) -> Operation {
+        let AlikeMember { id, fingerprint, offset, .. } = *member;
         let first = &self.first;
         let with_result = |Evidence { source, observed, recorded, .. }: &Evidence| Evidence {
             result: self.result(member).into(),
@@ -106,33 +106,35 @@ impl Batch {
 
 /// An operation, or a member of a batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Stored<'a> {
+pub(crate) enum OperationRef<'a> {
     Whole(&'a Operation),
-    Member(&'a Batch, &'a Member),
+    Member(&'a Batch, &'a AlikeMember),
 }
 
-impl<'a> Stored<'a> {
+impl<'a> OperationRef<'a> {
     /// For a member, this is the first operation of its batch, so the fields of [`Member`] do not apply.
     pub(crate) fn shared(self) -> &'a Operation {
         match self {
-            Stored::Whole(operation) => operation,
-            Stored::Member(batch, _) => &batch.first,
+            OperationRef::Whole(operation) => operation,
+            OperationRef::Member(batch, _) => &batch.first,
         }
     }
 
     /// Appends the same bytes as `Operation::encode`.
     pub(crate) fn encode(self, out: &mut Vec<u8>) {
         match self {
-            Stored::Whole(operation) => operation.encode(out),
-            Stored::Member(batch, member) => batch.first.encode_as(Some((member, batch.result(member))), out),
+            OperationRef::Whole(operation) => operation.encode(out),
+            OperationRef::Member(batch, member) => {
+                batch.first.encode_as(Some((member, batch.result(member))), out)
+            }
         }
     }
 
     /// The result that its evidence names; empty without evidence.
     pub(crate) fn result(self) -> &'a str {
         match self {
-            Stored::Whole(operation) => operation.evidence.as_ref().map_or("", |known| &known.result),
-            Stored::Member(batch, member) => batch.result(member),
+            OperationRef::Whole(operation) => operation.evidence.as_ref().map_or("", |known| &known.result),
+            OperationRef::Member(batch, member) => batch.result(member),
         }
     }
 }
@@ -184,7 +186,7 @@ mod tests {
                     next.id,
                     next.fingerprint,
                     next.deliveries[0].offset,
-                    Stored::Whole(next).result(),
+                    OperationRef::Whole(next).result(),
                 );
             }
             assert_eq!(batch.record(), LedgerDelta::Alike(operations.clone()));
@@ -193,7 +195,7 @@ mod tests {
                 encoded(&|out| Delta::Ledger(batch.record()).encode(out))
             );
             for (member, operation) in batch.members.iter().zip(&operations) {
-                let stored = Stored::Member(&batch, member);
+                let stored = OperationRef::Member(&batch, member);
                 assert_eq!(encoded(&|out| stored.encode(out)), encoded(&|out| operation.encode(out)));
             }
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::ledger::ContractDef;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{QueueId, WallTime};
 
 /// One version of a contract, with the names of its queue and group.
@@ -39,7 +39,7 @@ impl Attribute for ContractVersion {
     }
 
     fn decode(bytes: &[u8]) -> Result<ContractVersion, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         Ok(ContractVersion {
             queue_id: QueueId(reader.varint()?),
             queue: reader.varint_text("queue")?.into(),

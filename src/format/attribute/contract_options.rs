@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::QueueId;
 
 /// The format version that introduced these attributes.
@@ -56,7 +56,7 @@ impl Attribute for ContractOptions {
     }
 
     fn decode(bytes: &[u8]) -> Result<ContractOptions, DecodeError> {
-        let (mut reader, mut options) = (Reader::new(Self::NAME, bytes), ContractOptions::default());
+        let (mut reader, mut options) = (FieldReader::new(Self::NAME, bytes), ContractOptions::default());
         loop {
             match reader.u8()? {
                 END => return reader.end().map(|()| options),

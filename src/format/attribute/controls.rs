@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{LogTime, Offset, QueueId, WallTime};
 
 /// The format version that introduced everything in this file.
@@ -72,7 +72,7 @@ impl Attribute for GroupControls {
     }
 
     fn decode(bytes: &[u8]) -> Result<GroupControls, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let group = reader.varint_text("group")?.into();
         let limits = Limits {
             millirate: NonZeroU32::new(reader.varint32("rate")?),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::subscription::Subscription;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::{Epoch, LogTime, WallTime};
 
 /// A consumer group that receives the messages of queues in which it is not registered yet.
@@ -55,7 +55,7 @@ impl Attribute for Downtime {
     }
 
     fn decode(bytes: &[u8]) -> Result<Downtime, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let (epoch, log_time) = (Epoch(reader.varint()?), LogTime(reader.varint()?));
         let (boot_us, wall) = (reader.varint()?, WallTime(reader.varint()?));
         let mut gaps = Vec::new();

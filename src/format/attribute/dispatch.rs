@@ -2,7 +2,7 @@
 
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::LogTime;
 
 /// The format version that introduced everything in this file.
@@ -30,7 +30,7 @@ impl DispatchOptions {
         if self.window_max_seconds > 0 { window_seconds.min(self.window_max_seconds) } else { window_seconds }
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<DispatchOptions, DecodeError> {
+    pub(super) fn read(reader: &mut FieldReader<'_>) -> Result<DispatchOptions, DecodeError> {
         Ok(DispatchOptions {
             auto_partitions: reader.varint32("automatic partitions")?,
             window_max_seconds: reader.varint32("maximum window")?,
@@ -50,7 +50,7 @@ impl Attribute for DispatchOptions {
     }
 
     fn decode(bytes: &[u8]) -> Result<DispatchOptions, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let options = DispatchOptions::read(&mut reader)?;
         reader.end().map(|()| options)
     }

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::envelope::KeyId;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::types::LogTime;
 
 /// The key of a partition's messages from the offset in the attribute's id up to the next change. `None` is plaintext.
@@ -23,7 +23,7 @@ impl Attribute for KeyChange {
     }
 
     fn decode(bytes: &[u8]) -> Result<KeyChange, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let key = if bytes.is_empty() { None } else { Some(KeyId(reader.u32()?.to_le_bytes())) };
         reader.end().map(|()| KeyChange(key))
     }
@@ -40,7 +40,7 @@ impl Attribute for KeyRequired {
     fn encode(&self, _: &mut Vec<u8>) {}
 
     fn decode(bytes: &[u8]) -> Result<KeyRequired, DecodeError> {
-        Reader::new(Self::NAME, bytes).end().map(|()| KeyRequired)
+        FieldReader::new(Self::NAME, bytes).end().map(|()| KeyRequired)
     }
 }
 

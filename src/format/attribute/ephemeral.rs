@@ -4,7 +4,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 
 /// The options of an ephemeral queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Attribute for Declaration {
     }
 
     fn decode(bytes: &[u8]) -> Result<Declaration, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let queue = reader.varint_text("queue")?.to_owned();
         let options = Options {
             drop_oldest: reader.flag("policy")?,

@@ -3,7 +3,7 @@
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
 use crate::format::stream::StateId;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::{LeaseId, Offset};
 
 /// The format version that introduced everything in this file.
@@ -56,7 +56,7 @@ impl Attribute for StreamGate {
     }
 
     fn decode(bytes: &[u8]) -> Result<StreamGate, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let state = StateId { query: reader.u128()?, resets: reader.varint32("resets")? };
         let gate = match reader.u8()? {
             0 => Gate::Absent,

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use super::Attribute;
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::LogTime;
 
 /// The largest lead that needs no record.
@@ -114,8 +114,8 @@ impl Attribute for IdTimes {
     }
 
     fn decode(bytes: &[u8]) -> Result<IdTimes, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let time = |reader: &mut Reader<'_>| match reader.varint()? {
+        let mut reader = FieldReader::new(Self::NAME, bytes);
+        let time = |reader: &mut FieldReader<'_>| match reader.varint()? {
             time if (-ENDLESS..ENDLESS).contains(&time.cast_signed()) => Ok(time.cast_signed()),
             time => Err(reader.field("seconds", time)),
         };

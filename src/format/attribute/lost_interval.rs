@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{AttributeRecord, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::field::Field;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::types::{LogTime, Offset, QueueId, Seq, WallTime, enum_table};
 
 /// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the notes `held` and `commit_in_doubt`.
@@ -99,7 +99,7 @@ macro_rules! numbered {
                 (*self as u64).put(out);
             }
 
-            fn get(reader: &mut Reader<'_>) -> Result<$type, DecodeError> {
+            fn get(reader: &mut FieldReader<'_>) -> Result<$type, DecodeError> {
                 let number = reader.varint()?;
                 $type::ALL.into_iter().find(|it| *it as u64 == number).ok_or_else(|| reader.field($label, number))
             }
@@ -151,7 +151,7 @@ impl Field for Run {
         self.first_seq.0.put(out);
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<Run, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<Run, DecodeError> {
         Ok(Run { started: WallTime::get(reader)?, first_seq: Seq(reader.varint()?) })
     }
 }
@@ -192,7 +192,7 @@ impl Field for Runs {
         self.list.put(out);
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<Runs, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<Runs, DecodeError> {
         Ok(Runs { forgotten: WallTime::get(reader)?, list: Field::get(reader)? })
     }
 }

@@ -30,63 +30,66 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::DecodeError;
+use super::delta::encode_record;
 use super::table::{self, manifest};
-use super::wire::{Reader, put_varint};
+use super::wire::{FieldReader, put_varint};
 use crate::types::{GroupId, PartitionId, QueueId};
 
 /// Every kind of attribute, with the format version that introduced it. `docs/internals/FORMAT.md` describes their values.
 /// The encoding of a released kind never changes, because older cluster members must be able to read it.
-const KINDS: &[Kind] = &[
-    Kind::of::<policy::QueuePolicy>(2),
-    Kind::of::<policy::Retries>(2),
-    Kind::of::<policy::Isolation>(2),
-    Kind::of::<policy::Audience>(2),
-    Kind::of::<lost_interval::LostInterval>(2),
-    Kind::of::<lost_interval::RestoredTimers>(3),
-    Kind::of::<lost_interval::LookupPeriod>(lost_interval::SINCE_FORMAT),
-    Kind::of::<lost_interval::Undelivered>(lost_interval::SINCE_FORMAT),
-    Kind::of::<lost_interval::Runs>(lost_interval::SINCE_FORMAT),
-    Kind::of::<catalog::ContractVersion>(3),
-    Kind::of::<catalog::HistorySince>(3),
-    Kind::of::<contract_options::ContractOptions>(contract_options::SINCE_FORMAT),
-    Kind::of::<contract_options::IdOrigin>(contract_options::SINCE_FORMAT),
-    Kind::of::<timeline::Timeline>(2),
-    Kind::of::<steady_clock::SteadyAnchor>(steady_clock::SINCE_FORMAT),
-    Kind::of::<delivery::Subscriber>(2),
-    Kind::of::<delivery::Downtime>(2),
-    Kind::of::<encryption::KeyChange>(3),
-    Kind::of::<encryption::KeyRequired>(3),
-    Kind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
-    Kind::of::<policy_definition::PolicyDefinition>(policy_definition::PolicyDefinition::SINCE_FORMAT),
-    Kind::of::<policy_definition::OwnOptions>(policy_definition::OwnOptions::SINCE_FORMAT),
-    Kind::of::<former_name::FormerName>(former_name::FormerName::SINCE_FORMAT),
-    Kind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
-    Kind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),
-    Kind::of::<timer_clock::ClockAnchor>(3),
-    Kind::of::<position::PositionMetadata>(3),
-    Kind::of::<excuse::Excused>(excuse::SINCE_FORMAT),
-    Kind::of::<excuse::StreamGate>(excuse::SINCE_FORMAT),
-    Kind::of::<controls::GroupControls>(controls::SINCE_FORMAT),
-    Kind::of::<controls::RateUsed>(controls::SINCE_FORMAT),
-    Kind::of::<controls::FailureHistory>(controls::SINCE_FORMAT),
-    Kind::of::<ephemeral::SubscriptionIdle>(ephemeral::SubscriptionIdle::SINCE_FORMAT),
-    Kind::of::<ephemeral::Declaration>(3),
-    Kind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
-    Kind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
-    Kind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
-    Kind::of::<partitions::FirstOffset>(partitions::FirstOffset::SINCE_FORMAT),
-    Kind::of::<id_times::IdTimes>(id_times::IdTimes::SINCE_FORMAT),
-    Kind::of::<erasure::Erasure>(erasure::SINCE_FORMAT),
-    Kind::of::<erasure::DeletedAt>(erasure::SINCE_FORMAT),
-    Kind::of::<shards::StoredAssignment>(shards::SINCE_FORMAT),
-    Kind::of::<shards::UnroutedIds>(shards::SINCE_FORMAT),
-    Kind::of::<shards::ShardHistory>(shards::HISTORY_SINCE_FORMAT),
-    Kind::of::<shards::PeerAuthorities>(shards::HISTORY_SINCE_FORMAT),
-    Kind::of::<manifest::TableFile>(table::SINCE_FORMAT),
-    Kind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
-    Kind::of::<manifest::SpanList>(table::SINCE_FORMAT),
+const KINDS: &[AttributeKind] = &[
+    AttributeKind::of::<policy::QueuePolicy>(2),
+    AttributeKind::of::<policy::Retries>(2),
+    AttributeKind::of::<policy::Isolation>(2),
+    AttributeKind::of::<policy::Audience>(2),
+    AttributeKind::of::<lost_interval::LostInterval>(2),
+    AttributeKind::of::<lost_interval::RestoredTimers>(3),
+    AttributeKind::of::<lost_interval::LookupPeriod>(lost_interval::SINCE_FORMAT),
+    AttributeKind::of::<lost_interval::Undelivered>(lost_interval::SINCE_FORMAT),
+    AttributeKind::of::<lost_interval::Runs>(lost_interval::SINCE_FORMAT),
+    AttributeKind::of::<catalog::ContractVersion>(3),
+    AttributeKind::of::<catalog::HistorySince>(3),
+    AttributeKind::of::<contract_options::ContractOptions>(contract_options::SINCE_FORMAT),
+    AttributeKind::of::<contract_options::IdOrigin>(contract_options::SINCE_FORMAT),
+    AttributeKind::of::<timeline::Timeline>(2),
+    AttributeKind::of::<steady_clock::SteadyAnchor>(steady_clock::SINCE_FORMAT),
+    AttributeKind::of::<delivery::Subscriber>(2),
+    AttributeKind::of::<delivery::Downtime>(2),
+    AttributeKind::of::<encryption::KeyChange>(3),
+    AttributeKind::of::<encryption::KeyRequired>(3),
+    AttributeKind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),
+    AttributeKind::of::<policy_definition::PolicyDefinition>(
+        policy_definition::PolicyDefinition::SINCE_FORMAT,
+    ),
+    AttributeKind::of::<policy_definition::OwnOptions>(policy_definition::OwnOptions::SINCE_FORMAT),
+    AttributeKind::of::<former_name::FormerName>(former_name::FormerName::SINCE_FORMAT),
+    AttributeKind::of::<dispatch::DispatchOptions>(dispatch::SINCE_FORMAT),
+    AttributeKind::of::<dispatch::FormerCounts>(dispatch::SINCE_FORMAT),
+    AttributeKind::of::<timer_clock::ClockAnchor>(3),
+    AttributeKind::of::<position::PositionMetadata>(3),
+    AttributeKind::of::<excuse::Excused>(excuse::SINCE_FORMAT),
+    AttributeKind::of::<excuse::StreamGate>(excuse::SINCE_FORMAT),
+    AttributeKind::of::<controls::GroupControls>(controls::SINCE_FORMAT),
+    AttributeKind::of::<controls::RateUsed>(controls::SINCE_FORMAT),
+    AttributeKind::of::<controls::FailureHistory>(controls::SINCE_FORMAT),
+    AttributeKind::of::<ephemeral::SubscriptionIdle>(ephemeral::SubscriptionIdle::SINCE_FORMAT),
+    AttributeKind::of::<ephemeral::Declaration>(3),
+    AttributeKind::of::<partitions::PartitionIdle>(partitions::SINCE_FORMAT),
+    AttributeKind::of::<partitions::TombstonesUntil>(partitions::SINCE_FORMAT),
+    AttributeKind::of::<partitions::Predecessors>(partitions::SINCE_FORMAT),
+    AttributeKind::of::<partitions::FirstOffset>(partitions::FirstOffset::SINCE_FORMAT),
+    AttributeKind::of::<id_times::IdTimes>(id_times::IdTimes::SINCE_FORMAT),
+    AttributeKind::of::<erasure::Erasure>(erasure::SINCE_FORMAT),
+    AttributeKind::of::<erasure::DeletedAt>(erasure::SINCE_FORMAT),
+    AttributeKind::of::<shards::StoredAssignment>(shards::SINCE_FORMAT),
+    AttributeKind::of::<shards::UnroutedIds>(shards::SINCE_FORMAT),
+    AttributeKind::of::<shards::ShardHistory>(shards::HISTORY_SINCE_FORMAT),
+    AttributeKind::of::<shards::PeerAuthorities>(shards::HISTORY_SINCE_FORMAT),
+    AttributeKind::of::<manifest::TableFile>(table::SINCE_FORMAT),
+    AttributeKind::of::<manifest::ManifestPart>(table::SINCE_FORMAT),
+    AttributeKind::of::<manifest::SpanList>(table::SINCE_FORMAT),
     #[cfg(test)]
-    Kind::of::<tests::Label>(super::FORMAT_VERSION),
+    AttributeKind::of::<tests::Label>(super::FORMAT_VERSION),
 ];
 
 #[cfg(all(test, feature = "unstable"))]
@@ -127,7 +130,7 @@ macro_rules! attribute {
             }
 
             fn decode(bytes: &[u8]) -> Result<$type, $crate::format::DecodeError> {
-                let mut reader = $crate::format::wire::Reader::new($name, bytes);
+                let mut reader = $crate::format::wire::FieldReader::new($name, bytes);
                 let value = $type { $($field: attribute!(@get reader $(, $encoding, $with)?)),* };
                 reader.end().map(|()| value)
             }
@@ -160,16 +163,16 @@ impl<A: Attribute> Value for A {
 
 type Decode = fn(&[u8]) -> Result<Arc<dyn Value>, DecodeError>;
 
-struct Kind {
+struct AttributeKind {
     number: u8,
     name: &'static str,
     format_version: u16,
     decode: Decode,
 }
 
-impl Kind {
-    const fn of<A: Attribute>(format_version: u16) -> Kind {
-        Kind {
+impl AttributeKind {
+    const fn of<A: Attribute>(format_version: u16) -> AttributeKind {
+        AttributeKind {
             number: A::KIND,
             name: A::NAME,
             format_version,
@@ -177,13 +180,17 @@ impl Kind {
         }
     }
 
-    fn find(number: u8) -> Option<&'static Kind> {
+    fn find(number: u8) -> Option<&'static AttributeKind> {
         KINDS.iter().find(|kind| kind.number == number)
     }
 
     /// The kind number of `A`. Recovery could not read a kind that is not registered, so writing one is a bug.
     fn registered<A: Attribute>() -> u8 {
-        assert!(Kind::find(A::KIND).is_some_and(|kind| kind.name == A::NAME), "{} is not in KINDS", A::NAME);
+        assert!(
+            AttributeKind::find(A::KIND).is_some_and(|kind| kind.name == A::NAME),
+            "{} is not in KINDS",
+            A::NAME
+        );
         A::KIND
     }
 }
@@ -246,7 +253,7 @@ impl Key {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Key, DecodeError> {
+    fn decode(reader: &mut FieldReader<'_>) -> Result<Key, DecodeError> {
         let owner = match reader.varint()? {
             0 => Owner::Log,
             1 => Owner::Queue(QueueId(reader.varint()?)),
@@ -271,24 +278,28 @@ impl AttributeRecord {
     /// A record that sets an attribute.
     #[must_use]
     pub fn set<A: Attribute>(key: impl Into<Key>, value: A) -> AttributeRecord {
-        AttributeRecord { kind: Kind::registered::<A>(), key: key.into(), value: Some(Arc::new(value)) }
+        AttributeRecord {
+            kind: AttributeKind::registered::<A>(),
+            key: key.into(),
+            value: Some(Arc::new(value)),
+        }
     }
 
     /// A record that removes an attribute.
     #[must_use]
     pub fn remove<A: Attribute>(key: impl Into<Key>) -> AttributeRecord {
-        AttributeRecord { kind: Kind::registered::<A>(), key: key.into(), value: None }
+        AttributeRecord { kind: AttributeKind::registered::<A>(), key: key.into(), value: None }
     }
 
     /// The name of its kind.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        Kind::find(self.kind).map_or("attribute", |kind| kind.name)
+        AttributeKind::find(self.kind).map_or("attribute", |kind| kind.name)
     }
 
     /// The format version that introduced its kind.
     pub(crate) fn format_version(&self) -> u16 {
-        Kind::find(self.kind).map_or(super::FORMAT_VERSION, |kind| kind.format_version)
+        AttributeKind::find(self.kind).map_or(super::FORMAT_VERSION, |kind| kind.format_version)
     }
 
     /// The attribute that it changes.
@@ -311,23 +322,23 @@ impl AttributeRecord {
 
     /// Appends the record: kind, varint length, key, presence byte, value.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let mut body = Vec::with_capacity(64);
-        self.key.encode(&mut body);
-        body.push(u8::from(self.value.is_some()));
-        if let Some(value) = &self.value {
-            value.append_to(&mut body);
-        }
-        out.push(self.kind);
-        put_varint(out, body.len() as u64);
-        out.extend_from_slice(&body);
+        encode_record(self.kind, out, |out| {
+            self.key.encode(out);
+            out.push(u8::from(self.value.is_some()));
+            if let Some(value) = &self.value {
+                value.append_to(out);
+            }
+        });
     }
 
     /// Decodes the next record and advances `bytes`, if that record is an attribute of a known kind.
     pub(super) fn decode(bytes: &mut &[u8]) -> Result<Option<AttributeRecord>, DecodeError> {
-        let Some(kind) = bytes.first().and_then(|number| Kind::find(*number)) else { return Ok(None) };
-        let mut record = Reader::new(kind.name, bytes);
+        let Some(kind) = bytes.first().and_then(|number| AttributeKind::find(*number)) else {
+            return Ok(None);
+        };
+        let mut record = FieldReader::new(kind.name, bytes);
         let (number, length) = (record.u8()?, record.varint_len()?);
-        let mut body = Reader::new(kind.name, record.bytes(length)?);
+        let mut body = FieldReader::new(kind.name, record.bytes(length)?);
         let key = Key::decode(&mut body)?;
         let value = match body.u8()? {
             0 => body.end().map(|()| None)?,

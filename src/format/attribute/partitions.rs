@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::{IdHash, LeaseId, LogId, LogTime, MessageId, Offset, PartitionId, QueueId};
 
 /// The format version that introduced everything in this file except [`FirstOffset`].
@@ -44,7 +44,7 @@ impl Attribute for Predecessors {
     }
 
     fn decode(bytes: &[u8]) -> Result<Predecessors, DecodeError> {
-        let (mut reader, mut predecessors) = (Reader::new(Self::NAME, bytes), Predecessors::default());
+        let (mut reader, mut predecessors) = (FieldReader::new(Self::NAME, bytes), Predecessors::default());
         while predecessors.0.is_empty() || !reader.rest().is_empty() {
             predecessors.0.push((PartitionId(reader.varint()?), LogTime(reader.varint()?)));
         }

@@ -6,7 +6,7 @@ use smol_str::SmolStr;
 use super::dispatch::DispatchOptions;
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::types::{Epoch, LogTime, Offset, QueueOptions, WallTime};
 
 /// Exponential backoff between the redeliveries of a failed message.
@@ -102,7 +102,7 @@ impl Attribute for QueuePolicy {
     }
 
     fn decode(bytes: &[u8]) -> Result<QueuePolicy, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let flags = reader.u8_in("flags", 0..=HAS_BACKOFF | MESSAGE_SCOPE)?;
         let policy = QueuePolicy {
             retry_scope: if flags & MESSAGE_SCOPE == 0 { RetryScope::Batch } else { RetryScope::Message },
@@ -149,7 +149,7 @@ impl Attribute for Retries {
     }
 
     fn decode(bytes: &[u8]) -> Result<Retries, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let (offset, epoch) = (Offset(reader.varint()?), Epoch(reader.varint()?));
         let (logged, wall, delay_us) =
             (LogTime(reader.varint()?), WallTime(reader.varint()?), reader.varint()?);

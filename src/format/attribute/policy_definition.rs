@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::dispatch::DispatchOptions;
 use super::policy::QueuePolicy;
 use super::{Attribute, Key, Owner};
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::format::{DecodeError, options};
 use crate::types::{QueueOptions, enum_table};
 
@@ -147,7 +147,7 @@ impl Forced {
         extensions.encode(out);
     }
 
-    fn decode(mut reader: Reader<'_>) -> Result<Forced, DecodeError> {
+    fn decode(mut reader: FieldReader<'_>) -> Result<Forced, DecodeError> {
         let partition_idle_seconds = reader.varint32("idle time")?.checked_sub(1);
         let mask = reader.varint32("forced options")?;
         if mask >> FIELDS.len() != 0 {
@@ -216,7 +216,7 @@ impl Attribute for PolicyDefinition {
     }
 
     fn decode(bytes: &[u8]) -> Result<PolicyDefinition, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let name = reader.varint_text("name")?.to_owned();
         let patterns = (0..reader.varint()?).map(|_| reader.varint_text("pattern").map(str::to_owned));
         let patterns = patterns.collect::<Result<_, _>>()?;
@@ -250,6 +250,6 @@ impl Attribute for OwnOptions {
     }
 
     fn decode(bytes: &[u8]) -> Result<OwnOptions, DecodeError> {
-        Forced::decode(Reader::new(Self::NAME, bytes)).map(OwnOptions)
+        Forced::decode(FieldReader::new(Self::NAME, bytes)).map(OwnOptions)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Attribute;
 use crate::format::DecodeError;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 
 /// The `metadata` of the last position that a transaction set on a cursor.
 #[derive(Clone, Debug)]
@@ -17,6 +17,6 @@ impl Attribute for PositionMetadata {
     }
 
     fn decode(bytes: &[u8]) -> Result<PositionMetadata, DecodeError> {
-        Ok(PositionMetadata(Reader::new(Self::NAME, bytes).text("metadata", bytes.len())?.to_owned()))
+        Ok(PositionMetadata(FieldReader::new(Self::NAME, bytes).text("metadata", bytes.len())?.to_owned()))
     }
 }

@@ -6,7 +6,7 @@ use super::lost_interval::{Position, Runs, numbered};
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
 use crate::format::field::Field;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::shards::Assignment;
 use crate::types::{Seq, WallTime, enum_table};
 
@@ -28,7 +28,7 @@ impl Attribute for StoredAssignment {
     }
 
     fn decode(bytes: &[u8]) -> Result<StoredAssignment, DecodeError> {
-        let invalid = |_| Reader::new(Self::NAME, bytes).field("JSON of length", bytes.len() as u64);
+        let invalid = |_| FieldReader::new(Self::NAME, bytes).field("JSON of length", bytes.len() as u64);
         serde_json::from_slice(bytes).map(Arc::new).map(StoredAssignment).map_err(invalid)
     }
 }
@@ -77,7 +77,7 @@ impl Field for PeerPosition {
         [self.peer, run.0, seq.0, issued.0].iter().for_each(|number| number.put(out));
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<PeerPosition, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<PeerPosition, DecodeError> {
         let (peer, run) = (reader.varint()?, WallTime::get(reader)?);
         let position = Position { run, seq: Seq(reader.varint()?), issued: WallTime::get(reader)? };
         Ok(PeerPosition { peer, position })

@@ -2,7 +2,7 @@
 
 use super::Attribute;
 use crate::format::DecodeError;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::types::WallTime;
 
 /// The format version that introduced the attribute.
@@ -48,7 +48,7 @@ impl Attribute for SteadyAnchor {
     }
 
     fn decode(bytes: &[u8]) -> Result<SteadyAnchor, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let mut anchor = SteadyAnchor {
             boot_id: reader.u64()?,
             boot_us: reader.u64()?,

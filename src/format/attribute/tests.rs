@@ -19,7 +19,7 @@ impl Attribute for Label {
     }
 
     fn decode(bytes: &[u8]) -> Result<Label, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
+        let mut reader = FieldReader::new(Self::NAME, bytes);
         let label = Label(reader.varint()?);
         reader.end().map(|()| label)
     }
@@ -41,7 +41,7 @@ const SET: [u8; 9] = [127, 7, 4, 5, 6, 2, 1, 1, 9];
 #[test]
 fn kinds_are_unique_and_documented() {
     let manual = include_str!("../../../docs/internals/FORMAT.md");
-    for Kind { number, name, .. } in KINDS.iter().filter(|kind| kind.name != Label::NAME) {
+    for AttributeKind { number, name, .. } in KINDS.iter().filter(|kind| kind.name != Label::NAME) {
         assert!((64..128).contains(number), "{name}");
         assert_eq!(KINDS.iter().filter(|kind| kind.number == *number || kind.name == *name).count(), 1);
         assert!(manual.contains(&format!("| {number} | `{name}` |")), "FORMAT.md lacks {name}");

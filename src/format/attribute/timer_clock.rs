@@ -2,7 +2,7 @@
 
 use super::Attribute;
 use crate::format::DecodeError;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::types::{LogTime, WallTime};
 
 /// Simultaneous readings of three clocks.
@@ -22,12 +22,8 @@ impl Attribute for ClockAnchor {
     }
 
     fn decode(bytes: &[u8]) -> Result<ClockAnchor, DecodeError> {
-        let mut reader = Reader::new(Self::NAME, bytes);
-        let anchor = ClockAnchor {
-            timer_us: reader.u64()?,
-            wall: WallTime(reader.u64()?),
-            log: LogTime(reader.u64()?),
-        };
-        reader.end().map(|()| anchor)
+        let mut reader = FieldReader::new(Self::NAME, bytes);
+        let (timer_us, wall, log) = (reader.u64()?, WallTime(reader.u64()?), LogTime(reader.u64()?));
+        reader.end().map(|()| ClockAnchor { timer_us, wall, log })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Index rows are wide integers with a small range, and random ids. Decoding them needs no entropy tables.
 
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 
 /// `rows` is a whole number of rows of 1 to 64 bytes.
 pub(super) fn encode(rows: &[u8], width: usize, out: &mut Vec<u8>) {
@@ -20,7 +20,7 @@ pub(super) fn encode(rows: &[u8], width: usize, out: &mut Vec<u8>) {
 
 /// Returns the decoded size.
 pub(super) fn decode(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
-    let mut reader = Reader::new("columns", bytes);
+    let mut reader = FieldReader::new("columns", bytes);
     let width = reader.varint().ok().filter(|width| (1..=64).contains(width))? as usize;
     let (count, mask) = (usize::try_from(reader.varint().ok()?).ok()?, reader.varint().ok()?);
     let (first, out) = (reader.bytes(width).ok()?, out.get_mut(..count.checked_mul(width)?)?);

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use zstd::zstd_safe::{DCtx, DDict};
 
-use super::{COLUMNS, Header, SLICE_BYTES_MAX, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived};
-use crate::format::wire::Reader;
+use super::{COLUMNS, CompressedHeader, SLICE_BYTES_MAX, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived};
+use crate::format::wire::FieldReader;
 
 /// What the slices of one file are decoded with.
 #[derive(Default)]
@@ -16,7 +16,7 @@ pub(crate) struct Dictionary {
 
 impl Dictionary {
     /// `None` if zstd rejects it.
-    pub(crate) fn new(header: &Header, bytes: &[u8]) -> Option<Dictionary> {
+    pub(crate) fn new(header: &CompressedHeader, bytes: &[u8]) -> Option<Dictionary> {
         let prepared = if bytes.is_empty() { None } else { Some(DDict::try_create(bytes)?) };
         Some(Dictionary { prepared, seed: header.seed() })
     }
@@ -47,7 +47,7 @@ impl Decoder {
         skip: usize,
         out: &mut [u8],
     ) -> Option<usize> {
-        let (mut reader, wanted) = (Reader::new("slice", slices), skip..skip + out.len());
+        let (mut reader, wanted) = (FieldReader::new("slice", slices), skip..skip + out.len());
         let (mut start, mut decoded) = (0, 0);
         while start < wanted.end {
             let (length, tag) = (reader.varint32("length").ok()? as usize, reader.varint().ok()?);

@@ -5,11 +5,11 @@
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-use crate::format::entry::seal_of;
+use crate::format::entry::crc_mask;
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::format::uuid_text;
-use crate::format::wire::{Reader, crc_of};
+use crate::format::wire::{FieldReader, crc_of};
 use crate::types::{Offset, PartitionId};
 
 /// `seed` is the low half of the log id.
@@ -37,7 +37,7 @@ fn toggle_runs(mut rest: &mut [u8], seed: u64, is_original: bool) -> Option<()> 
             .filter(|header| matches!(header, [b'R', 0 | 1 | 8 | 9, ..]))?;
         let crc = crc_of(header.get(..4)?, header.get(8..)?);
         xor(header, 4, crc.to_le_bytes())?;
-        let mut fields = Reader::new("run", header.get(8..)?);
+        let mut fields = FieldReader::new("run", header.get(8..)?);
         let (partition, base) = (PartitionId(fields.u64().ok()?), fields.u64().ok()?);
         let (_times, count) = (fields.u128().ok()?, fields.u32().ok()?);
         for number in 0..u64::from(count) {
@@ -49,7 +49,7 @@ fn toggle_runs(mut rest: &mut [u8], seed: u64, is_original: bool) -> Option<()> 
                 xor(entry, 9, hash)?;
             }
             let crc = crc_of(entry.get(..4)?, entry.get(8..)?)
-                ^ seal_of(partition, Offset(base.wrapping_add(number)));
+                ^ crc_mask(partition, Offset(base.wrapping_add(number)));
             xor(entry, 4, crc.to_le_bytes())?;
             if is_original {
                 xor(entry, 9, hash)?;
@@ -59,7 +59,7 @@ fn toggle_runs(mut rest: &mut [u8], seed: u64, is_original: bool) -> Option<()> 
 }
 
 fn id_hash(entry: &[u8], seed: u64) -> Option<u128> {
-    let mut fields = Reader::new("entry", entry.get(8..)?);
+    let mut fields = FieldReader::new("entry", entry.get(8..)?);
     let (flags, _hash, id) = (fields.u8().ok()?, fields.u128().ok()?, fields.u128().ok()?);
     let uuid = match flags & 3 {
         0 => id,

@@ -8,8 +8,8 @@ use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
 
 use super::{
-    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Bound, COLUMNS, DICTIONARY_BYTES_MAX, Decoder, Dictionary,
-    Header, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived,
+    BLOCK_HEADER_BYTES, BLOCK_TARGET_BYTES, Bound, COLUMNS, CompressedHeader, DICTIONARY_BYTES_MAX, Decoder,
+    Dictionary, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived,
 };
 use crate::format::BLOCK_BYTES;
 use crate::format::run::RunHeader;
@@ -68,7 +68,7 @@ pub(crate) fn dictionary(log: LogId, excerpts: &[Bytes]) -> Vec<u8> {
 }
 
 pub(crate) struct Encoder {
-    header: Header,
+    header: CompressedHeader,
     compressor: Compressor<'static>,
     dictionary: Vec<u8>,
     verifier: (Decoder, Dictionary),
@@ -90,7 +90,7 @@ impl Encoder {
     /// `first` is the header block of the original file. The slices follow it.
     pub(crate) fn new(first: &[u8], original_bytes: u64, dictionary: Vec<u8>) -> io::Result<Encoder> {
         let original = first.split_first_chunk().filter(|(_, rest)| rest.iter().all(|byte| *byte == 0));
-        let header = Header {
+        let header = CompressedHeader {
             original_bytes: u32::try_from(original_bytes).map_err(|_| too_large())?,
             dictionary_bytes: dictionary.len() as u32,
             blocks: 0,
@@ -164,7 +164,7 @@ impl Encoder {
     }
 
     /// Completes `output`, and returns the header that goes before it.
-    pub(crate) fn finish(&mut self) -> io::Result<Header> {
+    pub(crate) fn finish(&mut self) -> io::Result<CompressedHeader> {
         if !self.slices.is_empty() {
             self.close_block()?;
         }

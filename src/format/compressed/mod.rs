@@ -13,7 +13,7 @@ pub(crate) use decode::{Decoder, Dictionary};
 pub(crate) use encode::{Encoder, Shape, Slice, compressed_size, dictionary};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::wire::{Cells, Prefix, Reader, seal_block};
+use super::wire::{FieldReader, FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError};
 
 /// The first format version with compressed files.
@@ -70,7 +70,7 @@ pub(crate) struct Bound {
 
 /// The first and the last 4096 bytes of a compressed file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
+pub(crate) struct CompressedHeader {
     pub(crate) original_bytes: u32,
     dictionary_bytes: u32,
     blocks: u32,
@@ -80,29 +80,29 @@ pub(crate) struct Header {
     pub(crate) original: [u8; ORIGINAL_HEADER_BYTES],
 }
 
-impl Header {
+impl CompressedHeader {
     /// Whether a file that starts with these bytes is an uncompressed log file.
-    pub(crate) fn is_ruled_out(first: &[u8]) -> bool {
+    pub(crate) fn is_uncompressed(first: &[u8]) -> bool {
         [b"CbSg", b"CbIx", b"CbCu", b"CbCk", b"CbSb"].iter().any(|magic| first.starts_with(*magic))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
-        let mut cells = Cells::new(&mut block);
-        Prefix { magic: MAGIC, version: VERSION, kind: KIND }.put(&mut cells);
+        let mut writer = FieldWriter::new(&mut block);
+        HeaderPrefix { magic: MAGIC, version: VERSION, kind: KIND }.put(&mut writer);
         for field in [self.original_bytes, self.dictionary_bytes, self.blocks, self.table_position] {
-            cells.put(field.to_le_bytes());
+            writer.put(field.to_le_bytes());
         }
-        cells.put(self.dictionary_hash.to_le_bytes());
-        cells.put(self.table_hash.to_le_bytes());
-        cells.put(self.original);
-        seal_block(&mut block);
+        writer.put(self.dictionary_hash.to_le_bytes());
+        writer.put(self.table_hash.to_le_bytes());
+        writer.put(self.original);
+        store_header_crc(&mut block);
         block
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
-        let (kind, mut reader) = Prefix::check(WHAT, bytes, BLOCK_BYTES, MAGIC)?;
-        let header = Header {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<CompressedHeader, DecodeError> {
+        let (kind, mut reader) = HeaderPrefix::check(WHAT, bytes, BLOCK_BYTES, MAGIC)?;
+        let header = CompressedHeader {
             original_bytes: reader.u32()?,
             dictionary_bytes: reader.u32()?,
             blocks: reader.u32()?,
@@ -156,7 +156,7 @@ impl Header {
 
     /// The start of the first block and the end of every block, if the table is valid.
     pub(crate) fn bounds(&self, table: &[u8]) -> Option<Vec<Bound>> {
-        let mut reader = self.table().matches(table).then(|| Reader::new("block table", table))?;
+        let mut reader = self.table().matches(table).then(|| FieldReader::new("block table", table))?;
         let mut bounds = Vec::with_capacity(table.len() / 8 + 1);
         bounds.push(self.start());
         while !reader.rest().is_empty() {
@@ -175,7 +175,7 @@ impl Header {
 
     /// The end and the slices of the block with which `bytes` starts, if it is valid at this place.
     pub(crate) fn block<'a>(&self, start: Bound, bytes: &'a [u8]) -> Option<(Bound, &'a [u8])> {
-        let mut reader = Reader::new("block", bytes);
+        let mut reader = FieldReader::new("block", bytes);
         let (hash, size, original) = (reader.u64().ok()?, reader.u32().ok()?, reader.u32().ok()?);
         let (block, end) =
             (bytes.get(..size as usize)?, Bound { original, stored: start.stored.checked_add(size)? });

@@ -4,7 +4,7 @@
 
 use super::{
     FILTER_BLOCK_BYTES, Filter, IdRow, IndexInfo, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow,
-    id_key, place_of, print_of, seal_page, span_key,
+    id_key, place_of, print_of, span_key, store_page_hash,
 };
 use crate::format::BLOCK_BYTES;
 use crate::format::run::Packing;
@@ -105,7 +105,7 @@ impl Builder {
             last_logged: self.runs.iter().map(|run| run.logged).max().unwrap_or(LogTime(0)),
         };
         write(&info.encode())?;
-        let mut pages = Pages { info, number: 0, write: &mut write };
+        let mut pages = PageWriter { info, number: 0, write: &mut write };
         pages.packed(sorted())?;
         pages.table(Section::Spans, spans.iter().map(|span| (span_key(span.partition), *span)))?;
         let new_row = |id: &IdRow| new_rows.get(id.run as usize).copied().unwrap_or(id.run);
@@ -169,16 +169,16 @@ fn number(rows: usize) -> u32 {
     u32::try_from(rows).unwrap_or_else(|_| unreachable!("a segment is below 4 GiB, and a message has bytes"))
 }
 
-struct Pages<'a, W> {
+struct PageWriter<'a, W> {
     info: IndexInfo,
     number: u32,
     write: &'a mut W,
 }
 
-impl<E, W: FnMut(&[u8]) -> Result<(), E>> Pages<'_, W> {
+impl<E, W: FnMut(&[u8]) -> Result<(), E>> PageWriter<'_, W> {
     fn page(&mut self, mut page: Vec<u8>) -> Result<(), E> {
         page.resize(BLOCK_BYTES, 0);
-        seal_page(&self.info, self.number, &mut page);
+        store_page_hash(&self.info, self.number, &mut page);
         self.number += 1;
         (self.write)(&page)
     }

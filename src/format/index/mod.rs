@@ -16,7 +16,7 @@ pub use filter::Filter;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::run::Packing;
-use super::wire::{Cells, Prefix, Reader, seal_block};
+use super::wire::{FieldReader, FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
@@ -128,19 +128,19 @@ pub trait Row: Sized {
 }
 
 /// Flags of runs and spans. `THERE` tells a row from zeros.
-const THERE: u16 = 1;
+const PRESENT: u16 = 1;
 const BARE: u16 = 2;
 
 fn flags(bare: bool) -> [u8; 2] {
-    (THERE | if bare { BARE } else { 0 }).to_le_bytes()
+    (PRESENT | if bare { BARE } else { 0 }).to_le_bytes()
 }
 
 /// Whether a row is there, and is bare.
-fn read_flags(reader: &mut Reader<'_>) -> Result<Option<bool>, DecodeError> {
+fn read_flags(reader: &mut FieldReader<'_>) -> Result<Option<bool>, DecodeError> {
     match reader.u16()? {
         0 => Ok(None),
-        THERE => Ok(Some(false)),
-        flags if flags == THERE | BARE => Ok(Some(true)),
+        PRESENT => Ok(Some(false)),
+        flags if flags == PRESENT | BARE => Ok(Some(true)),
         flags => Err(reader.field("flags", u64::from(flags))),
     }
 }
@@ -157,21 +157,21 @@ impl Row for RunRow {
     const BYTES: usize = 52;
 
     fn encode(&self, out: &mut [u8]) {
-        let mut cells = Cells::new(out);
-        cells.put(flags(self.bare));
-        cells.put(self.packing.kib().to_le_bytes());
-        cells.put(self.partition.0.to_le_bytes());
-        cells.put(self.base.0.to_le_bytes());
-        cells.put(self.count.to_le_bytes());
-        cells.put(self.bytes.to_le_bytes());
-        cells.put(self.created.0.to_le_bytes());
-        cells.put(self.logged.0.to_le_bytes());
-        cells.put(self.position.to_le_bytes());
-        cells.put(self.first_id.to_le_bytes());
+        let mut writer = FieldWriter::new(out);
+        writer.put(flags(self.bare));
+        writer.put(self.packing.kib().to_le_bytes());
+        writer.put(self.partition.0.to_le_bytes());
+        writer.put(self.base.0.to_le_bytes());
+        writer.put(self.count.to_le_bytes());
+        writer.put(self.bytes.to_le_bytes());
+        writer.put(self.created.0.to_le_bytes());
+        writer.put(self.logged.0.to_le_bytes());
+        writer.put(self.position.to_le_bytes());
+        writer.put(self.first_id.to_le_bytes());
     }
 
     fn decode(bytes: &[u8]) -> Result<Option<RunRow>, DecodeError> {
-        let mut reader = Reader::new("index run", bytes);
+        let mut reader = FieldReader::new("index run", bytes);
         let Some(bare) = read_flags(&mut reader)? else { return Ok(None) };
         let packing = Packing::from_kib(reader.u16()?);
         let row = RunRow {
@@ -200,20 +200,20 @@ impl Row for SpanRow {
     const BYTES: usize = 52;
 
     fn encode(&self, out: &mut [u8]) {
-        let mut cells = Cells::new(out);
-        cells.put(flags(self.bare));
-        cells.put([0; 2]);
-        cells.put(self.partition.0.to_le_bytes());
-        cells.put(self.base.0.to_le_bytes());
-        cells.put(self.end.0.to_le_bytes());
-        cells.put(self.first_run.to_le_bytes());
-        cells.put(self.runs.to_le_bytes());
-        cells.put(self.first_created.0.to_le_bytes());
-        cells.put(self.last_logged.0.to_le_bytes());
+        let mut writer = FieldWriter::new(out);
+        writer.put(flags(self.bare));
+        writer.put([0; 2]);
+        writer.put(self.partition.0.to_le_bytes());
+        writer.put(self.base.0.to_le_bytes());
+        writer.put(self.end.0.to_le_bytes());
+        writer.put(self.first_run.to_le_bytes());
+        writer.put(self.runs.to_le_bytes());
+        writer.put(self.first_created.0.to_le_bytes());
+        writer.put(self.last_logged.0.to_le_bytes());
     }
 
     fn decode(bytes: &[u8]) -> Result<Option<SpanRow>, DecodeError> {
-        let mut reader = Reader::new("index span", bytes);
+        let mut reader = FieldReader::new("index span", bytes);
         let Some(bare) = read_flags(&mut reader)? else { return Ok(None) };
         let reserved = reader.u16()?;
         if reserved != 0 {
@@ -240,14 +240,14 @@ impl Row for IdRow {
     const BYTES: usize = 36;
 
     fn encode(&self, out: &mut [u8]) {
-        let mut cells = Cells::new(out);
-        cells.put(self.hash.0.to_le_bytes());
-        cells.put(self.id.0.to_le_bytes());
-        cells.put((self.run + 1).to_le_bytes());
+        let mut writer = FieldWriter::new(out);
+        writer.put(self.hash.0.to_le_bytes());
+        writer.put(self.id.0.to_le_bytes());
+        writer.put((self.run + 1).to_le_bytes());
     }
 
     fn decode(bytes: &[u8]) -> Result<Option<IdRow>, DecodeError> {
-        let mut reader = Reader::new("index message", bytes);
+        let mut reader = FieldReader::new("index message", bytes);
         let (hash, id) = (IdHash(reader.u128()?), MessageId(reader.u128()?));
         Ok(reader.u32()?.checked_sub(1).map(|run| IdRow { hash, id, run }))
     }
@@ -257,13 +257,13 @@ impl Row for SlotRow {
     const BYTES: usize = 8;
 
     fn encode(&self, out: &mut [u8]) {
-        let mut cells = Cells::new(out);
-        cells.put(self.print.to_le_bytes());
-        cells.put((self.message + 1).to_le_bytes());
+        let mut writer = FieldWriter::new(out);
+        writer.put(self.print.to_le_bytes());
+        writer.put((self.message + 1).to_le_bytes());
     }
 
     fn decode(bytes: &[u8]) -> Result<Option<SlotRow>, DecodeError> {
-        let mut reader = Reader::new("index slot", bytes);
+        let mut reader = FieldReader::new("index slot", bytes);
         let print = reader.u32()?;
         Ok(reader.u32()?.checked_sub(1).map(|message| SlotRow { print, message }))
     }
@@ -273,9 +273,9 @@ impl Row for SlotRow {
 #[must_use]
 pub fn id_key(partition: PartitionId, hash: IdHash) -> u64 {
     let mut bytes = [0; 24];
-    let mut cells = Cells::new(&mut bytes);
-    cells.put(hash.0.to_le_bytes());
-    cells.put(partition.0.to_le_bytes());
+    let mut writer = FieldWriter::new(&mut bytes);
+    writer.put(hash.0.to_le_bytes());
+    writer.put(partition.0.to_le_bytes());
     xxh3_64(&bytes)
 }
 
@@ -373,19 +373,19 @@ impl IndexInfo {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
-        let mut cells = Cells::new(&mut block);
-        Prefix { magic: MAGIC, version: LAYOUT_VERSION, kind: KIND }.put(&mut cells);
-        cells.put((BLOCK_BYTES as u32).to_le_bytes());
-        cells.put(self.log.0.to_le_bytes());
-        cells.put(self.segment.0.to_le_bytes());
-        cells.put(self.runs.to_le_bytes());
-        cells.put(self.spans.to_le_bytes());
-        cells.put(self.messages.to_le_bytes());
-        cells.put(self.bare.to_le_bytes());
-        cells.put(self.entry_bytes.to_le_bytes());
-        cells.put(self.last_logged.0.to_le_bytes());
-        cells.put(self.file_bytes().to_le_bytes());
-        seal_block(&mut block);
+        let mut writer = FieldWriter::new(&mut block);
+        HeaderPrefix { magic: MAGIC, version: LAYOUT_VERSION, kind: KIND }.put(&mut writer);
+        writer.put((BLOCK_BYTES as u32).to_le_bytes());
+        writer.put(self.log.0.to_le_bytes());
+        writer.put(self.segment.0.to_le_bytes());
+        writer.put(self.runs.to_le_bytes());
+        writer.put(self.spans.to_le_bytes());
+        writer.put(self.messages.to_le_bytes());
+        writer.put(self.bare.to_le_bytes());
+        writer.put(self.entry_bytes.to_le_bytes());
+        writer.put(self.last_logged.0.to_le_bytes());
+        writer.put(self.file_bytes().to_le_bytes());
+        store_header_crc(&mut block);
         block
     }
 
@@ -399,14 +399,7 @@ impl IndexInfo {
         segment: FileNumber,
         file_bytes: u64,
     ) -> Result<IndexInfo, DecodeError> {
-        let (kind, mut reader) = Prefix::check(WHAT, bytes, BLOCK_BYTES, MAGIC)?;
-        if kind != KIND {
-            return Err(reader.field("kind", u64::from(kind)));
-        }
-        let block = reader.u32()?;
-        if block != BLOCK_BYTES as u32 {
-            return Err(reader.field("block size", u64::from(block)));
-        }
+        let mut reader = HeaderPrefix::check_block(WHAT, bytes, MAGIC, KIND)?;
         let found = LogId(reader.u128()?);
         if found != log {
             return Err(reader.field("log id, low half", found.0 as u64));
@@ -423,9 +416,9 @@ impl IndexInfo {
         let (entry_bytes, last_logged) = (reader.u64()?, LogTime(reader.u64()?));
         let info = IndexInfo { log, segment, runs, spans, messages, bare, entry_bytes, last_logged };
         // Counts that no file of this length has room for are not even multiplied.
-        let most = file_bytes / 8;
+        let count_max = file_bytes / 8;
         for (field, count) in [("runs", runs), ("spans", spans), ("messages", messages)] {
-            if u64::from(count) > most {
+            if u64::from(count) > count_max {
                 return Err(reader.field(field, u64::from(count)));
             }
         }
@@ -448,18 +441,18 @@ pub fn filter_blocks(messages: u32) -> u32 {
 /// Checksum of a page's rows.
 fn page_hash(info: &IndexInfo, page: u32, rows: &[u8]) -> u64 {
     let mut place = [0; 28];
-    let mut cells = Cells::new(&mut place);
-    cells.put(info.log.0.to_le_bytes());
-    cells.put(info.segment.0.to_le_bytes());
-    cells.put(page.to_le_bytes());
+    let mut writer = FieldWriter::new(&mut place);
+    writer.put(info.log.0.to_le_bytes());
+    writer.put(info.segment.0.to_le_bytes());
+    writer.put(page.to_le_bytes());
     xxh3_64_with_seed(rows, xxh3_64(&place))
 }
 
 /// Puts a page's checksum behind its rows. `page` is `BLOCK_BYTES` long.
-fn seal_page(info: &IndexInfo, number: u32, page: &mut [u8]) {
+fn store_page_hash(info: &IndexInfo, number: u32, page: &mut [u8]) {
     let Some((rows, sum)) = page.split_at_mut_checked(PAGE_ROW_BYTES) else { return };
     let hash = page_hash(info, number, rows);
-    Cells::new(sum).put(hash.to_le_bytes());
+    FieldWriter::new(sum).put(hash.to_le_bytes());
 }
 
 /// The rows of a page, if its checksum is right.
@@ -469,7 +462,7 @@ fn seal_page(info: &IndexInfo, number: u32, page: &mut [u8]) {
 pub fn open_page<'a>(info: &IndexInfo, number: u32, page: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let short = DecodeError::Short { what: PAGE_WHAT, need: BLOCK_BYTES, got: page.len() };
     let (rows, sum) = page.split_at_checked(PAGE_ROW_BYTES).ok_or(short)?;
-    if Reader::new(PAGE_WHAT, sum).u64()? != page_hash(info, number, rows) {
+    if FieldReader::new(PAGE_WHAT, sum).u64()? != page_hash(info, number, rows) {
         return Err(DecodeError::Checksum { what: PAGE_WHAT });
     }
     Ok(rows)

@@ -7,7 +7,7 @@ use super::summary::Pairs;
 use crate::format::DecodeError;
 use crate::format::delta::{DeadLetterDef, Delta};
 use crate::format::record::Record;
-use crate::format::wire::{Reader, put_varint, put_varint_text};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{Offset, PartitionId, QueueId};
 
 /// The key of a dead letter's row. It has the type of the other keys, so that loads and merges treat all rows alike.
@@ -37,7 +37,7 @@ impl<'a> LetterRow<'a> {
     }
 
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<LetterRow<'a>, DecodeError> {
-        let mut reader = Reader::new("stored dead letter", bytes);
+        let mut reader = FieldReader::new("stored dead letter", bytes);
         let (queue, partition_name) = (QueueId(reader.varint()?), reader.varint_text("partition")?);
         let mut rest = reader.rest();
         match Record::decode(&mut rest)? {

@@ -8,7 +8,7 @@ use crate::format::DecodeError;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, attribute};
 use crate::format::field::Field;
 use crate::format::record::Record;
-use crate::format::wire::Reader;
+use crate::format::wire::FieldReader;
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, PartitionId, QueueId};
 
@@ -60,7 +60,7 @@ impl Attribute for SpanList {
 
     fn decode(bytes: &[u8]) -> Result<SpanList, DecodeError> {
         let (mut reader, mut spans, mut near) =
-            (Reader::new(Self::NAME, bytes), Vec::new(), Default::default());
+            (FieldReader::new(Self::NAME, bytes), Vec::new(), Default::default());
         while !reader.rest().is_empty() {
             let (partition, span) = (PartitionId::get(&mut reader)?, StoredSpan::decode(near, &mut reader)?);
             near = (span.first_created, span.last_logged);
@@ -149,7 +149,7 @@ impl EncodedManifest {
     }
 
     pub(crate) fn decode(&self) -> Result<Manifest, DecodeError> {
-        let mut reader = Reader::new("manifest", &self.bytes);
+        let mut reader = FieldReader::new("manifest", &self.bytes);
         let tables = self.files.iter().map(|file| Ok((*file, IdSet::get(&mut reader)?)));
         let tables = tables.collect::<Result<_, DecodeError>>()?;
         let (seed, summaries) = (reader.varint()?, Field::get(&mut reader)?);

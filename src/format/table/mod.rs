@@ -14,7 +14,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::DecodeError;
-use super::wire::{Reader, put_varint};
+use super::wire::{FieldReader, put_varint};
 use crate::types::{BLOCK_BYTES, PartitionId};
 
 /// The format version that introduced partition tables.
@@ -80,7 +80,7 @@ pub(crate) fn find_block(table: u64, position: u64, data: &Bytes) -> Option<(Byt
 
 /// Where the index is, given the contents of the footer and its position.
 pub(crate) fn index_range(footer: &[u8], position: u64) -> Result<Range<u64>, DecodeError> {
-    let mut reader = Reader::new(WHAT, footer);
+    let mut reader = FieldReader::new(WHAT, footer);
     if reader.take()? != MAGIC {
         return Err(DecodeError::Magic { what: WHAT });
     }
@@ -107,7 +107,7 @@ impl Entries {
 
     /// Skips lower keys, and takes the next entry if its key is at most `last`.
     pub(crate) fn next_within(&mut self, first: u64, last: u64) -> Result<Option<(u64, Bytes)>, DecodeError> {
-        let mut reader = Reader::new(WHAT, self.contents.get(self.at..).unwrap_or_default());
+        let mut reader = FieldReader::new(WHAT, self.contents.get(self.at..).unwrap_or_default());
         while !reader.rest().is_empty() {
             let key = self.key.wrapping_add(reader.varint()?);
             if key > last {
@@ -137,7 +137,7 @@ pub(crate) struct BlockIndex {
 impl BlockIndex {
     /// `position` is that of the index, where the last block ends.
     pub(crate) fn decode(contents: &[u8], position: u64) -> Result<BlockIndex, DecodeError> {
-        let mut reader = Reader::new(WHAT, contents);
+        let mut reader = FieldReader::new(WHAT, contents);
         let filter_bytes = reader.varint()?;
         let counts = [reader.varint_len()?, reader.varint_len()?, reader.varint_len()?];
         let (mut blocks, mut end) = (Vec::new(), 0_u64);

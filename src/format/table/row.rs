@@ -7,7 +7,7 @@ use crate::format::DecodeError;
 use crate::format::delta::{Deltas, PartitionDef};
 use crate::format::field::Field;
 use crate::format::record::Record;
-use crate::format::wire::{Reader, put_varint, put_varint_text, unzigzag, zigzag};
+use crate::format::wire::{FieldReader, put_varint, put_varint_text, unzigzag, zigzag};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// Precedes each `Pairs` of a row. No record has this kind.
@@ -37,7 +37,7 @@ impl StoredSpan {
 
     pub(super) fn decode(
         near: (WallTime, LogTime),
-        reader: &mut Reader<'_>,
+        reader: &mut FieldReader<'_>,
     ) -> Result<StoredSpan, DecodeError> {
         let (segment, base, count) =
             (reader.varint32("segment")?, reader.varint()?, reader.varint32("messages")?);
@@ -87,7 +87,7 @@ impl<'a> PartitionRow<'a> {
     }
 
     pub(crate) fn decode(partition: PartitionId, bytes: &'a [u8]) -> Result<PartitionRow<'a>, DecodeError> {
-        let mut reader = Reader::new("stored partition", bytes);
+        let mut reader = FieldReader::new("stored partition", bytes);
         let (name, created) = (reader.varint_text("name")?, reader.varint()?);
         let def = PartitionDef {
             partition,

@@ -7,7 +7,7 @@ use crate::format::DecodeError;
 use crate::format::delta::StartPolicy;
 use crate::format::envelope::KeyId;
 use crate::format::field::Field;
-use crate::format::wire::{Reader, put_varint};
+use crate::format::wire::{FieldReader, put_varint};
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId, WallTime};
 
@@ -22,7 +22,7 @@ macro_rules! fields {
                 $(self.$field.put(out);)*
             }
 
-            fn get(reader: &mut Reader<'_>) -> Result<$name, DecodeError> {
+            fn get(reader: &mut FieldReader<'_>) -> Result<$name, DecodeError> {
                 Ok($name { $($field: Field::get(reader)?,)* })
             }
         }
@@ -140,7 +140,7 @@ impl<K: Field + Ord, V: Field> Field for SortedMap<K, V> {
         put_map(self.iter(), out);
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<SortedMap<K, V>, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<SortedMap<K, V>, DecodeError> {
         (0..reader.varint_len()?).map(|_| Ok((K::get(reader)?, V::get(reader)?))).collect()
     }
 }
@@ -154,7 +154,7 @@ impl Field for IdSet {
         assert_eq!(out.len() - start, length, "a bitmap has the size that it announced");
     }
 
-    fn get(reader: &mut Reader<'_>) -> Result<IdSet, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<IdSet, DecodeError> {
         let length = reader.varint_len()?;
         let bits = RoaringTreemap::deserialize_from(reader.bytes(length)?);
         bits.map(IdSet::of).map_err(|_| reader.field("bitmap of this size", length as u64))

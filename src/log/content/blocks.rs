@@ -12,7 +12,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 use super::CORRUPT;
-use crate::format::compressed::{BLOCK_BYTES_MAX, Bound, Decoder, Dictionary, Header, Part};
+use crate::format::compressed::{BLOCK_BYTES_MAX, Bound, CompressedHeader, Decoder, Dictionary, Part};
 use crate::io::{BLOCK_BYTES, ReadAt};
 use crate::sync::Mutex;
 
@@ -25,7 +25,7 @@ const DECODERS_MAX: usize = 16;
 const SCAN_BYTES: usize = 1 << 20;
 
 pub(super) struct Blocks {
-    header: Header,
+    header: CompressedHeader,
     /// The size of the file on disk. It is less than the header states if the file is truncated.
     stored_bytes: u64,
     /// The block table and dictionary. They are loaded on demand, because recovery reads only the headers of most
@@ -69,7 +69,7 @@ impl fmt::Debug for Blocks {
 }
 
 impl Blocks {
-    pub(super) fn new(header: Header, stored_bytes: u64) -> Blocks {
+    pub(super) fn new(header: CompressedHeader, stored_bytes: u64) -> Blocks {
         Blocks { header, stored_bytes, tables: OnceLock::new(), decoded_bytes: 0.into() }
     }
 

@@ -24,7 +24,7 @@ pub use self::write::compress_segment;
 pub(crate) use self::write::{CompressionRunner, Inline, Replacement, expand};
 use super::offloaded::Offloaded;
 use crate::format::DecodeError;
-use crate::format::compressed::Header;
+use crate::format::compressed::CompressedHeader;
 use crate::io::{AlignedBuf, BLOCK_BYTES, CachedRead, Fs, FsFile, OpenMode, ReadAt, with_path};
 
 /// The byte value that reads return for a corrupt block.
@@ -67,7 +67,9 @@ impl<File: FsFile> Content<File> {
             let (bytes, first) = (stub.bytes(), stub.read_at(&file, 0, BLOCK_BYTES)?);
             return Ok((Content { file, stub: Some(Box::new(stub)), blocks: None }, bytes, first));
         }
-        let header = match first.as_deref().map(|first| (Header::is_ruled_out(first), Header::decode(first)))
+        let header = match first
+            .as_deref()
+            .map(|first| (CompressedHeader::is_uncompressed(first), CompressedHeader::decode(first)))
         {
             Ok((true, _)) => None,
             Ok((_, Ok(header))) => Some(header),
@@ -78,7 +80,7 @@ impl<File: FsFile> Content<File> {
                     file.path(),
                 ));
             }
-            _ => Header::decode(&file.read_at(last, BLOCK_BYTES)?)
+            _ => CompressedHeader::decode(&file.read_at(last, BLOCK_BYTES)?)
                 .ok()
                 .filter(|copy| copy.stored_bytes() == stored_bytes),
         };

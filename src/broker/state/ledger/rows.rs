@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use hashbrown::HashMap;
 
-use crate::format::alike::{Batch, Member, Stored};
+use crate::format::alike::{AlikeMember, Batch, OperationRef};
 use crate::format::ledger::{Operation, Place};
 use crate::types::OperationId;
 
@@ -121,7 +121,7 @@ impl Rows {
         self.member(slot).map(|(batch, _)| &batch.first).or_else(|| slot.operation.get().map(Arc::as_ref))
     }
 
-    fn member(&self, slot: &Slot) -> Option<(&Batch, &Member)> {
+    fn member(&self, slot: &Slot) -> Option<(&Batch, &AlikeMember)> {
         let (number, index) = slot.member?;
         let batch = &self.batches.get(number as usize)?.as_ref()?.batch;
         Some((batch, batch.members().get(index as usize)?))
@@ -129,20 +129,20 @@ impl Rows {
 
     /// Like `at`, but a member whose message was passed is not expanded: no index and no rule depends on its offset any more.
     #[inline]
-    pub(in crate::broker) fn peek(&self, row: Row) -> Option<Stored<'_>> {
+    pub(in crate::broker) fn peek(&self, row: Row) -> Option<OperationRef<'_>> {
         let slot = self.rows.get(row.index())?;
         match self.member(slot) {
             Some((batch, member))
                 if batch.first.deliveries.iter().all(|known| known.place == Place::Passed) =>
             {
-                Some(Stored::Member(batch, member))
+                Some(OperationRef::Member(batch, member))
             }
-            _ => self.expand(slot).map(|operation| Stored::Whole(operation)),
+            _ => self.expand(slot).map(|operation| OperationRef::Whole(operation)),
         }
     }
 
     /// `peek` for many rows, whose cache misses overlap.
-    pub(in crate::broker) fn peek_all(&self, rows: &[Row]) -> Vec<Stored<'_>> {
+    pub(in crate::broker) fn peek_all(&self, rows: &[Row]) -> Vec<OperationRef<'_>> {
         rows.iter().map(|row| self.peek(*row).expect("the row is in use")).collect()
     }
 

@@ -6,7 +6,7 @@ use super::reader::Reader;
 use super::room::Room;
 use super::section::{Form, Section};
 use super::{FLAG_FRAMES, FLAG_HEADERS, FLAG_IDS, FLAG_SHORT, FLAG_ZSTD, known_flags};
-use crate::format::zstd_frame::{Inflater, declared};
+use crate::format::zstd_frame::{ZstdDecompressor, declared_size};
 use crate::http::wire::ApiError;
 
 /// A push whose lengths were checked.
@@ -38,13 +38,14 @@ impl<'l> Push<'l> {
             _ => {
                 let raw = reader.u32().ok_or_else(|| bad("raw_len is cut off"))?;
                 let frame = reader.rest();
-                let size = declared(frame).map_err(|text| bad(&format!("the data after raw_len {text}")))?;
+                let size =
+                    declared_size(frame).map_err(|text| bad(&format!("the data after raw_len {text}")))?;
                 if let Some(size) = size.filter(|size| *size != u64::from(raw)) {
                     return Err(bad(&format!("raw_len is {raw} and its zstd frame declares {size} bytes")));
                 }
                 room.inflate(u64::from(raw))?;
                 let mut inflated = vec![0; usize::try_from(raw).unwrap_or(usize::MAX)];
-                Inflater::new()
+                ZstdDecompressor::new()
                     .inflate(frame, &mut inflated)
                     .map_err(|text| bad(&format!("its zstd frame {text}")))?;
                 Bytes::from(inflated)

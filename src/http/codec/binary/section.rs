@@ -18,7 +18,7 @@ use bytes::Bytes;
 use super::reader::Reader;
 use super::room::Room;
 use crate::format::packed::{FRAME_HEADERS, Framed};
-use crate::format::zstd_frame::{Inflater, declared};
+use crate::format::zstd_frame::{ZstdDecompressor, declared_size};
 use crate::http::wire::ApiError;
 use crate::service::Error;
 use crate::service::batch::{Frame, Item, Part};
@@ -193,7 +193,7 @@ fn measure(bytes: &[u8], form: Form) -> Result<Totals, String> {
 
 /// Inflates every group into its part of `into`, which is as long as they say they are together.
 fn inflate(bytes: &[u8], into: &mut [u8]) -> Result<(), String> {
-    let mut inflater = Inflater::new();
+    let mut inflater = ZstdDecompressor::new();
     let mut reader = Reader::new(bytes);
     let mut rest = into;
     for group in 0..reader.u32().unwrap_or_default() {
@@ -217,7 +217,7 @@ fn head<'a>(reader: &mut Reader<'a>, form: Form) -> Result<Head<'a>, String> {
         return Ok(Head { queue, partition, messages, frame: &[], inflated: 0 });
     }
     let frame = reader.bytes().ok_or("its frame is cut off")?;
-    let inflated = declared(frame)
+    let inflated = declared_size(frame)
         .map_err(|text| format!("its frame {text}"))?
         .ok_or("its frame does not declare its content size")?;
     if u64::from(messages) * FRAME_MIN_BYTES > inflated {
