@@ -1,12 +1,8 @@
-//! Operations that went through the same steps at the same time, as one record.
+//! Stores several similar ledger operations in one record.
 //!
-//! Purpose: what was delivered or proven together is told apart by little. One record says once what such operations have in
-//! common.
-//!
-//! Method: the first one is written whole. Each one behind it is as the one before, but for its id, its fingerprint, the offset
-//! of its only message, and the result that its evidence names.
-//!
-//! Must not: lose anything. An operation is read back as it was.
+//! Operations that are delivered or confirmed together are *alike*: each has one message, and they differ only in their
+//! id, their fingerprint, the offset of that message and the result id of their evidence. The record holds the first
+//! operation in full, and only those four fields of each further one. Decoding restores every operation exactly.
 
 mod batch;
 
@@ -23,7 +19,7 @@ use crate::types::{Offset, OperationId};
 
 const WHAT: &str = "operations alike";
 
-/// The records that say how operations are from now on: as few as can be without changing their order.
+/// Returns the fewest records that store these operations in this order. Adjacent alike operations share a record.
 pub fn records(operations: &[Arc<Operation>]) -> impl Iterator<Item = LedgerDelta> {
     operations.chunk_by(|one, next| follows(one, next)).map(|alike| match alike {
         [alone] => LedgerDelta::Operation(Arc::clone(alone)),
@@ -31,7 +27,7 @@ pub fn records(operations: &[Arc<Operation>]) -> impl Iterator<Item = LedgerDelt
     })
 }
 
-/// Like `records`, without counting references if all are alike.
+/// Like `records`, but reuses the vector if all operations are alike, which avoids cloning each `Arc`.
 pub(crate) fn into_records(operations: Vec<Arc<Operation>>) -> Vec<LedgerDelta> {
     match operations.len() > 1 && operations.is_sorted_by(|one, next| follows(one, next)) {
         true => vec![LedgerDelta::Alike(operations)],
@@ -39,9 +35,9 @@ pub(crate) fn into_records(operations: Vec<Arc<Operation>>) -> Vec<LedgerDelta> 
     }
 }
 
-/// Whether an operation can stand behind another one.
+/// Returns whether `next` can follow `one` in a shared record: they are alike, and `next` has the higher offset.
 fn follows(one: &Operation, next: &Operation) -> bool {
-    // Every field by name, so that a new one is not forgotten.
+    // The pattern has no `..`, so a new field fails to compile until it is compared here.
     let Operation {
         id: _,
         fingerprint: _,
@@ -74,7 +70,7 @@ fn follows(one: &Operation, next: &Operation) -> bool {
         }
         _ => false,
     };
-    // `&` instead of `&&`: these are nearly always equal, and need no branch each.
+    // These fields are nearly always equal, so `&` is used instead of `&&` to avoid a branch for each.
     let has_same_numbers = (before.offset < delivery.offset)
         & (before.partition == delivery.partition)
         & (before.count == delivery.count)
@@ -107,7 +103,7 @@ fn offset(operation: &Operation) -> Offset {
     operation.deliveries.first().map_or(Offset(0), |delivery| delivery.offset)
 }
 
-/// Appends the fields.
+/// Appends the fields of a record of alike operations, without its kind and length.
 pub(super) fn encode(operations: &[Arc<Operation>], out: &mut Vec<u8>) {
     let Some(first) = operations.first() else { return };
     first.encode(out);
@@ -118,7 +114,7 @@ pub(super) fn encode(operations: &[Arc<Operation>], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the fields of an operation after the first. `distance` is that of its message from the previous one.
+/// Appends an operation other than the first. `distance` is its message's offset minus that of the previous operation.
 #[inline]
 fn encode_next(
     id: OperationId,
@@ -135,7 +131,7 @@ fn encode_next(
     }
 }
 
-/// Reads the fields, all of `body`.
+/// Decodes the fields of a record of two or more alike operations. They must fill `body` exactly.
 pub(super) fn decode(body: &[u8]) -> Result<Vec<Arc<Operation>>, DecodeError> {
     let mut reader = FieldReader::new(WHAT, body);
     let mut last = Operation::read(&mut reader)?;

@@ -1,11 +1,11 @@
-//! Checkpoint files: a file header, then chunks of deltas, then a footer that makes it complete.
+//! Checkpoint files: snapshots of the broker's state, which limit how much of the log a start has to replay.
 //!
-//! Both ways are streams: a checkpoint may be far larger than the memory that a start may take. The writer hands out
-//! whole chunks and, at the end, the file header, which is the only part that needs to know how long the file became.
+//! A checkpoint is a file header, chunks of about 1 MiB of records, a footer chunk, and zeros up to a whole block. It
+//! can be much larger than the available memory, so it is written and read one chunk at a time. The file header is
+//! written last, because it contains the size of the file.
 //!
-//! Invariants: every byte of a checkpoint is covered by a checksum or must be zero; a checkpoint whose footer is
-//! missing or that is damaged anywhere is refused before any of its deltas is handed out; no more than one chunk is in
-//! memory.
+//! Every byte is covered by a checksum or must be zero. [`Decoder::new`] verifies the whole file before any record is
+//! returned, so a corrupt or unfinished checkpoint is rejected before it can change the state.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -16,44 +16,45 @@ use super::wire::{FieldReader, FieldWriter};
 use super::{BLOCK_BYTES, DecodeError};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
-/// A chunk is closed by the record that reaches this many bytes.
+/// A chunk ends with the record that brings its contents to this size.
 pub const CHUNK_TARGET_BYTES: usize = 1 << 20;
 
-/// Bytes of a chunk's header.
+/// The size of a chunk's header.
 pub const CHUNK_HEADER_BYTES: usize = 24;
 
-/// Bytes of the footer's contents, behind its chunk header.
+/// The size of the footer after its chunk header.
 pub const FOOTER_BYTES: usize = 64;
 
-/// Most bytes of a chunk's contents: a record is far shorter than the target, or starts a chunk. Nothing longer is read into memory.
+/// The maximum size of a chunk's contents; a longer chunk is rejected without being read. The encoder stays below it
+/// because a large row starts a new chunk, and other records are much smaller than the target size.
 pub const CHUNK_BYTES_MAX: usize = 2 * CHUNK_TARGET_BYTES;
 
-/// First four bytes of a chunk of deltas: `CbDl`.
+/// The first four bytes of a chunk of records.
 const CHUNK_MAGIC: u32 = u32::from_le_bytes(*b"CbDl");
-/// First four bytes of the footer: `CbEn`.
+/// The first four bytes of the footer chunk.
 const FOOTER_MAGIC: u32 = u32::from_le_bytes(*b"CbEn");
-/// Chunk header bytes in front of its hash; they are part of the hash's seed.
+/// The size of the chunk header's fields before the hash. They are part of the hash's seed.
 const HASHED_HEADER_BYTES: usize = 16;
 
-/// What a checkpoint says about itself, in its footer.
+/// The footer of a checkpoint, which says where replay starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointInfo {
-    /// Everything up to this group commit is in the records; replay goes on behind it.
+    /// The records include all commits up to this seq. Replay starts with the next one.
     pub seq: Seq,
-    /// Last group that was staged while the records were taken. A record may say what a group up to here made of its
-    /// subject, so the state is whole only once all of them were replayed. Never below `seq`.
+    /// The last commit that was staged while the checkpoint was being written; never below `seq`. Records may reflect
+    /// commits up to this one, so the state is consistent only after replay has reached it.
     pub until: Seq,
-    /// Log time when the first record was taken.
+    /// The log time at which the first record was written.
     pub log_time: LogTime,
-    /// Newest wall time stamped until the last record was taken.
+    /// The latest wall-clock timestamp that had been issued when the last record was written.
     pub last_stamp: WallTime,
-    /// First cursor file that holds seq + 1 or is where it will be written.
+    /// The first cursor file that holds commit `seq + 1`, or in which that commit will be written.
     pub cursor_file: u64,
-    /// Deltas in all.
+    /// The total number of records in the checkpoint.
     pub records: u64,
-    /// First segment that can hold a message frame of seq + 1 or later; 0 when there is none yet.
+    /// The first segment that can hold a message frame of a commit after `seq`, or 0 if there is no segment yet.
     pub segment: FileNumber,
-    /// Position in that segment before which no such frame begins.
+    /// The byte position in `segment` at or after which the message frames of commits after `seq` start.
     pub segment_position: u64,
 }
 
@@ -92,8 +93,8 @@ impl CheckpointInfo {
     }
 }
 
-/// Hash of a chunk: xxh3-64 of its contents, seeded with its log, its checkpoint and the header bytes before it, so
-/// that a chunk of another place, length or count does not match.
+/// Returns the checksum of a chunk: the XXH3-64 of its contents. The seed depends on the log, the checkpoint's seq and
+/// the chunk's header, so the hash also detects a misplaced chunk and a wrong length or count.
 fn chunk_hash(log: LogId, seq: Seq, header: [u8; HASHED_HEADER_BYTES], contents: &[u8]) -> u64 {
     let mut place = [0; 24 + HASHED_HEADER_BYTES];
     let mut writer = FieldWriter::new(&mut place);
@@ -103,43 +104,43 @@ fn chunk_hash(log: LogId, seq: Seq, header: [u8; HASHED_HEADER_BYTES], contents:
     xxh3_64_with_seed(contents, xxh3_64(&place))
 }
 
-/// Builds a checkpoint file: records go in, whole chunks come out.
+/// Encodes a checkpoint incrementally. The caller adds records, and takes the finished chunks to write them.
 #[derive(Clone, Debug)]
 pub struct Encoder {
     log: LogId,
     seq: Seq,
-    /// Closed chunks that were not taken yet, and the open one.
+    /// The finished chunks that the caller has not taken yet, followed by the open chunk.
     out: Vec<u8>,
-    /// Where the open chunk's header begins in `out`.
+    /// The position in `out` of the open chunk's header.
     chunk: usize,
     chunk_records: u32,
     chunks: u32,
     records: u64,
-    /// Bytes of the file that were taken.
+    /// The file position at which `out` starts.
     taken: u64,
 }
 
-/// The end of a checkpoint file.
+/// The parts of a checkpoint file that remain to be written when the encoder finishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// What follows everything that was taken, padded to a block of the file.
+    /// The bytes to append after the chunks that were already taken, padded to a whole block.
     pub bytes: Vec<u8>,
-    /// The first block of the file.
+    /// The file header, to be written at position 0.
     pub header: Vec<u8>,
-    /// Bytes of the whole file.
+    /// The size of the whole file.
     pub file_bytes: u64,
 }
 
 impl Encoder {
-    /// Begins a checkpoint from which replay goes on behind `seq`.
+    /// Starts a checkpoint that includes all commits up to `seq`.
     #[must_use]
     pub fn new(log: LogId, seq: Seq) -> Encoder {
         let out = vec![0; CHUNK_HEADER_BYTES];
-        let taken = BLOCK_BYTES as u64; // the file header's place
+        let taken = BLOCK_BYTES as u64; // The first block is left for the file header.
         Encoder { log, seq, out, chunk: 0, chunk_records: 0, chunks: 0, records: 0, taken }
     }
 
-    /// Adds a record. Order is kept.
+    /// Adds a delta. Records are stored in the order in which they are added.
     pub fn push(&mut self, delta: &Delta<'_>) {
         delta.encode(&mut self.out);
         self.count_record();
@@ -171,13 +172,14 @@ impl Encoder {
         }
     }
 
-    /// Bytes of records and chunks that were not taken yet.
+    /// Returns the number of buffered bytes that the caller has not taken yet.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// The chunks that were closed since the last call, if any: the next bytes of the file behind its first block.
+    /// Takes the chunks that were finished since the last call. The caller appends them to the file, leaving the first
+    /// block free for the header.
     pub fn take_closed(&mut self) -> Option<Vec<u8>> {
         if self.chunk == 0 {
             return None;
@@ -189,7 +191,7 @@ impl Encoder {
         Some(closed)
     }
 
-    /// Fills in the open chunk's header and leaves room for the next one's.
+    /// Finishes the open chunk by writing its header, and reserves space for the header of the next chunk.
     fn close(&mut self, magic: u32) {
         let Some((header, contents)) = self
             .out
@@ -201,7 +203,7 @@ impl Encoder {
         let mut hashed = [0; HASHED_HEADER_BYTES];
         let mut writer = FieldWriter::new(&mut hashed);
         writer.put(magic.to_le_bytes());
-        // One record passes the target at most, and a record's parts are bounded far below 4 GiB.
+        // Only one record can exceed the target size, and a record is far smaller than 4 GiB, so the length fits.
         writer.put(u32::try_from(contents.len()).unwrap_or(u32::MAX).to_le_bytes());
         writer.put(self.chunk_records.to_le_bytes());
         writer.put(self.chunks.to_le_bytes());
@@ -215,8 +217,8 @@ impl Encoder {
         self.out.extend_from_slice(&[0; CHUNK_HEADER_BYTES]);
     }
 
-    /// The rest of the file, and its first block, written by process start `epoch`. `seq` and `records` of `info` are
-    /// set by the encoder.
+    /// Adds the footer, and returns the rest of the file and its header. `epoch` is the current process start. The
+    /// encoder overwrites `info.seq` and `info.records`.
     #[must_use]
     pub fn finish(mut self, info: CheckpointInfo, epoch: Epoch) -> Ending {
         if self.chunk_records > 0 {
@@ -225,7 +227,7 @@ impl Encoder {
         let info = CheckpointInfo { seq: self.seq, records: self.records, ..info };
         self.out.extend_from_slice(&info.encode());
         self.close(FOOTER_MAGIC);
-        // Not another chunk after the footer.
+        // Remove the space that `close` reserved for another chunk header.
         self.out.truncate(self.chunk);
         let file_bytes = (self.taken + self.out.len() as u64).next_multiple_of(BLOCK_BYTES as u64);
         let bytes = usize::try_from(file_bytes - self.taken).unwrap_or(self.out.len());
@@ -251,7 +253,8 @@ const WHAT: &str = "checkpoint";
 const CHUNK: &str = "checkpoint chunk";
 const FOOTER: &str = "checkpoint footer";
 
-/// Whether an error of [`Decoder`] means a newer version, or an unknown record in a chunk whose hash matches.
+/// Returns whether an error of [`Decoder`] indicates a checkpoint from a newer build instead of corruption: a newer
+/// version, or an unknown record in a chunk whose hash matches.
 pub(crate) fn is_from_newer_build(error: &DecodeError) -> bool {
     match error {
         DecodeError::Version { .. } => true,
@@ -264,7 +267,7 @@ fn invalid_field(what: &'static str, field: &'static str, got: u64) -> DecodeErr
     DecodeError::Field { what, field, got }
 }
 
-/// A chunk's header.
+/// The decoded header of a chunk. `hashed` holds the encoded fields that seed `hash`.
 struct ChunkHeader {
     hashed: [u8; HASHED_HEADER_BYTES],
     hash: u64,
@@ -295,8 +298,10 @@ impl ChunkHeader {
     }
 }
 
-/// A checkpoint file that has been verified as a whole. It is read piece by piece through `read`, which is asked for
-/// exactly so many bytes at a position and only for those that the file has.
+/// Reads the records of a checkpoint file that has been verified as a whole.
+///
+/// The file is accessed through `read(position, length)`, which must return exactly that many bytes. The decoder never
+/// requests bytes beyond the end of the file.
 #[derive(Debug)]
 pub struct Decoder<R> {
     read: R,
@@ -310,12 +315,12 @@ where
     B: AsRef<[u8]>,
     E: From<DecodeError>,
 {
-    /// Verifies a checkpoint file of that log and seq, `file_bytes` long: header, every chunk's hash, place and record
-    /// count, every record, the footer, and that nothing but zeros follows.
+    /// Verifies a checkpoint file of `file_bytes` bytes that must belong to this log and seq. It checks the header,
+    /// each chunk's hash, index and record count, every record, the footer and the padding.
     ///
     /// # Errors
-    /// When any of it is missing, damaged, of a newer version, of another log or seq, or not what a writer writes, or
-    /// cannot be read. The checkpoint is then not to be used at all.
+    /// The file is unreadable, truncated or corrupt, has a newer version, or belongs to another log or seq. No part of
+    /// it may then be used.
     pub fn new(mut read: R, file_bytes: u64, log: LogId, seq: Seq) -> Result<Decoder<R>, E> {
         let first = usize::try_from(file_bytes.min(BLOCK_BYTES as u64)).unwrap_or(BLOCK_BYTES);
         let first = read(0, first)?;
@@ -335,22 +340,22 @@ where
         Ok(Decoder { read, header, info })
     }
 
-    /// The footer.
+    /// Returns the checkpoint's footer.
     #[must_use]
     pub fn info(&self) -> &CheckpointInfo {
         &self.info
     }
 
-    /// The file's header.
+    /// Returns the checkpoint's file header.
     #[must_use]
     pub fn header(&self) -> &FileHeader {
         &self.header
     }
 
-    /// Hands out every delta in order. What is read is verified again, chunk by chunk.
+    /// Calls `each` with every delta in order. Each chunk is read and verified again.
     ///
     /// # Errors
-    /// The first error of `each`, or of reading. What was handed out before is then not to be used either.
+    /// `each` or a read fails. The caller must then discard the deltas that it has already received.
     pub fn for_each(&mut self, mut each: impl FnMut(&Delta<'_>) -> Result<(), E>) -> Result<(), E> {
         self.for_each_record(|record| match record {
             Record::Delta(delta) => each(delta),
@@ -375,7 +380,8 @@ where
     }
 }
 
-/// Verifies what stands behind the header, chunk by chunk, and hands out the records of each chunk that is whole.
+/// Reads and verifies everything after the file header, and returns the footer. It calls `each` with the records of a
+/// chunk once the chunk's hash has matched.
 fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
     read: &mut impl FnMut(u64, usize) -> Result<B, E>,
     header: &FileHeader,

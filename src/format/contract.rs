@@ -1,105 +1,108 @@
-//! A group's contract inside its record: what must be durably known before an acknowledgement counts.
+//! The terms of a contract: the evidence that a consumer group must record before its acks are accepted.
 //!
-//! Invariants: fields in one order under a version of their own, as queue options are. Must not: judge values.
+//! [`ledger`](super::ledger) defines operations, attempts, handoffs and providers. The fields have a fixed order and a
+//! version number of their own. Their values are validated when a contract is set, not here.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint, put_varint_text};
 
-/// Version of the fields. A longer list raises it.
+/// The version of the list of fields. Adding a field to the list requires a new version.
 const CONTRACT_VERSION: u8 = 1;
 
-/// Whether an effect must be announced before it is attempted.
+/// Whether a worker must record an attempt before it causes the effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Attempts {
-    /// An attempt is open before the provider may be called.
+    /// The worker must record an attempt before it calls the provider.
     #[default]
     Required,
-    /// An owner may confirm without one: a local transaction, or work that can be repeated.
+    /// The worker may confirm the effect without an attempt. This suits local transactions and repeatable work.
     Optional,
 }
 
-/// What must be durable before a message is completed.
+/// The state that an operation must reach before its message can be acknowledged as completed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Boundary {
-    /// The effect is confirmed.
+    /// The effect must be confirmed.
     #[default]
     Confirmed,
-    /// The handoff is durable: it is the whole work product.
+    /// A durable handoff is sufficient, because handing the work off is all that the worker has to do.
     Handoff,
 }
 
-/// What happens to a message whose effect nobody knows, or that is given up.
+/// What happens to a message while the outcome of its operation is unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Order {
-    /// The partition waits for that group.
+    /// The message blocks its partition for this consumer group.
     #[default]
     Block,
-    /// The message moves aside and the cursor passes it as not completed.
+    /// The message moves to the review queue, and the cursor passes it as not completed.
     Park,
 }
 
-/// Where a message goes that is given up.
+/// The destination of the message of a terminated operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Route {
-    /// To the dead letters.
+    /// The message becomes a dead letter.
     #[default]
     DeadLetter,
-    /// To the lane of its group.
+    /// The message moves to the review queue of its consumer group.
     Park,
 }
 
-/// A contract between a queue and a consumer group. Texts are bounded by whoever accepts it.
+/// The terms of a contract between a queue and a consumer group. The service layer limits the length of its texts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contract {
-    /// Tenant and workflow; part of every operation's identity.
+    /// The namespace of the operation keys, such as a tenant and workflow. It is part of every operation's id.
     pub scope: String,
-    /// JSON pointer to the operation's key in the payload; none means the transaction id.
+    /// A JSON pointer to the operation's key in the payload. With `None`, the key is the transaction id.
     pub key: Option<String>,
-    /// Version of the fingerprint; part of it.
+    /// The version of the list in `fingerprint_fields`. It is included in the fingerprint.
     pub fingerprint_version: u32,
-    /// JSON pointers to the fields that make two intents equal; none means the whole payload.
+    /// JSON pointers to the payload fields that must be equal when a key is repeated. An empty list selects the whole
+    /// payload.
     pub fingerprint_fields: Vec<String>,
-    /// The state change that a message is meant to cause, for people.
+    /// A human-readable description of the effect that a message is meant to cause.
     pub required_effect: String,
-    /// Which system is authoritative.
+    /// The name of the external system that is authoritative for the effect.
     pub evidence_source: String,
-    /// Evidence must name a result.
+    /// Whether evidence without a result id is rejected.
     pub require_result: bool,
-    /// Whether attempts are announced.
+    /// Whether a worker must record an attempt before it causes the effect.
     pub attempts: Attempts,
-    /// Seconds after the opening of an attempt in which the provider may be called.
+    /// How long after opening an attempt the worker may call the provider.
     pub attempt_max_seconds: u32,
-    /// What must be durable before a message is completed.
+    /// The state that an operation must reach before its message can be acknowledged as completed.
     pub boundary: Boundary,
-    /// Extensions of one lease; none is no limit.
+    /// The maximum number of extensions of one lease, or `None` for no limit.
     pub lease_extensions_max: Option<u32>,
-    /// Seconds that one lease may last in all; none is no limit.
+    /// The maximum total duration of one lease, or `None` for no limit.
     pub lease_total_seconds_max: Option<u32>,
-    /// A lease is extended only if a step was recorded since the last time.
+    /// Whether a lease can be extended only if the worker has recorded a step since the previous extension.
     pub require_progress: bool,
-    /// Reasons after which a failed message is tried again; none means all.
+    /// The failure reasons that allow a retry. `None` allows a retry after any failure.
     pub retryable_reasons: Option<Vec<String>>,
-    /// Failures after which an operation is given up.
+    /// The number of failures after which an operation is terminated.
     pub terminal_after: u32,
-    /// Where it goes then.
+    /// Where the message of a terminated operation goes.
     pub terminal_route: Route,
-    /// Who reconciles what is unknown.
+    /// The name of the person or system that resolves unknown outcomes.
     pub reconciler: String,
-    /// How: where to look, for people.
+    /// Human-readable instructions for finding out whether an effect happened.
     pub lookup: String,
-    /// What happens meanwhile.
+    /// What happens to a message while the outcome of its operation is unknown.
     pub unknown_order: Order,
-    /// Seconds after which something unknown raises an alarm.
+    /// How long an outcome may stay unknown before it is reported as overdue.
     pub unknown_max_seconds: u32,
-    /// Seconds for which the provider suppresses duplicates; 0 if it does not.
+    /// How long the provider suppresses duplicate calls, or 0 if it does not.
     pub provider_dedup_seconds: u32,
-    /// Seconds that settled operations are kept.
+    /// How long a settled operation is kept.
     pub horizon_seconds: u32,
-    /// Retention may take messages of open operations, which then move aside.
+    /// Whether retention may delete the messages of unsettled operations. Delivered ones move to the review queue
+    /// first.
     pub retention_overrides: bool,
-    /// JSON pointers and field names whose values may not enter the ledger.
+    /// JSON pointers and names of payload fields whose values must not be stored in the ledger.
     pub forbidden: Vec<String>,
-    /// Longest value in the ledger, in bytes.
+    /// The maximum size of a text that a client stores in the ledger.
     pub value_bytes_max: u32,
 }
 
@@ -118,11 +121,11 @@ fn put_list(out: &mut Vec<u8>, list: &[String]) {
 }
 
 fn take_list(reader: &mut FieldReader<'_>, field: &'static str) -> Result<Vec<String>, DecodeError> {
-    let count = reader.varint_len()?; // each takes a byte at least
+    let count = reader.varint_len()?; // Each text takes at least one byte.
     (0..count).map(|_| reader.varint_text(field).map(str::to_owned)).collect()
 }
 
-/// Unset is 0, and a value one more than itself.
+/// Appends an optional number as a varint: 0 for `None`, otherwise the number plus 1.
 fn put_optional(out: &mut Vec<u8>, value: Option<u32>) {
     put_varint(out, value.map_or(0, |value| u64::from(value) + 1));
 }
@@ -135,7 +138,7 @@ fn take_optional(reader: &mut FieldReader<'_>, field: &'static str) -> Result<Op
 }
 
 impl Contract {
-    /// Appends the fields.
+    /// Appends the version number and the fields of the contract.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let flags = [
             (self.key.is_some(), KEY),
@@ -178,12 +181,12 @@ impl Contract {
         }
     }
 
-    /// Reads the fields.
+    /// Decodes what `encode` wrote.
     pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<Contract, DecodeError> {
         reader.u8_in("version of the contract's fields", CONTRACT_VERSION..=CONTRACT_VERSION)?;
         let flags = reader.u8()?;
         let has = |flag: u8| flags & flag != 0;
-        // Fields of a struct expression are read in the order written here, which is the order on disk.
+        // Rust evaluates these fields in the order written, which must be their order on disk.
         Ok(Contract {
             scope: reader.varint_text("scope")?.to_owned(),
             required_effect: reader.varint_text("required effect")?.to_owned(),

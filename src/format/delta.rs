@@ -1,6 +1,10 @@
-//! Deltas: what a cursor frame says happened, one record each, absolute and idempotent.
+//! Deltas: the records for queues, partitions, consumer groups, cursors, dead letters, traces and the ledger.
 //!
-//! A checkpoint is a list of the same records: applied to an empty state they rebuild it.
+//! Despite its name, a delta holds the complete new value of its object, so applying it is idempotent. Cursor frames
+//! and checkpoints use the same records: applying those of a checkpoint to an empty state rebuilds the state. A push
+//! stores its messages as runs; a pop or an ack stores a [`CursorDelta`].
+//!
+//! In this module, *group* means consumer group.
 
 use super::ledger::{self, LedgerDelta};
 use super::record::{Record, Records};
@@ -13,50 +17,50 @@ use crate::types::{
     WallTime, enum_table,
 };
 
-/// A queue, as it is from now on.
+/// The complete definition of a queue. It replaces any earlier definition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueDef<'a> {
-    /// Identity.
+    /// The id of the queue.
     pub queue: QueueId,
-    /// Name.
+    /// The name by which clients address the queue.
     pub name: &'a str,
-    /// Namespace.
+    /// A label by which one pop can select several queues.
     pub namespace: &'a str,
-    /// Task.
+    /// A second label by which one pop can select several queues.
     pub task: &'a str,
-    /// When it was created.
+    /// When the queue was created.
     pub created: WallTime,
-    /// Every option.
+    /// The values of the queue's options, including those that have their default.
     pub options: QueueOptions,
 }
 
-/// A partition. Fresh ones start at offset 0; a checkpoint carries where it stands.
+/// The definition of a partition. In a checkpoint, it also holds the partition's current range of offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionDef<'a> {
-    /// Identity.
+    /// The id of the partition.
     pub partition: PartitionId,
-    /// Its queue.
+    /// The queue that the partition belongs to.
     pub queue: QueueId,
-    /// Name; empty for an internal partition.
+    /// The name of the partition, which is empty for an internal partition.
     pub name: &'a str,
-    /// Set: this is the internal partition of that group's dead-letter copies.
+    /// Set if this is the internal partition that holds the copies of that group's dead letters.
     pub dead_letters_of: Option<GroupId>,
-    /// Set for the lane of an operation: the one group that gets its message.
+    /// Set if this partition holds an operation's message in a review queue. Only that group receives the message.
     pub lane_of: Option<GroupId>,
-    /// Offset of the next message.
+    /// The offset that the next appended message gets.
     pub next: Offset,
-    /// First offset that is kept.
+    /// The first offset that is still retained.
     pub start: Offset,
-    /// Wall time of the newest append.
+    /// The wall time of the latest append.
     pub last_created: WallTime,
-    /// Log time of the newest append.
+    /// The log time of the latest append.
     pub last_logged: LogTime,
-    /// When it was created.
+    /// When the partition was created.
     pub created: WallTime,
 }
 
 impl<'a> PartitionDef<'a> {
-    /// An ordinary partition that has never had a message.
+    /// Defines an ordinary partition that has never had a message.
     pub(crate) fn empty(partition: PartitionId, queue: QueueId, name: &'a str, created: WallTime) -> Self {
         PartitionDef {
             partition,
@@ -73,36 +77,36 @@ impl<'a> PartitionDef<'a> {
     }
 }
 
-/// Where a group begins in a partition that it has not met.
+/// Where a consumer group starts in a partition for which it has no cursor yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartPolicy {
-    /// From the first kept message.
+    /// The group starts at the first retained message.
     All,
-    /// From the first message whose creation time is not before this.
+    /// The group starts at the first message that was created at or after this time.
     From(WallTime),
 }
 
-/// A consumer group of a queue.
+/// The definition of a consumer group of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupDef<'a> {
-    /// Identity.
+    /// The id of the group.
     pub group: GroupId,
-    /// Its queue.
+    /// The queue that the group consumes.
     pub queue: QueueId,
-    /// Name.
+    /// The name that workers give in their pops.
     pub name: &'a str,
-    /// Where it begins.
+    /// Where the group starts in a partition for which it has no cursor.
     pub start: StartPolicy,
-    /// Last-value delivery.
+    /// Whether the group receives only the newest message of each partition.
     pub conflating: bool,
-    /// It was deleted and nobody pops with it any more; it is known for as long as it has dead letters.
+    /// Whether the group was deleted. A deleted group is kept as long as it has dead letters.
     pub retired: bool,
-    /// When it was registered.
+    /// When the group was registered.
     pub created: WallTime,
 }
 
 impl<'a> GroupDef<'a> {
-    /// A group that is active and does not conflate.
+    /// Defines a group that is not deleted and does not use conflation.
     pub(crate) fn new(
         group: GroupId,
         queue: QueueId,
@@ -115,26 +119,27 @@ impl<'a> GroupDef<'a> {
 }
 
 enum_table! {
-    /// Why a cursor record was written; for people and tools, never for decisions.
+    /// The reason why a cursor record was written. The stored state is the same for every cause, but the broker treats
+    /// some causes specially: only a seek may move a cursor backwards, for example.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Cause {
-        /// From a checkpoint.
+        /// A checkpoint saved the cursor.
         Checkpoint => 0,
         /// A pop took a lease.
         Claim => 1,
-        /// A pop committed at delivery.
+        /// A pop with `autoAck` advanced the cursor on delivery.
         AutoAck => 2,
-        /// An acknowledgement moved or released it.
+        /// An ack advanced the cursor or released its lease.
         Ack => 3,
-        /// An explicit failure.
+        /// A worker reported a failure.
         Nack => 4,
         /// A lease was extended.
         Extend => 5,
-        /// A claim that nobody received was handed back.
+        /// A lease was released without an ack, for example because its messages never reached the client.
         Return => 6,
-        /// A seek.
+        /// A seek moved the cursor.
         Seek => 7,
-        /// What it remembered of a settled batch is not asked for any more.
+        /// `CursorState::settled` was cleared, because the ack of that batch can no longer be repeated.
         Forget => 8,
     }
 
@@ -142,132 +147,133 @@ enum_table! {
     fn from_code(u8) -> Option<Self>;
 }
 
-/// A lease on a span of one partition for one group.
+/// A worker's exclusive, time-limited hold on consecutive messages of one partition, on behalf of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its id, shared by every partition of one pop.
+    /// The lease id, which all partitions of one pop share.
     pub id: LeaseId,
-    /// Inclusive end of the span; the span starts at the cursor's `next`.
+    /// The last leased offset. The first is the cursor's `next`.
     pub end: Offset,
-    /// When it ends, in log time.
+    /// The log time at which the lease expires.
     pub expires: LogTime,
 }
 
-/// Everything kept about one (partition, group).
+/// The state of a cursor: the progress of one consumer group in one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CursorState {
-    /// Next offset the group wants: the last acknowledged one plus 1.
+    /// The first offset that the group has not acknowledged.
     pub next: Offset,
-    /// Retry budget used.
+    /// The number of retries that count towards the queue's `retryLimit`.
     pub retries_used: u32,
-    /// First offset of the previous claim; meaningful while `attempts` > 0.
+    /// The first offset of the latest delivery. It is only meaningful if `attempts` is above 0.
     pub attempt_first: Offset,
-    /// Deliveries that began at `attempt_first`; 0 after a completed batch.
+    /// The number of deliveries that started at `attempt_first`. Completing a batch resets it to 0.
     pub attempts: u32,
-    /// The lease, live or expired.
+    /// The current lease, which may have expired.
     pub lease: Option<Lease>,
-    /// The lease whose batch was completed last, so that a repeated ack of it is answered with success.
+    /// The id of the lease whose batch was completed last. It lets a repeated ack of that batch succeed.
     pub settled: Option<LeaseId>,
 }
 
-/// A cursor, as it is from now on.
+/// The record of a changed cursor, with its complete new state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CursorDelta {
-    /// The partition.
+    /// The partition that the cursor is in.
     pub partition: PartitionId,
-    /// The group.
+    /// The consumer group that the cursor belongs to.
     pub group: GroupId,
-    /// Why.
+    /// The event that changed the cursor.
     pub cause: Cause,
-    /// The state from now on.
+    /// The new state, which replaces the previous one.
     pub state: CursorState,
 }
 
-/// A dead letter. Its payload is a copy in the log, in an internal partition.
+/// The definition of a dead letter. The message itself is stored as a copy in an internal partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetterDef<'a> {
-    /// Identity.
+    /// The id of the dead letter.
     pub id: DeadLetterId,
-    /// Where the message was.
+    /// The partition of the original message.
     pub partition: PartitionId,
-    /// The group that gave it up.
+    /// The consumer group that failed to process the message.
     pub group: GroupId,
-    /// The message's offset.
+    /// The offset of the original message.
     pub offset: Offset,
-    /// The internal partition with the copy.
+    /// The internal partition that holds the copy of the message.
     pub copy_partition: PartitionId,
-    /// The copy's offset there.
+    /// The offset of the copy in `copy_partition`.
     pub copy_offset: Offset,
-    /// Retry budget used at that moment.
+    /// The number of retries that had been used when the message was dead-lettered.
     pub retries_used: u32,
-    /// Why, at most 8 KiB.
+    /// The reason for the failure, at most 8 KiB.
     pub error: &'a str,
-    /// When the message was created.
+    /// When the original message was created.
     pub created: WallTime,
-    /// When it was dead-lettered.
+    /// When the message was dead-lettered.
     pub failed: WallTime,
 }
 
-/// One record of a cursor frame.
+/// A record that changes one of the broker's core objects. Attributes and rows are the other kinds of records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delta<'a> {
     /// A queue was created or reconfigured.
     Queue(QueueDef<'a>),
-    /// A queue is gone with all its partitions, groups, cursors and dead letters.
+    /// A queue was deleted, with all its partitions, groups, cursors and dead letters.
     QueueDeleted(QueueId),
     /// A partition was created.
     Partition(PartitionDef<'a>),
-    /// A group was registered.
+    /// A consumer group was registered, or its definition changed.
     Group(GroupDef<'a>),
     /// A cursor changed.
     Cursor(CursorDelta),
     /// A message was dead-lettered.
     DeadLetter(DeadLetterDef<'a>),
-    /// A dead letter is gone.
+    /// A dead letter was removed.
     DeadLetterRemoved(DeadLetterId),
-    /// The next ids to hand out (queue, partition, group), so that ids of deleted ones are never reused.
+    /// The next unused ids. They are stored so that the ids of deleted objects are never reused.
     NextIds {
-        /// Next queue id.
+        /// The id that the next new queue gets.
         queue: QueueId,
-        /// Next partition id.
+        /// The id that the next new partition gets.
         partition: PartitionId,
-        /// Next group id.
+        /// The id that the next new consumer group gets.
         group: GroupId,
     },
-    /// Segments that hold nothing that counts any more: their files may be gone. From the first to the last.
+    /// A range of segments contains no live data any more, so their files may be deleted.
     SegmentsDropped {
-        /// First of them.
+        /// The first segment of the range.
         first: FileNumber,
-        /// Last of them.
+        /// The last segment of the range, inclusive.
         last: FileNumber,
     },
-    /// Messages of a partition below an offset are gone.
+    /// The messages of a partition below an offset were deleted.
     PartitionStart {
-        /// The partition.
+        /// The partition whose messages were deleted.
         partition: PartitionId,
-        /// First offset that is kept from now on.
+        /// The first offset that is still retained.
         start: Offset,
     },
-    /// A partition is gone with its cursors. A later one of its name is another.
+    /// A partition was deleted with its cursors. A later partition with the same name gets a new id.
     PartitionDeleted(PartitionId),
-    /// A group is gone with its cursors; it has no dead letters. A later one of its name is another.
+    /// A consumer group without dead letters was deleted with its cursors. A later group with the same name gets a new
+    /// id.
     GroupDeleted(GroupId),
-    /// A consumer said something about a message.
+    /// A consumer recorded a trace event for a message.
     Trace(TraceDef<'a>),
-    /// Traces up to the one that was recorded then are gone.
+    /// The traces that were created up to this time were deleted.
     TracesGone(WallTime),
-    /// A group asks for what may not be there yet. Where it is registered, it begins there at that time.
+    /// A consumer group subscribed to queues that may not exist yet.
     Subscribed {
-        /// Who asks for what.
+        /// The group and the queues that it subscribed to.
         subscription: Subscription,
-        /// Since when.
+        /// The time from which the group reads a matching queue, once it is registered in that queue.
         since: WallTime,
     },
-    /// Subscriptions are gone.
+    /// Subscriptions were ended.
     Unsubscribed {
-        /// Hash of the name of the group whose they are; every group's if none is named.
+        /// The hash of the name of the group whose subscriptions end, or `None` for all groups.
         group: Option<u64>,
-        /// Those that began until then.
+        /// Only the subscriptions that began up to this time end.
         until: WallTime,
     },
     /// A contract or an operation changed.
@@ -276,7 +282,7 @@ pub enum Delta<'a> {
 
 pub use kind::is_known;
 
-/// Kinds of records.
+/// The kind bytes of deltas. `ledger::kind` has the others.
 pub(super) mod kind {
     pub(super) const QUEUE: u8 = 1;
     pub(super) const QUEUE_DELETED: u8 = 2;
@@ -295,7 +301,7 @@ pub(super) mod kind {
     pub(super) const SUBSCRIBED: u8 = 43;
     pub(super) const UNSUBSCRIBED: u8 = 44;
 
-    /// Whether a record of this kind is understood.
+    /// Returns whether this build can decode a delta of this kind.
     #[must_use]
     pub fn is_known(kind: u8) -> bool {
         matches!(
@@ -305,8 +311,8 @@ pub(super) mod kind {
     }
 }
 
-/// Kinds that are set aside for records of later versions, by name. A record of such a kind is an error that names
-/// it; it is never skipped.
+/// The record kinds that are reserved for later versions, each with its text for error messages. A decoder reports such
+/// a record as an error and never skips it.
 pub const RESERVED_KINDS: [(u8, &str); 4] = [
     (33, "kind, reserved for state,"),
     (34, "kind, reserved for timers,"),
@@ -321,7 +327,7 @@ const WHAT: &str = "delta";
 pub(super) fn encode_record(kind: u8, out: &mut Vec<u8>, fields: impl FnOnce(&mut Vec<u8>)) {
     out.push(kind);
     let length_at = out.len();
-    // Nearly every record is shorter than 128 bytes, so that its length takes the one byte left here.
+    // Reserve one byte for the length. That suffices below 128 bytes, which covers nearly every record.
     out.push(0);
     let start = out.len();
     fields(out);
@@ -337,7 +343,7 @@ pub(super) fn encode_record(kind: u8, out: &mut Vec<u8>, fields: impl FnOnce(&mu
 }
 
 impl<'a> Delta<'a> {
-    /// The number of its kind.
+    /// Returns the kind byte with which the encoded record starts.
     #[must_use]
     pub fn kind(&self) -> u8 {
         match self {
@@ -361,7 +367,7 @@ impl<'a> Delta<'a> {
         }
     }
 
-    /// Appends the record: kind, varint length of the rest, fields.
+    /// Appends the record: its kind, the varint length of its fields, and the fields.
     pub fn encode(&self, out: &mut Vec<u8>) {
         encode_record(self.kind(), out, |out| self.encode_fields(out));
     }
@@ -453,11 +459,11 @@ impl<'a> Delta<'a> {
         }
     }
 
-    /// Reads one record and moves `bytes` behind it.
+    /// Decodes one delta and advances `bytes` past it.
     ///
     /// # Errors
-    /// When bytes are missing or left over inside the record, its kind is unknown or reserved, or a field holds what
-    /// no writer writes. `bytes` is then left alone.
+    /// The record has missing or surplus bytes, an unknown or reserved kind, or an invalid field. `bytes` is then
+    /// unchanged.
     pub fn decode(bytes: &mut &'a [u8]) -> Result<Delta<'a>, DecodeError> {
         let mut reader = FieldReader::new(WHAT, bytes);
         let (kind, body) = take_record(&mut reader)?;
@@ -480,11 +486,11 @@ impl<'a> Delta<'a> {
     }
 }
 
-/// Kind and fields of the next record.
+/// Reads the kind and the encoded fields of the next delta.
 fn take_record<'a>(reader: &mut FieldReader<'a>) -> Result<(u8, &'a [u8]), DecodeError> {
     let kind = reader.u8()?;
     if !kind::is_known(kind) {
-        // Before the length: of a kind that is not known, not even the length is believed.
+        // Check the kind first, because the length of an unknown record cannot be trusted.
         return Err(unknown_kind(kind));
     }
     let length = reader.varint_len()?;
@@ -496,19 +502,19 @@ fn unknown_kind(kind: u8) -> DecodeError {
     DecodeError::Field { what: WHAT, field: reserved.map_or("kind", |(_, name)| name), got: u64::from(kind) }
 }
 
-/// For copies of a group's dead letters.
+/// Flag of the internal partition that holds the copies of a group's dead letters.
 const PARTITION_LETTERS: u8 = 1;
-/// For one group alone.
+/// Flag of a review-queue partition, which only one group can read.
 const PARTITION_LANE: u8 = 2;
 
-/// Start policy `From`.
+/// Flag of a group with `StartPolicy::From`.
 const GROUP_FROM: u8 = 1;
-/// Last-value delivery.
+/// Flag of a group that receives only the newest message of each partition.
 const GROUP_CONFLATING: u8 = 2;
-/// Deleted, and known because of its dead letters only.
+/// Flag of a deleted group that is kept for its dead letters.
 const GROUP_RETIRED: u8 = 4;
 
-/// The low four bits of a cursor record's first byte are its cause.
+/// The bits of a cursor record's first byte that hold its `Cause`. Each other bit marks an optional field as present.
 const CURSOR_CAUSE: u8 = 0b0000_1111;
 const CURSOR_RETRIES: u8 = 0b0001_0000;
 const CURSOR_ATTEMPTS: u8 = 0b0010_0000;
@@ -705,23 +711,23 @@ fn decode_dead_letter(body: &[u8]) -> Result<Delta<'_>, DecodeError> {
     Ok(Delta::DeadLetter(def))
 }
 
-/// The records of a cursor frame's body behind its message reference, or of a checkpoint's chunk, in order. Ends
-/// after the first error: nothing behind a record that is not understood is believed.
+/// Iterates over the deltas of a cursor frame or checkpoint chunk. It stops after the first error, because the position
+/// of the next record is then unknown.
 ///
-/// Attribute records are validated and skipped. The count in the frame's header includes them; see `records`.
+/// Attributes and rows are validated and skipped. The count in a frame header includes them; see `records`.
 #[derive(Clone, Debug)]
 pub struct Deltas<'a> {
     records: Records<'a>,
 }
 
 impl<'a> Deltas<'a> {
-    /// Walks encoded records.
+    /// Starts at the first record of `bytes`. For a cursor frame, these are the bytes after the message reference.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Deltas<'a> {
         Deltas { records: Records { rest: bytes } }
     }
 
-    /// The remaining records, including attributes.
+    /// Returns an iterator over the remaining records, including attributes and rows.
     #[must_use]
     pub fn records(self) -> Records<'a> {
         self.records

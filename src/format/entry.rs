@@ -1,7 +1,16 @@
-//! Entries: one message inside a run.
+//! Entries: the encoding of one message inside a run.
 //!
-//! Packed: fixed part, then transaction id, trace id, producer, payload. A transaction id that is the canonical
-//! text of a UUID is stored as 16 bytes; one that equals the message id's text is not stored at all.
+//! ```text
+//! length | CRC-32 | flags | transaction id hash | message id | [transaction id] | [trace id] | [producer] | payload
+//! ```
+//!
+//! A transaction id that is the canonical text of a UUID is stored in 16 bytes. If it equals the message id, it is not
+//! stored at all.
+//!
+//! The CRC-32 covers every other byte of the entry. An entry is encoded before its offset is known. When it is
+//! appended, `bind` combines the CRC-32 by XOR with a mask derived from the partition and offset. Such a *bound* entry
+//! fails its check if the disk writes it to the position of another. Entries from older versions are unbound, so a
+//! decoder accepts the CRC-32 with or without the mask.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -13,17 +22,17 @@ use super::wire::{FieldReader, check_bound_crc_at, store_crc_at};
 use super::{DecodeError, uuid_text};
 use crate::types::{IdHash, MessageId, Offset, PartitionId};
 
-/// A transaction id: a text that somebody sent, or that of a UUID. Most of them are one, so it takes no memory elsewhere.
+/// The text of a transaction id. Most ids are UUIDs, whose text is held inline to avoid an allocation.
 #[derive(Clone)]
 pub enum TransactionId<'a> {
-    /// Any text.
+    /// Arbitrary text, borrowed or owned.
     Text(Cow<'a, str>),
-    /// The canonical text of a UUID.
+    /// The canonical text of a UUID, as ASCII bytes.
     Uuid([u8; uuid::fmt::Hyphenated::LENGTH]),
 }
 
 impl TransactionId<'_> {
-    /// The canonical text of a UUID.
+    /// Formats a UUID as its canonical text.
     #[must_use]
     pub fn of_uuid(uuid: u128) -> TransactionId<'static> {
         let mut text = [0; uuid_text::BYTES];
@@ -31,7 +40,7 @@ impl TransactionId<'_> {
         TransactionId::Uuid(text)
     }
 
-    /// The same without what it borrows.
+    /// Copies borrowed text, so that the id can outlive the buffer that it was decoded from.
     #[must_use]
     pub fn into_owned(self) -> TransactionId<'static> {
         match self {
@@ -84,72 +93,72 @@ impl fmt::Debug for TransactionId<'_> {
     }
 }
 
-/// What a message is made of.
+/// One message, as it is stored in a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Its id.
+    /// The message id.
     pub id: MessageId,
-    /// Hash of the transaction id.
+    /// The hash of the transaction id, under which the index finds the message.
     pub hash: IdHash,
-    /// Its transaction id.
+    /// The message's key for deduplication and acks.
     pub transaction_id: TransactionId<'a>,
-    /// Trace id, if a transaction gave one.
+    /// The trace id, if the transaction that pushed the message gave one.
     pub trace: Option<u128>,
-    /// Subject of the producer's verified token.
+    /// The subject of the verified token with which the message was pushed.
     pub producer: Option<&'a str>,
     /// The payload: verbatim JSON, or its encrypted form, which `encryption::Decryptor` reads. The headers of a message
     /// precede the JSON (`docs/internals/FORMAT.md`).
     pub payload: &'a [u8],
 }
 
-/// Bytes of the smallest entry: length, crc32, flags, hash and id, with no payload.
+/// The size of the smallest entry: length, CRC-32, flags, hash and message id, without a payload.
 pub const ENTRY_MIN_BYTES: usize = PREFIX_BYTES + BODY_MIN_BYTES;
 
-/// Longest transaction id, in bytes of UTF-8.
+/// The maximum size of a transaction id, in bytes of UTF-8.
 pub const TRANSACTION_ID_MAX_BYTES: usize = u16::MAX as usize;
 
-/// Longest producer subject, in bytes of UTF-8.
+/// The maximum size of a producer subject, in bytes of UTF-8.
 pub const PRODUCER_MAX_BYTES: usize = u16::MAX as usize;
 
-/// Longest payload, in bytes: what the 32-bit length of an entry leaves beside the longest of everything else.
+/// The maximum size of a payload. It leaves 256 KiB of an entry's 32-bit length for the other fields.
 pub const PAYLOAD_MAX_BYTES: usize = u32::MAX as usize - (1 << 18);
 
-/// Length and crc32.
+/// The size of the length and the CRC-32, which the length does not count.
 const PREFIX_BYTES: usize = 8;
-/// Flags, hash and id.
+/// The size of the flags, the transaction id hash and the message id.
 const BODY_MIN_BYTES: usize = 33;
-/// Where an entry's crc32 stands; it covers the length before it and everything after it.
+/// The byte position of the CRC-32 in an entry. It covers the length before it and everything after it.
 const CRC_AT: usize = 4;
 const WHAT: &str = "entry";
 
-/// The low two bits of the flags: how the transaction id is stored.
+/// The two bits of the flags that select how the transaction id is stored.
 const ID_FORM: u8 = 0b0000_0011;
-/// Not at all: it is the message id's text.
+/// The transaction id is not stored, because it is the text of the message id.
 const ID_IS_MESSAGE_ID: u8 = 0;
-/// As the 16 bytes of the UUID whose canonical text it is.
+/// The transaction id is the canonical text of a UUID, and is stored as its 16 bytes.
 const ID_IS_UUID: u8 = 1;
-/// As text behind a 16-bit length.
+/// The transaction id is stored as a 16-bit length followed by text.
 const ID_IS_TEXT: u8 = 2;
-/// A trace id follows.
+/// Flag of an entry with a trace id.
 const HAS_TRACE: u8 = 0b0000_0100;
-/// A producer follows.
+/// Flag of an entry with a producer subject.
 const HAS_PRODUCER: u8 = 0b0000_1000;
-/// Bits that no writer of this version sets.
+/// The flag bits that must be zero.
 const RESERVED: u8 = 0b1111_0000;
 
-/// A part of a message that no entry can hold.
+/// The error for a message with a field that is too long for an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the message's {field} has {got} bytes, at most {limit} can be stored; shorten it")]
 pub struct EntryLimit {
-    /// The part.
+    /// The name of the field that is too long.
     pub field: &'static str,
-    /// Its bytes.
+    /// The size of the field in bytes.
     pub got: usize,
-    /// The most there may be.
+    /// The maximum size of the field in bytes.
     pub limit: usize,
 }
 
-/// How a transaction id is stored.
+/// The shortest of the three stored forms that can represent a transaction id.
 enum IdForm<'a> {
     MessageId,
     Uuid(u128),
@@ -182,21 +191,21 @@ impl<'a> IdForm<'a> {
     }
 }
 
-/// The number whose canonical UUID text this is: 32 lower-case hex digits, hyphens after 8, 12, 16 and 20.
+/// Parses the canonical text of a UUID: 32 lower-case hex digits, with hyphens after 8, 12, 16 and 20 of them.
 ///
-/// Stricter than a UUID parser, because what is stored as 16 bytes must come back as exactly the same text.
+/// Other spellings return `None`, because an id that is stored as 16 bytes must be decoded to exactly the same text.
 fn parse_canonical(text: &str) -> Option<u128> {
     let text: &[u8; 36] = text.as_bytes().try_into().ok()?;
-    // Without an early exit the loop is vectorized.
+    // Unlike `any`, `fold` has no early exit, so the compiler can vectorize the loop.
     let has_uppercase = text.iter().fold(false, |found, byte| found | byte.is_ascii_uppercase());
     uuid::Uuid::try_parse_ascii(text).ok().filter(|_| !has_uppercase).map(|uuid| uuid.as_u128())
 }
 
 impl Entry<'_> {
-    /// Whether an entry can hold the message; to be asked before it is accepted.
+    /// Checks that the message fits in an entry. Call this before accepting a message.
     ///
     /// # Errors
-    /// `EntryLimit` names the part that is too long.
+    /// The transaction id, the producer or the payload is too long.
     pub fn check(&self) -> Result<(), EntryLimit> {
         let parts = [
             ("transaction id", self.transaction_id.len(), TRANSACTION_ID_MAX_BYTES),
@@ -209,7 +218,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Bytes that `encode` appends.
+    /// Returns the number of bytes that `encode` appends.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         self.bytes_with(&IdForm::of(&self.transaction_id, self.id))
@@ -223,10 +232,10 @@ impl Entry<'_> {
             + self.payload.len()
     }
 
-    /// Appends the entry.
+    /// Appends the entry, with a checksum that is not yet bound to a partition and offset.
     ///
     /// # Panics
-    /// When `check` refuses the message: whoever accepts a message checks it first.
+    /// The message is too large to encode. `check` detects that beforehand.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_as(IdForm::of(&self.transaction_id, self.id), out);
     }
@@ -240,7 +249,7 @@ impl Entry<'_> {
     #[inline]
     fn encode_as(&self, form: IdForm<'_>, out: &mut Vec<u8>) {
         let bytes = self.bytes_with(&form);
-        let body = u32::try_from(bytes - PREFIX_BYTES).expect("`check` bounds every part");
+        let body = u32::try_from(bytes - PREFIX_BYTES).expect("`check` limits each field");
         let start = out.len();
         out.reserve(bytes);
         out.extend_from_slice(&body.to_le_bytes());
@@ -268,7 +277,7 @@ impl Entry<'_> {
     }
 }
 
-/// The time in an encoded entry's transaction id, in seconds, if that is the canonical text of a UUIDv7.
+/// Returns the Unix time in seconds that an encoded entry's transaction id contains, if that id is a UUIDv7.
 #[inline]
 pub(crate) fn id_seconds(entry: &[u8]) -> Option<i64> {
     let end = match entry.get(PREFIX_BYTES)? & ID_FORM {
@@ -280,27 +289,27 @@ pub(crate) fn id_seconds(entry: &[u8]) -> Option<i64> {
     (high >> 12 & 15 == 7).then_some(((high >> 16) / 1000).cast_signed())
 }
 
-/// Appends text behind a 16-bit length.
+/// Appends a 16-bit length followed by the text.
 fn put_short_text(out: &mut Vec<u8>, text: &str) {
-    let len = u16::try_from(text.len()).expect("`check` bounds every part");
+    let len = u16::try_from(text.len()).expect("`check` limits each field");
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(text.as_bytes());
 }
 
 impl<'a> Entry<'a> {
-    /// Reads the entry that `bytes` begins with, checksum included, and says how many bytes it takes.
+    /// Verifies and decodes the unbound entry at the start of `bytes`, and returns it with its encoded size. Use
+    /// `decode_at` for entries from a segment.
     ///
     /// # Errors
-    /// When bytes are missing, the crc32 does not match, or a field holds what no writer writes. An entry that was bound to a
-    /// place is read by `decode_at` alone.
+    /// Bytes are missing, the CRC-32 does not match, or a field is invalid.
     pub fn decode(bytes: &'a [u8]) -> Result<(Entry<'a>, usize), DecodeError> {
         Entry::decode_masked(bytes, 0)
     }
 
-    /// The same for the message of a partition at an offset. One that was bound to another place is refused.
+    /// Like `decode`, but also accepts an entry whose checksum is bound to this partition and offset.
     ///
     /// # Errors
-    /// As `decode`.
+    /// As for `decode`. An entry that is bound to another partition or offset fails the checksum.
     pub fn decode_at(
         bytes: &'a [u8],
         partition: PartitionId,
@@ -351,15 +360,15 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// What the crc32 of a message's entry is combined with. Two offsets of a partition have the same one only if they are a multiple
-/// of 2³² apart.
+/// Returns the mask that binds an entry's CRC-32 to a partition and offset. Two offsets of a partition have the same
+/// mask only if they are a multiple of 2³² apart.
 pub(super) fn crc_mask(partition: PartitionId, offset: Offset) -> u32 {
     let place = partition.0 ^ offset.0.rotate_left(32);
     (place.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
 }
 
-/// Binds the entries of a run to their places, so that a disk that writes one over another is found out. Whoever encodes a message
-/// does not know its offset yet, so their checksums are not computed anew.
+/// Binds the checksums of consecutive entries to their partition and to the offsets from `base` on, so that a read
+/// detects a misdirected write. The mask is applied by XOR, which avoids computing the checksums again.
 pub(crate) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
     let (mut rest, mut offset) = (entries, base);
     while let Ok(bytes) = skip(rest) {
@@ -370,10 +379,10 @@ pub(crate) fn bind(entries: &mut [u8], partition: PartitionId, base: Offset) {
     }
 }
 
-/// Bytes of the entry that `bytes` begins with, by its length alone; nothing else of it is checked.
+/// Returns the size of the entry at the start of `bytes`. Only its length field is checked.
 ///
 /// # Errors
-/// When bytes are missing or the length is below the least.
+/// Bytes are missing, or the length is below the minimum.
 pub fn skip(bytes: &[u8]) -> Result<usize, DecodeError> {
     let mut reader = FieldReader::new(WHAT, bytes);
     let length = reader.u32()?;
@@ -386,11 +395,11 @@ pub fn skip(bytes: &[u8]) -> Result<usize, DecodeError> {
     Ok(PREFIX_BYTES + body)
 }
 
-/// Hash, message id and bytes of the entry that `bytes` begins with, without its checksum: for rebuilding an index
-/// from a frame whose body hash has been checked.
+/// Returns the transaction id hash, message id and size of the entry at the start of `bytes`, without verifying its
+/// CRC-32. It serves to rebuild an index from a frame whose body hash has been verified.
 ///
 /// # Errors
-/// As `skip`.
+/// As for `skip`.
 pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
     let total = skip(bytes)?;
     let mut reader = FieldReader::new(WHAT, bytes);
@@ -399,7 +408,8 @@ pub fn peek(bytes: &[u8]) -> Result<(IdHash, MessageId, usize), DecodeError> {
     Ok((IdHash(reader.u128()?), MessageId(reader.u128()?), total))
 }
 
-/// The stored form of the transaction id of the entry that `bytes` begins with: 16 bytes for a UUID, or else its text.
+/// Returns the transaction id of the entry at the start of `bytes`, unverified: 16 bytes for a UUID, otherwise its
+/// text.
 pub(crate) fn peek_transaction_id(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let mut reader = FieldReader::new(WHAT, bytes);
     reader.bytes(PREFIX_BYTES)?;
@@ -411,7 +421,7 @@ pub(crate) fn peek_transaction_id(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     }
 }
 
-/// The text of the transaction id of the entry that `bytes` begins with.
+/// Returns the transaction id of the entry at the start of `bytes` as text, without verifying the entry.
 pub(crate) fn peek_transaction_text(bytes: &[u8]) -> Option<TransactionId<'_>> {
     let stored = peek_transaction_id(bytes).ok()?;
     match bytes.get(PREFIX_BYTES)? & ID_FORM {
@@ -420,7 +430,7 @@ pub(crate) fn peek_transaction_text(bytes: &[u8]) -> Option<TransactionId<'_>> {
     }
 }
 
-/// The payload of the entry that `bytes` begins with, without verifying it.
+/// Returns the payload of the entry at the start of `bytes`, without verifying the entry.
 pub(super) fn peek_payload(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let mut reader = FieldReader::new(WHAT, bytes.get(PREFIX_BYTES..skip(bytes)?).unwrap_or_default());
     let flags = reader.u8()?;
@@ -436,16 +446,17 @@ pub(super) fn peek_payload(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     Ok(reader.rest())
 }
 
-/// The entries of a run, in order, each with its checksum verified. Ends after the first error.
+/// Iterates over consecutive unbound entries and verifies their checksums. It stops after the first error.
 ///
-/// How many there should be is in the run's header; the caller compares. To step over a damaged entry, use `skip`.
+/// The caller checks the number of entries. Use `skip` to step over a corrupt entry, and `RunHeader::messages` to read
+/// a run from a segment.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Entries<'a> {
-    /// Walks the entries of a run.
+    /// Starts at the first entry of `bytes`.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Entries<'a> {
         Entries { rest: bytes }

@@ -1,14 +1,17 @@
-//! The stored form of an encrypted payload. To everything that copies or verifies entries, it is an ordinary payload.
+//! The envelope of an encrypted payload: a header, the ciphertext and an authentication tag.
+//!
+//! Code that copies or verifies entries treats an envelope as an ordinary payload, and needs no key.
 
 use std::fmt;
 
-/// `FF` does not occur in UTF-8, so no JSON payload starts like this. The last byte is the version of the scheme.
+/// The first bytes of an envelope. `FF` does not occur in UTF-8, so no JSON payload starts like this. The last byte is
+/// the version of the encryption scheme.
 const MAGIC: [u8; 4] = *b"\xFFEN\x01";
 
 pub(crate) const HEADER_BYTES: usize = 24;
 pub(crate) const TAG_BYTES: usize = 16;
 
-/// Selects the subkey.
+/// The random value from which, together with the configured key, the subkey for a payload is derived.
 pub(crate) type Salt = [u8; 12];
 
 /// Identifies a key without revealing it. It is displayed as eight hex digits.
@@ -16,13 +19,14 @@ pub(crate) type Salt = [u8; 12];
 pub struct KeyId(pub(crate) [u8; 4]);
 
 impl KeyId {
-    /// The key of a stored payload; `None` for plaintext.
+    /// Returns the id of the key that a stored payload is encrypted with, or `None` for plaintext.
     #[must_use]
     pub fn of_payload(payload: &[u8]) -> Option<KeyId> {
         EnvelopeHeader::split(payload).map(|(header, _)| header.key)
     }
 
-    /// The key of the first of these encoded entries. All entries of a pushed run have the same one.
+    /// Returns the id of the key that the first of these encoded entries is encrypted with. All entries of a pushed run
+    /// use the same key.
     pub(crate) fn of_entries(entries: &[u8]) -> Option<KeyId> {
         KeyId::of_payload(super::entry::peek_payload(entries).ok()?)
     }
@@ -40,7 +44,7 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// What precedes the ciphertext and its tag.
+/// The header of an encrypted payload. `counter` is unique for the subkey, and is part of the nonce.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EnvelopeHeader {
     pub(crate) key: KeyId,
@@ -56,7 +60,7 @@ impl EnvelopeHeader {
         out.extend_from_slice(&self.counter.to_le_bytes());
     }
 
-    /// The header and the bytes after it; `None` for plaintext.
+    /// Splits a stored payload into its header and the bytes after it. Returns `None` for plaintext.
     pub(crate) fn split(payload: &[u8]) -> Option<(EnvelopeHeader, &[u8])> {
         let (key, rest) = payload.strip_prefix(&MAGIC)?.split_first_chunk()?;
         let (salt, rest) = rest.split_first_chunk()?;

@@ -1,4 +1,4 @@
-//! The encoding of values that attributes and partition tables share.
+//! The encoding of the fields of attributes and partition tables.
 
 use super::DecodeError;
 use super::delta::StartPolicy;
@@ -6,13 +6,13 @@ use super::envelope::KeyId;
 use super::wire::{FieldReader, put_varint};
 use crate::types::{FileNumber, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
-/// A part of a record. Numbers are varints, and a collection starts with its length.
+/// A value that can be a field of a record. Numbers are varints, and a collection starts with its length.
 pub(super) trait Field: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn get(reader: &mut FieldReader<'_>) -> Result<Self, DecodeError>;
 }
 
-/// Implements `Field` through a conversion to and from another field.
+/// Implements `Field` for a type by converting it to and from another type that implements `Field`.
 macro_rules! converted {
     ($($type:ty as $other:ty: $to:expr, $from:expr;)*) => {$(
         impl Field for $type {

@@ -1,18 +1,21 @@
-//! The first block of every segment, cursor file and checkpoint.
+//! The file header: the first 4096 bytes of every segment, cursor file and checkpoint, covered by one CRC-32.
+//!
+//! It identifies the file and its log. It also stores the limits that applied when the file was written, so that
+//! recovery can tell how much data a crash may have left incomplete even if the settings have changed since.
 
 use super::wire::{FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, Seq, enum_table};
 
 enum_table! {
-    /// What a file is.
+    /// The kinds of files that start with a [`FileHeader`].
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FileKind {
-        /// Messages of all partitions.
+        /// A segment, which holds the messages of all partitions.
         Segment => 1,
-        /// The write-ahead cursor file.
+        /// A cursor file, the write-ahead log of state changes.
         Cursor => 2,
-        /// Everything the cursor files say, as of one seq.
+        /// A checkpoint, a snapshot of the state that the cursor files describe.
         Checkpoint => 3,
     }
 
@@ -20,38 +23,40 @@ enum_table! {
     fn code(self) -> u8;
 }
 
-/// A file's header; one block.
+/// The header of a segment, cursor file or checkpoint. It fills one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileHeader {
-    /// What it is.
+    /// The kind of the file.
     pub kind: FileKind,
-    /// The log it belongs to.
+    /// The id of the log that the file belongs to.
     pub log: LogId,
-    /// Its number (for a checkpoint: its seq).
+    /// The number in the file's name. For a checkpoint, this is its seq.
     pub number: FileNumber,
-    /// Shard of this log, from 0.
+    /// The index of this log among `shards`, from 0.
     pub shard: u16,
-    /// Shards in all; 1.
+    /// The number of logs in the data directory, which is always 1. It is unrelated to the shards of a deployment.
     pub shards: u16,
-    /// Size of the file.
+    /// The size of the file.
     pub file_bytes: u64,
-    /// Largest frame that may be written to it, header and padding included; binds recovery of this file.
+    /// The maximum size of a frame in this file, including header and padding. Recovery uses this value, not the
+    /// current setting.
     pub max_frame_bytes: u64,
-    /// Groups that may have been in flight at once; binds recovery of this file.
+    /// The maximum number of group commits in flight while this file is written. Recovery uses this value, not the
+    /// current setting.
     pub pipeline_depth: u32,
-    /// Process start that prepared it.
+    /// The number of the process start that prepared the file.
     pub epoch: Epoch,
-    /// Highest seq staged when it was prepared; frames in it are above. Display only.
+    /// The highest staged seq when the file was prepared; its commits have higher ones. It is only displayed.
     pub after_seq: Seq,
 }
 
 pub(super) const WHAT: &str = "file header";
 
-/// Recorded in every header; this version writes and reads one size only.
+/// The block size that the header states. No other size is supported.
 const BLOCK: u32 = BLOCK_BYTES as u32;
 
 impl FileKind {
-    /// First four bytes of a file of this kind: `CbSg`, `CbCu` or `CbCk`.
+    /// Returns the first four bytes of a file of this kind: `CbSg`, `CbCu` or `CbCk`.
     #[must_use]
     pub fn magic(self) -> u32 {
         u32::from_le_bytes(match self {
@@ -61,7 +66,7 @@ impl FileKind {
         })
     }
 
-    /// Name of structures of this kind in errors.
+    /// Returns the name of this kind of header in error messages.
     fn what(self) -> &'static str {
         match self {
             FileKind::Segment => "segment header",
@@ -72,7 +77,7 @@ impl FileKind {
 }
 
 impl FileHeader {
-    /// The header as its whole block, `BLOCK_BYTES` bytes.
+    /// Encodes the header as a block of `BLOCK_BYTES` bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
@@ -93,11 +98,10 @@ impl FileHeader {
         block
     }
 
-    /// Reads the header of a file that should be of that kind and number, from its first block.
+    /// Decodes the first block of a file that must have this kind and number. The caller checks the log id.
     ///
     /// # Errors
-    /// When the block is short, of another kind, damaged, of a newer version, of another number, or holds a field
-    /// that no writer writes. The caller compares the log id with its own.
+    /// The block is truncated or corrupt, has a newer version, another kind or number, or an invalid field.
     pub fn decode(bytes: &[u8], kind: FileKind, number: FileNumber) -> Result<FileHeader, DecodeError> {
         let header = decode_as(bytes, kind)?;
         if header.number != number {
@@ -106,10 +110,10 @@ impl FileHeader {
         Ok(header)
     }
 
-    /// Reads the header of a file of any kind and number: for tools.
+    /// Decodes the first block of a file whose kind and number are not known, as inspection tools need.
     ///
     /// # Errors
-    /// As `decode`, apart from kind and number.
+    /// As for `decode`, except that any kind and number are accepted.
     pub fn decode_any(bytes: &[u8]) -> Result<FileHeader, DecodeError> {
         let short = DecodeError::Short { what: WHAT, need: BLOCK_BYTES, got: bytes.len() };
         let magic = u32::from_le_bytes(*bytes.first_chunk().ok_or(short)?);

@@ -1,8 +1,38 @@
-//! Frames: one group commit's bytes in one file.
+//! Frames: the checksummed units in which segments and cursor files are written.
 //!
-//! A frame starts at a block boundary: header, body, zero padding to the next block. A message frame's body is a
-//! sequence of runs (`run`), a cursor frame's body is a message reference, perhaps a copy of that message frame, and
-//! deltas (`delta`), a seal's body names the successor, a noop has no body.
+//! A frame is a 128-byte header, a body, and zeros up to the next multiple of 4096 bytes, so appending a frame never
+//! rewrites a block of an earlier one. There are four uses:
+//!
+//! - A *message frame* holds the messages of one group commit, as [runs](super::run), in a segment.
+//! - A *cursor frame* holds the [records](super::record) of one group commit in a cursor file. Its body starts with a
+//!   [`MessageRef`] to the message frame of that commit, which a copy of that frame may follow.
+//! - A *seal* ends a file and names the next one.
+//! - A *no-op* has no body and only stores the watermark.
+//!
+//! # Validity
+//!
+//! A commit is complete if its cursor frame is valid and so is the message frame that it refers to, or the copy of that
+//! frame. [`FrameHeader::decode`] checks the header's CRC-32 and file number. The file number rejects frames that are
+//! left over from before a file was recycled. `log::walk` then compares the [`mark`], which rejects client data that
+//! imitates a header, the chain value ([`chain_after`]), which ties the frame to its predecessor, and the
+//! [`body_hash`].
+//!
+//! # Telling a torn write from corruption
+//!
+//! A *torn write* is a write that a crash interrupted. No client has had a response for it, so recovery may truncate
+//! it. *Corruption* is a change to data that was already durable, and must stop recovery. Both leave an invalid frame.
+//! A valid frame after it proves nothing, because several commits are in flight at once and the disk can complete them
+//! in any order. For the first incomplete commit S, `log::tail` decides with these fields:
+//!
+//! - [`FrameHeader::watermark`] is the seq up to which all commits were durable when that frame was written. If a valid
+//!   frame has a watermark of S or more, S was durable and is now corrupt. A checkpoint, and the seq of a clean
+//!   shutdown in the superblock, are the same kind of proof.
+//! - The file header stores the maximum number of commits in flight and the maximum frame size. They limit how far
+//!   after S a crash can have left data. Data beyond that limit is not a torn write, and recovery fails.
+//! - Otherwise recovery treats S as torn, and truncates the log before it.
+//!
+//! Corruption of the newest commits thus looks like a torn write until a later watermark covers them. To keep that
+//! period short, an idle daemon writes a no-op frame.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -10,29 +40,30 @@ use super::wire::{FieldReader, FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, enum_table};
 
-/// First four bytes of a frame: `CbFr`.
+/// The first four bytes of a frame: `CbFr`.
 pub const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"CbFr");
 
 const WHAT: &str = "frame header";
 const MESSAGE_REF: &str = "message reference";
 
-/// Bytes of a frame header.
+/// The size of an encoded frame header.
 pub const FRAME_HEADER_BYTES: usize = 128;
 
-/// The first format version in which frames can reach their files after their commit.
+/// The first format version in which a frame may be written to its file after its commit is durable, because a copy in
+/// the cursor frame or the Raft log holds the data until then.
 pub(crate) const WRITE_BEHIND_VERSION: u16 = 5;
 
 enum_table! {
-    /// What a frame is.
+    /// The purpose of a frame, which determines its body.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum FrameKind {
-        /// A group commit.
+        /// The frame holds the messages or the records of a group commit.
         Commit => 1,
-        /// The end of a file; nothing follows it.
+        /// The frame ends its file, and its body is a [`SealBody`].
         Seal => 2,
-        /// Carries the watermark only.
+        /// The frame has no body. It is written to store a newer watermark.
         Noop => 3,
-        /// Messages moved from a mostly dead segment. Reserved.
+        /// Reserved for messages that compaction moves out of another segment.
         Rewrite => 4,
     }
 
@@ -40,60 +71,61 @@ enum_table! {
     fn from_code(u8) -> Option<Self>;
 }
 
-/// A frame's header.
+/// The header of a frame. A CRC-32 covers all of its 128 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// What it is.
+    /// The purpose of the frame.
     pub kind: FrameKind,
-    /// Number of the file it was written for.
+    /// The number of the file that the frame was written for.
     pub file: FileNumber,
-    /// Process start that wrote it.
+    /// The number of the process start that wrote the frame.
     pub epoch: Epoch,
-    /// Its group commit. A noop or seal carries the last one before it.
+    /// The seq of the frame's group commit. A no-op or seal has the seq of the preceding commit.
     pub seq: Seq,
-    /// Highest seq known complete when it was written; always below `seq` for a commit.
+    /// All commits up to this seq were durable when the frame was written. In a commit frame it is below `seq`.
     pub watermark: Seq,
-    /// `chain_after` of the previous header in this file (of the file header for the first frame).
+    /// The [`chain_after`] value of the previous frame header in this file, or of the file header for the first frame.
     pub chain: u64,
-    /// Bytes of the body, without padding.
+    /// The size of the body, without padding.
     pub body_bytes: u32,
-    /// Records in the body: runs of a message frame, deltas of a cursor frame.
+    /// The number of runs in a message frame, or of records in a cursor frame.
     pub records: u32,
-    /// `mark` of the log and the file. Nobody outside the daemon can know it, so bytes that a client chose can never
-    /// pass for a frame, wherever they land. The reader compares.
+    /// The [`mark`] of the log and the file. Clients cannot predict it, so when recovery scans a file for headers it
+    /// does not mistake their data for one. `decode` leaves the comparison to its caller.
     pub mark: u32,
-    /// `body_hash` of the body.
+    /// The [`body_hash`] of the body.
     pub body_hash: u64,
-    /// Log time of the group.
+    /// The log time of the group commit.
     pub log_time: LogTime,
 }
 
-/// Where a cursor frame's messages are.
+/// A cursor frame's reference to the message frame of the same commit. Recovery uses it to check that both parts of the
+/// commit reached the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageRef {
-    /// The segment.
+    /// The segment that holds the message frame.
     pub segment: FileNumber,
-    /// Byte of the message frame's header.
+    /// The byte position of the message frame's header in the segment.
     pub position: u64,
-    /// Bytes of the message frame's body.
+    /// The size of the message frame's body.
     pub body_bytes: u32,
-    /// Its body hash.
+    /// The body hash of the message frame.
     pub body_hash: u64,
 }
 
-/// Body of a seal.
+/// The body of a seal, the frame that ends a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealBody {
-    /// Frames before the seal.
+    /// The number of frames before the seal.
     pub frames: u64,
-    /// Last seq in the file.
+    /// The seq of the last commit in the file.
     pub last_seq: Seq,
-    /// The file that follows.
+    /// The number of the file in which the log continues.
     pub successor: FileNumber,
 }
 
 impl FrameHeader {
-    /// Writes the header; every byte of `out` is set.
+    /// Writes the header with its CRC-32, overwriting all of `out`.
     pub fn encode(&self, out: &mut [u8; FRAME_HEADER_BYTES]) {
         *out = [0; FRAME_HEADER_BYTES];
         let mut writer = FieldWriter::new(out);
@@ -111,11 +143,11 @@ impl FrameHeader {
         store_header_crc(out);
     }
 
-    /// Reads a header from the first bytes of `bytes`, which may be longer.
+    /// Decodes the header at the start of `bytes`, which were read from the file numbered `file`.
     ///
     /// # Errors
-    /// When it is not a valid header of a frame that was written for `file`: another magic, a crc32 that does not
-    /// match, a newer version, another file's number (bytes of an earlier life), or a field no writer writes.
+    /// The input is too short, the magic number or CRC-32 is wrong, the version is newer, or a field is invalid. A
+    /// header with another file number is an error too: it is left over from before the file was recycled.
     pub fn decode(bytes: &[u8], file: FileNumber) -> Result<FrameHeader, DecodeError> {
         let (kind, mut reader) = HeaderPrefix::check(WHAT, bytes, FRAME_HEADER_BYTES, FRAME_MAGIC)?;
         let kind = FrameKind::from_code(kind).ok_or_else(|| reader.field("kind", u64::from(kind)))?;
@@ -150,7 +182,7 @@ impl FrameHeader {
         Ok(header)
     }
 
-    /// Bytes of the whole frame: header and body, rounded up to a block.
+    /// Returns the size of the frame on disk: header and body, rounded up to whole blocks.
     #[must_use]
     pub fn frame_bytes(&self) -> u64 {
         round_up(u64::from(self.body_bytes))
@@ -162,22 +194,22 @@ fn round_up(body_bytes: u64) -> u64 {
     body_bytes.saturating_add(FRAME_HEADER_BYTES as u64).div_ceil(block).saturating_mul(block)
 }
 
-/// Bytes of a frame with a body of that length: header and body, rounded up to a block.
+/// Returns the size on disk of a frame with a body of `body_bytes`: header and body, rounded up to whole blocks.
 #[must_use]
 pub fn frame_bytes(body_bytes: usize) -> u64 {
     round_up(body_bytes as u64)
 }
 
-/// The chain value of the header that follows `header`: xxh3-64 of its first `FRAME_HEADER_BYTES` bytes.
+/// Returns the chain value for the frame that follows `header`: XXH3-64 of its first `FRAME_HEADER_BYTES` bytes.
 ///
-/// Takes an encoded frame header or an encoded file header; bytes beyond the first `FRAME_HEADER_BYTES` do not
-/// count, so either a whole block or the header alone may be given.
+/// `header` is an encoded frame header or file header. Further bytes are ignored, so it may be a whole block.
 #[must_use]
 pub fn chain_after(header: &[u8]) -> u64 {
     xxh3_64(header.get(..FRAME_HEADER_BYTES).unwrap_or(header))
 }
 
-/// The mark of a file's frames: the low half of the xxh3-64 of log id and file number, little-endian, 24 bytes.
+/// Returns the mark that every frame header of a file must have: the low 32 bits of the XXH3-64 of the log id and the
+/// file number. Clients never see the log id, so they cannot forge a header inside a message.
 #[must_use]
 pub fn mark(log: LogId, file: FileNumber) -> u32 {
     let mut place = [0; 24];
@@ -187,9 +219,10 @@ pub fn mark(log: LogId, file: FileNumber) -> u32 {
     (xxh3_64(&place) & u64::from(u32::MAX)) as u32
 }
 
-/// Hash of a frame's body: xxh3-64, seeded so that the same bytes in another log, file or group do not match.
+/// Returns the checksum of a frame's body, an XXH3-64.
 ///
-/// The seed is the xxh3-64 of log id, file number and seq, little-endian, 32 bytes.
+/// Its seed is the XXH3-64 of the log id, file number and seq, so the same bytes in another log, file or commit do not
+/// match.
 #[must_use]
 pub fn body_hash(log: LogId, file: FileNumber, seq: Seq, body: &[u8]) -> u64 {
     let mut place = [0; 32];
@@ -201,15 +234,16 @@ pub fn body_hash(log: LogId, file: FileNumber, seq: Seq, body: &[u8]) -> u64 {
 }
 
 impl MessageRef {
-    /// Bytes of an encoded `Option<MessageRef>`, with which every commit frame of a cursor file begins.
+    /// The size of an encoded `Option<MessageRef>`. The body of every commit frame in a cursor file starts with one.
     pub const BYTES: usize = 32;
 
-    /// Appends a reference, or none: `BYTES` bytes either way.
+    /// Appends an optional reference. `None` is encoded as `BYTES` zeros.
     pub fn encode_option(reference: Option<&MessageRef>, out: &mut Vec<u8>) {
         out.extend_from_slice(&MessageRef::encoded(reference, false));
     }
 
-    /// `has_copy` announces that the message frame follows, with its header and without padding.
+    /// Encodes an optional reference. `has_copy` states that a copy of the message frame follows, with its header and
+    /// without padding.
     pub(crate) fn encoded(reference: Option<&MessageRef>, has_copy: bool) -> [u8; MessageRef::BYTES] {
         let mut bytes = [0; MessageRef::BYTES];
         if let Some(reference) = reference {
@@ -223,11 +257,12 @@ impl MessageRef {
         bytes
     }
 
-    /// Reads what `encode_option` wrote and moves `bytes` to the records, past any copy of the message frame.
+    /// Decodes the reference at the start of a cursor frame's body, and advances `bytes` to the first record, past any
+    /// copy of the message frame.
     ///
     /// # Errors
-    /// When bytes are missing, the marker is invalid, a reserved byte or a byte of an absent reference is
-    /// not zero, or the position is not a block after the file header. `bytes` is then left alone.
+    /// Bytes are missing, the marker is invalid, a reserved byte or a byte of an absent reference is not zero, or the
+    /// position is not the start of a block after the file header. `bytes` is then unchanged.
     pub fn decode_option(bytes: &mut &[u8]) -> Result<Option<MessageRef>, DecodeError> {
         let mut reader = FieldReader::new(MESSAGE_REF, bytes);
         let mut own = FieldReader::new(MESSAGE_REF, reader.bytes(MessageRef::BYTES)?);
@@ -258,7 +293,7 @@ impl MessageRef {
 }
 
 impl SealBody {
-    /// Bytes of an encoded seal body.
+    /// The size of an encoded seal body.
     pub const BYTES: usize = 24;
 
     /// Appends the body of a seal.
@@ -268,10 +303,10 @@ impl SealBody {
         out.extend_from_slice(&self.successor.0.to_le_bytes());
     }
 
-    /// Reads the body of a seal; `body` is exactly that.
+    /// Decodes the body of a seal.
     ///
     /// # Errors
-    /// When it is shorter or longer than `BYTES`.
+    /// `body` is not exactly `BYTES` long.
     pub fn decode(body: &[u8]) -> Result<SealBody, DecodeError> {
         let mut reader = FieldReader::new("seal body", body);
         let seal = SealBody {

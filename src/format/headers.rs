@@ -2,7 +2,8 @@
 //!
 //! Everything that copies, compresses or encrypts a payload therefore does the same to its headers.
 
-/// `FF` does not occur in UTF-8, so no JSON payload starts like this. A 16-bit length and a JSON object follow.
+/// The first bytes of a payload with headers. A 16-bit length and a JSON object follow. `FF` does not occur in UTF-8,
+/// so no JSON payload starts like this.
 const MAGIC: [u8; 2] = *b"\xFFH";
 
 /// The format version that introduced headers.

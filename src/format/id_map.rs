@@ -1,7 +1,8 @@
-//! The pages of an id map file (`docs/internals/FORMAT.md`).
+//! Encodes the pages of an id map, a sorted file that says which sealed segments may hold a transaction id.
 //!
-//! A page holds up to 511 words, none of which is zero, and a checksum. The checksums of the entries depend on the
-//! header, so a page of another map never passes.
+//! A page holds up to 511 nonzero 64-bit words and a checksum. The first pages are the header, which lists the
+//! segments, and the others hold the entries. The checksums of those pages depend on the header, so a page from another
+//! map fails its check. `docs/internals/FORMAT.md` has the layout.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -14,10 +15,11 @@ pub(crate) const PAGE_WORDS: usize = PAGE_ROW_BYTES / 8;
 /// The mean number of entries in a page. It leaves enough space that a search seldom needs a second page.
 pub(crate) const PAGE_FILL: u64 = 480;
 
-/// An entry is the high 48 bits of an index key, and the position of a segment in the header, from 1 up to this.
+/// The maximum number of segments in a map. An entry has the high 48 bits of an index key, and in its low 16 bits the
+/// position of a segment in the header, counted from 1.
 pub(crate) const MEMBERS_MAX: u64 = 0xFFFF;
 
-/// The key of an entry, or the part of an index key that an entry keeps.
+/// Returns the high 48 bits of an entry or of an index key, by which the two are compared.
 pub(crate) fn key_of(entry: u64) -> u64 {
     entry & !MEMBERS_MAX
 }
@@ -26,12 +28,14 @@ pub(crate) fn hash_words(words: &[u64], seed: u64) -> u64 {
     xxh3_64_with_seed(&words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>(), seed)
 }
 
-/// The seed of the header's checksums. A later layout must use another number than 1.
+/// Returns the seed for the checksums of the header pages. A future layout must replace the constant 1, so that older
+/// builds reject it.
 pub(crate) fn header_seed(log: LogId) -> u64 {
     xxh3_64_with_seed(&log.0.to_le_bytes(), 1)
 }
 
-/// Identifies the content of a segment, because a snapshot or a repair can give its number to another one.
+/// Returns a nonzero fingerprint of a segment's content. The segment's number does not identify the content, because a
+/// snapshot or a repair can give that number to another segment.
 pub(crate) fn stamp(ids: u64, runs: u64, entry_bytes: u64, last_logged: LogTime) -> u64 {
     hash_words(&[ids, runs, entry_bytes, last_logged.0], 0) | 1
 }
@@ -48,7 +52,7 @@ pub(crate) fn encode_page(seed: u64, number: u64, words: &[u64]) -> [u8; BLOCK_B
     page
 }
 
-/// Appends the words of a page, and returns whether it is full.
+/// Verifies a page, appends its words to `out`, and returns whether the page is full.
 pub(crate) fn decode_page(
     seed: u64,
     number: u64,

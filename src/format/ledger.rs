@@ -1,7 +1,13 @@
-//! The ledger's records: contracts, operations as they are from now on, and what happens to many of them at once.
+//! The records of the ledger, which tracks the external effects of messages for consumer groups with a contract.
 //!
-//! Invariants: absolute, like every record; a text that is too long was refused before it came here. Must not: judge
-//! whether a step was allowed.
+//! An *operation* is one intended effect, such as a payment, however often its message is delivered. Its *owner* is the
+//! worker that may currently act on it, and the *provider* is the external system that carries the effect out. The
+//! owner reports *steps*: an attempt before it calls the provider, and evidence afterwards. It can instead record a
+//! *handoff*, a durable reference to work that a *relay* completes later. A *reconciler* resolves outcomes that are
+//! unknown. The *lane* is the review queue, in which messages await a decision. See `docs/features/EVIDENCE.md`.
+//!
+//! Like all records, these hold absolute values. The broker decides whether a step is allowed and limits the length of
+//! texts; this module only encodes the result.
 
 use std::sync::Arc;
 
@@ -17,21 +23,21 @@ use crate::types::{
 };
 
 enum_table! {
-    /// What is known of the effect.
+    /// What is known about the external effect of an operation.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum Effect {
-        /// Nothing was begun.
+        /// No worker has started on the operation.
         #[default]
         None => 0,
-        /// Somebody owns it and has begun nothing that lasts.
+        /// A worker owns the operation, but has not started anything that has a lasting effect.
         Owned => 1,
-        /// A handoff is durable, or an attempt is known to have had no effect: it can be resumed.
+        /// The operation can be resumed: a handoff is durable, or an attempt is known to have had no effect.
         Pending => 2,
         /// The provider may have been called.
         Attempted => 3,
-        /// Nobody knows whether it happened.
+        /// It is unknown whether the effect happened.
         Unknown => 4,
-        /// It happened, and there is evidence.
+        /// The effect happened, and its evidence is recorded.
         Confirmed => 5,
     }
 
@@ -40,19 +46,21 @@ enum_table! {
 }
 
 enum_table! {
-    /// What became of the acknowledgement.
+    /// The state of the acknowledgement of an operation's message.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
     pub enum Settlement {
-        /// Nothing yet.
+        /// The message has not been acknowledged.
         #[default]
         Open => 0,
-        /// Asked for, and held up by a message below it. Holds while the lease lives.
+        /// A worker has acknowledged the message, but an earlier message keeps the cursor from advancing. The ack is
+        /// dropped if the lease ends first.
         Intended => 1,
-        /// The cursor passed it as completed.
+        /// The cursor has passed the message as completed.
         Acknowledged => 2,
-        /// Confirmed after the cursor had passed it as not completed.
+        /// The effect is confirmed, but the cursor did not pass the message as completed, for example because the
+        /// message had moved to the review queue.
         ByLane => 3,
-        /// Given up: the effect will not be attempted again.
+        /// The operation was terminated, and its effect will not be attempted again.
         Terminal => 4,
     }
 
@@ -60,209 +68,213 @@ enum_table! {
     fn from_code(u8) -> Option<Self>;
 }
 
-/// Who may act on an operation, and until when.
+/// The claim of the worker that may currently act on an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The message lease that it lives and dies with; none for relays and reconcilers.
+    /// The message lease with which the claim ends. It is `None` for relays and reconcilers, which hold no message.
     pub lease: Option<LeaseId>,
-    /// When it ends without a message lease.
+    /// When the claim ends, if it has no message lease.
     pub expires: LogTime,
 }
 
-/// What an authoritative system said.
+/// A result that the authoritative external system reported for an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
-    /// The result's identity there.
+    /// The id of the result in that system.
     pub result: SmolStr,
-    /// The system that the client named; empty if it named none.
+    /// The name of that system as the client gave it, or empty if the client gave none.
     pub source: SmolStr,
-    /// When it was seen, as the client says; 0 if it does not.
+    /// When the client observed the result, or 0 if the client did not say.
     pub observed: WallTime,
-    /// When it was recorded.
+    /// When the broker recorded the evidence.
     pub recorded: WallTime,
 }
 
-/// An attempt to cause the effect.
+/// A worker's announcement that it is about to call the provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// The client's name for it; a repeated step with the same name is the same step.
+    /// The id that the client chose. A request that repeats this id refers to the same attempt.
     pub id: SmolStr,
-    /// The fence it was opened under.
+    /// The operation's fence when the attempt was opened.
     pub fence: u64,
-    /// When it was opened.
+    /// When the attempt was opened.
     pub opened: WallTime,
-    /// The provider must not be called for it after this.
+    /// The deadline for calling the provider in this attempt.
     pub call_before: LogTime,
 }
 
-/// What became of a message that asks for an operation, as far as its group's cursor is concerned.
+/// The state of an operation's message relative to the cursor of its consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Place {
-    /// The cursor has to pass it.
+    /// The cursor has not passed the message yet.
     #[default]
     Waiting,
-    /// It went elsewhere, to the dead letters or the lane: the cursor passes it as not completed.
+    /// The message was moved to the dead letters or the review queue, so the cursor passes it as not completed.
     Aside,
-    /// The cursor passed it.
+    /// The cursor has passed the message.
     Passed,
 }
 
-/// A message that asks for the operation.
+/// A message that requests an operation, and its deliveries so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The partition.
+    /// The partition of the message.
     pub partition: PartitionId,
-    /// The message.
+    /// The offset of the message.
     pub offset: Offset,
-    /// How often it was delivered.
+    /// The number of times that the message was delivered.
     pub count: u32,
-    /// The lease of the last time.
+    /// The lease of the latest delivery.
     pub lease: LeaseId,
-    /// What became of it.
+    /// Whether the cursor has passed the message.
     pub place: Place,
 }
 
-/// When things happened last; 0 for never.
+/// The times of an operation's latest changes. A time is 0 if that change has not happened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Times {
-    /// The row was made.
+    /// When the operation was created.
     pub received: WallTime,
-    /// Somebody became its owner.
+    /// When a worker last became the operation's owner.
     pub reserved: WallTime,
-    /// The last change of `effect`.
+    /// When `Operation::effect` last changed.
     pub effect: WallTime,
-    /// The last change of `settlement`.
+    /// When `Operation::settlement` last changed.
     pub settled: WallTime,
 }
 
-/// An operation, as it is from now on. By default nothing happened to it yet.
+/// The complete state of an operation. The default value is an operation on which no step has been taken.
 ///
-/// Texts are `SmolStr`, which hold short ones themselves: they are empty nearly always, are compared for each record, and `memcmp`
-/// takes 100 ns for two empty `String`s, whose pointers lead nowhere.
+/// Texts are `SmolStr`, which stores short strings inline. They are nearly always empty and are compared for every
+/// record, and `memcmp` takes 100 ns on the dangling pointers of two empty `String`s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Operation {
-    /// Identity.
+    /// The id of the operation.
     pub id: OperationId,
-    /// The queue whose messages ask for it.
+    /// The queue whose messages request the operation.
     pub queue: QueueId,
-    /// The group that carries it out.
+    /// The consumer group that carries out the operation.
     pub group: GroupId,
-    /// Version of the contract that it runs under.
+    /// The version of the contract that applies to the operation.
     pub version: u32,
-    /// SHA-256 of the fields that make two intents equal.
+    /// The SHA-256 of the payload fields that must be equal when a message repeats the operation's key.
     pub fingerprint: [u8; 32],
-    /// Its key was used before, for another intent.
+    /// Whether an earlier operation has the same key but another fingerprint.
     pub conflicting: bool,
-    /// Raised with every owner; a step under an older one changes nothing.
+    /// A number that increases with each new owner. A step that presents an older fence changes nothing.
     pub fence: u64,
-    /// The effect.
+    /// What is known about the external effect.
     pub effect: Effect,
-    /// The acknowledgement.
+    /// The state of the message's acknowledgement.
     pub settlement: Settlement,
-    /// Who may act.
+    /// The claim of the worker that may act on the operation, if there is one.
     pub owner: Option<Owner>,
-    /// The last attempt.
+    /// The latest attempt to call the provider.
     pub attempt: Option<Attempt>,
-    /// Attempts in all.
+    /// The total number of attempts.
     pub attempts: u32,
-    /// Explicit failures in all.
+    /// The total number of failures that workers have reported.
     pub failures: u32,
-    /// Reference of the durable handoff.
+    /// The client's reference to the durable handoff, if one was recorded.
     pub handoff: Option<SmolStr>,
-    /// The evidence that confirmed it.
+    /// The evidence that confirmed the effect.
     pub evidence: Option<Evidence>,
-    /// Evidence that contradicts what was settled, oldest first. An entry whose source begins with NUL is not evidence but a
-    /// note by the broker.
+    /// Evidence that contradicts the recorded outcome, oldest first. An element whose source begins with NUL is not
+    /// evidence, but a note by the broker (see `format::note`).
     pub anomalies: Vec<Evidence>,
-    /// Its messages; nearly always one.
+    /// The messages that request the operation. There is nearly always exactly one.
     pub deliveries: SmallVec<[Delivery; 1]>,
-    /// The partition of its own in which a copy of its message waits, since the cursor passed it as not completed.
+    /// The review-queue partition that holds a copy of the message, after the cursor has passed the original as not
+    /// completed.
     pub lane: Option<PartitionId>,
-    /// Seconds that it is kept once it is settled.
+    /// How long the operation is kept after it is settled.
     pub horizon_seconds: u32,
-    /// Why it failed, was given up or is unknown.
+    /// Why the operation failed, was terminated or has an unknown outcome.
     pub reason: SmolStr,
-    /// Who reconciled, gave up or reopened it, and on whose word.
+    /// The name of the person or system that reconciled, terminated or reopened the operation.
     pub decided_by: SmolStr,
-    /// When.
+    /// When the operation was created and last changed.
     pub times: Times,
 }
 
-/// A group's contract, in one of its versions.
+/// One version of the contract of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContractDef {
-    /// The group.
+    /// The consumer group that the contract applies to.
     pub group: GroupId,
-    /// Number of the version, from 1.
+    /// The version number, counted from 1.
     pub version: u32,
-    /// When it was made.
+    /// When this version was created.
     pub changed: WallTime,
-    /// Leases that are older than this one were taken before there was a contract, and are not bound by it.
+    /// The contract does not apply to leases older than this one, because they were taken before the group had a
+    /// contract.
     pub since: LeaseId,
-    /// What it says.
+    /// The terms of the contract.
     pub contract: Arc<Contract>,
 }
 
-/// How a lease under a contract was extended.
+/// The extensions of a lease so far, which a contract can limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseUse {
-    /// The lease.
+    /// The lease that was extended.
     pub lease: LeaseId,
-    /// How often it was extended.
+    /// The number of extensions.
     pub extensions: u32,
-    /// When it was extended last, as wall time, to be compared with steps; 0 for never.
+    /// When the lease was last extended, or 0 if never. It is a wall time so that it can be compared with the times of
+    /// steps.
     pub extended: WallTime,
 }
 
 /// One record of the ledger.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LedgerDelta {
-    /// An operation changed.
+    /// An operation was created or changed.
     Operation(Arc<Operation>),
-    /// Operations changed alike, two at least; `alike::records` finds them.
+    /// Two or more operations changed in the same way and share one record. `alike::records` groups them.
     Alike(Vec<Arc<Operation>>),
-    /// An operation is beyond its horizon and forgotten.
+    /// An operation is removed from memory, because it has moved to the cold ledger or its retention period has ended.
     Forgotten(OperationId),
-    /// A group has a contract, or another version of it.
+    /// A consumer group got a contract, or a new version of it.
     Contract(ContractDef),
-    /// A group has no contract any more.
+    /// The contract of a consumer group was ended.
     ContractDeleted(GroupId),
-    /// A contracted group's cursor passed messages: their operations are acknowledged.
+    /// The cursor of a group with a contract advanced, which acknowledges the operations of the messages that it
+    /// passed.
     Passed {
-        /// The partition.
+        /// The partition that the cursor is in.
         partition: PartitionId,
-        /// The group.
+        /// The consumer group that the cursor belongs to.
         group: GroupId,
-        /// The first message that it did not pass.
+        /// The first offset that the cursor has not passed.
         next: Offset,
-        /// When.
+        /// When the cursor advanced.
         time: WallTime,
     },
-    /// A lease over messages of a contracted group ended: attempts that were open under it are unknown.
+    /// A lease of a group with a contract ended. The attempts that were open under it now have an unknown outcome.
     LeaseEnded {
-        /// The partition.
+        /// The partition that was leased.
         partition: PartitionId,
-        /// The group.
+        /// The consumer group that held the lease.
         group: GroupId,
-        /// The lease.
+        /// The lease that ended.
         lease: LeaseId,
-        /// When.
+        /// When the lease ended.
         time: WallTime,
     },
     /// A lease under a contract was extended.
     LeaseUse(LeaseUse),
-    /// How far a contracted group had come in a partition before it was moved back.
+    /// Records the highest position that the cursor of a group with a contract had reached before a backward seek.
     Floor {
-        /// The partition.
+        /// The partition that the cursor is in.
         partition: PartitionId,
-        /// The group.
+        /// The consumer group that the cursor belongs to.
         group: GroupId,
-        /// The offset that it had come to.
+        /// The cursor's highest position before the seek.
         offset: Offset,
     },
 }
 
-/// Kinds of records, in the numbers of `format::delta`.
+/// The kind bytes of ledger records. They share one number space with `delta::kind`.
 pub(super) mod kind {
     pub(super) const OPERATION: u8 = 32;
     pub(super) const FORGOTTEN: u8 = 48;
@@ -275,13 +287,13 @@ pub(super) mod kind {
     pub(in crate::format) const ALIKE: u8 = 55;
 }
 
-/// Whether a record of this kind is one of the ledger's.
+/// Returns whether a kind byte is that of a ledger record.
 pub(super) fn is_known(kind: u8) -> bool {
     matches!(kind, kind::OPERATION | kind::FORGOTTEN..=kind::ALIKE)
 }
 
 impl LedgerDelta {
-    /// The operations that are as it says from now on.
+    /// Returns the operations whose new state this record contains. It is empty for the other kinds of records.
     #[must_use]
     pub fn operations(&self) -> &[Arc<Operation>] {
         match self {
@@ -305,7 +317,7 @@ impl LedgerDelta {
         }
     }
 
-    /// Appends the fields.
+    /// Appends the record's fields, without its kind and length.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let mut place = |partition: &PartitionId, group: &GroupId, number: u64| {
             put_varint(out, partition.0);
@@ -331,7 +343,7 @@ impl LedgerDelta {
         }
     }
 
-    /// Reads the fields of a record of a known kind, all of `body`.
+    /// Decodes the fields of a ledger record of this kind. They must fill `body` exactly.
     pub(super) fn decode(kind: u8, body: &[u8]) -> Result<LedgerDelta, DecodeError> {
         let mut reader = FieldReader::new("ledger record", body);
         let delta = match kind {
@@ -378,12 +390,13 @@ const EVIDENCE: u8 = 0b0010_0000;
 const LANE: u8 = 0b0100_0000;
 
 impl Operation {
-    /// Appends the fields: flags, the two states, identity, and then whatever the flags say is there.
+    /// Appends the operation, without a record's kind and length. The first byte flags the optional fields that are
+    /// present.
     pub fn encode(&self, out: &mut Vec<u8>) {
         self.encode_as(None, out);
     }
 
-    /// Like `encode`, with the fields and the result of a member of its batch instead of its own.
+    /// Like `encode`, but takes the id, fingerprint, offset and result id from `member` if it is given.
     pub(super) fn encode_as(&self, member: Option<(&alike::AlikeMember, &str)>, out: &mut Vec<u8>) {
         let (member, result) = member.unzip();
         let owner_lease = self.owner.and_then(|owner| owner.lease);
@@ -454,10 +467,10 @@ impl Operation {
         }
     }
 
-    /// Reads the fields, all of `body`.
+    /// Decodes an operation that fills `body` exactly.
     ///
     /// # Errors
-    /// Bytes are missing or left over, or a field holds what no writer writes.
+    /// Bytes are missing or left over, or a field is invalid.
     pub fn decode(body: &[u8]) -> Result<Operation, DecodeError> {
         let mut reader = FieldReader::new(WHAT, body);
         let operation = Operation::read(&mut reader)?;
@@ -465,7 +478,7 @@ impl Operation {
         Ok(operation)
     }
 
-    /// Reads the fields and leaves what is behind them.
+    /// Decodes an operation, and leaves `reader` at the bytes after it.
     pub(super) fn read(reader: &mut FieldReader<'_>) -> Result<Operation, DecodeError> {
         let flags = reader.u8()?;
         let has = |flag: u8| flags & flag != 0;
@@ -509,7 +522,7 @@ impl Operation {
         let horizon_seconds = reader.varint32("horizon")?;
         let reason = reader.varint_text("reason")?.into();
         let decided_by = reader.varint_text("decided by")?.into();
-        // Each takes several bytes, so a count beyond the bytes that are left allocates nothing.
+        // `varint_len` rejects a count above the number of remaining bytes, which bounds the allocation.
         let anomalies = reader.varint_len()?;
         let anomalies = (0..anomalies).map(|_| decode_evidence(reader)).collect::<Result<_, _>>()?;
         let deliveries = reader.varint_len()?;
@@ -573,7 +586,7 @@ fn decode_evidence(reader: &mut FieldReader<'_>) -> Result<Evidence, DecodeError
 }
 
 impl ContractDef {
-    /// Appends the fields.
+    /// Appends the record's fields, without its kind and length.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.group.0);
         put_varint(out, u64::from(self.version));
@@ -582,7 +595,7 @@ impl ContractDef {
         self.contract.encode(out);
     }
 
-    /// Reads the fields, all of `body`.
+    /// Decodes the record's fields, which must fill `body` exactly.
     pub(super) fn decode(body: &[u8]) -> Result<ContractDef, DecodeError> {
         let mut reader = FieldReader::new("contract", body);
         let def = ContractDef {
@@ -601,14 +614,14 @@ impl ContractDef {
 }
 
 impl LeaseUse {
-    /// Appends the fields.
+    /// Appends the record's fields, without its kind and length.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.lease.0.to_le_bytes());
         put_varint(out, u64::from(self.extensions));
         put_varint(out, self.extended.0);
     }
 
-    /// Reads the fields, all of `body`.
+    /// Decodes the record's fields, which must fill `body` exactly.
     pub(super) fn decode(body: &[u8]) -> Result<LeaseUse, DecodeError> {
         let mut reader = FieldReader::new("use of a lease", body);
         let lease_use = LeaseUse {

@@ -1,18 +1,18 @@
-//! The options of a queue, inside its record.
+//! Encodes the options of a queue inside its record.
 //!
-//! Invariant: fields of fixed size in one order, under a version of their own, so that a later build that knows
-//! more options reads the shorter list of an earlier one. Must not: judge values; that is whoever configures.
+//! The fields have a fixed order and a version number of their own, so that a later build with more options can still
+//! read the shorter list. The values are validated when a queue is configured, not here.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint_text};
 use crate::types::QueueOptions;
 
-/// Version of the option fields inside a queue record. A longer list of options raises it.
+/// The version of the list of options. Adding an option to the list requires a new version.
 const OPTIONS_VERSION: u8 = 1;
 
 /// Appends the options of a queue record.
 pub(super) fn encode(options: &QueueOptions, out: &mut Vec<u8>) {
-    // Every field by name, so that a new option cannot be forgotten here.
+    // The pattern has no `..`, so a new option fails to compile until it is encoded here.
     let QueueOptions {
         lease_seconds,
         retry_limit,
@@ -61,7 +61,7 @@ pub(super) fn encode(options: &QueueOptions, out: &mut Vec<u8>) {
 pub(super) fn decode(reader: &mut FieldReader<'_>) -> Result<QueueOptions, DecodeError> {
     reader.u8_in("version of the options", OPTIONS_VERSION..=OPTIONS_VERSION)?;
     let switches = reader.u8_in("switches", 0..=0b1111)?;
-    // Fields of a struct expression are read in the order written here, which is the order on disk.
+    // Rust evaluates these fields in the order written, which must be their order on disk.
     Ok(QueueOptions {
         dead_letter_queue: switches & 1 != 0,
         dlq_after_max_retries: switches & 2 != 0,

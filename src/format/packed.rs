@@ -1,15 +1,15 @@
-//! Packed messages: one zstd frame as a client made it, stored and handed out as it came.
+//! Packed runs: a batch of messages that a client compressed, stored as the zstd frame that it sent.
 //!
 //! ```text
-//! run:      header | u32 crc32 of the rest | count x (16 bytes hash | 16 bytes id) | one zstd frame
-//! inflated: count x (u32 length | u8 0 | 16 bytes id | u16 length and text of the transaction id | payload)
+//! run:          header | u32 CRC-32 of the rest | count x (16-byte hash | 16-byte id) | one zstd frame
+//! decompressed: count x (u32 length | u8 0 | 16-byte id | u16 length and text of the transaction id | payload)
 //! ```
 //!
-//! Invariants:
-//! - Ids are had without inflating, so nothing that happens between a push and a delivery does.
-//! - Nothing is inflated before its checksum is right, and no more than the run's header and the frame agree on.
+//! The ids are repeated outside the zstd frame, so indexing and deduplication need no decompression. Before a frame is
+//! decompressed, its CRC-32 must match and its declared size must agree with the run header, which bounds the
+//! allocation.
 //!
-//! Must not: compress.
+//! In this module, *frame* means a zstd frame, not a frame of the log, and *inflate* means decompress.
 
 use super::DecodeError;
 use super::entry::Entry;
@@ -21,13 +21,13 @@ use crate::types::{IdHash, MessageId, Offset};
 const WHAT: &str = "packed messages";
 const CRC_BYTES: usize = 4;
 
-/// Bytes of a packed run between its header and its zstd frame.
+/// Returns the size of the CRC-32 and the ids that precede the zstd frame in a packed run of `count` messages.
 #[must_use]
 pub fn head_bytes(count: u32) -> u64 {
     CRC_BYTES as u64 + u64::from(count) * BARE_BYTES as u64
 }
 
-/// What stands in front of a frame in a packed run: a checksum, and the ids of the frame's messages in their order.
+/// Encodes the part of a packed run between its header and its zstd frame: the CRC-32, and the ids in message order.
 #[must_use]
 pub fn head(ids: impl ExactSizeIterator<Item = (IdHash, MessageId)>, frame: &[u8]) -> Vec<u8> {
     let mut head = Vec::with_capacity(CRC_BYTES + ids.len() * BARE_BYTES);
@@ -41,7 +41,7 @@ pub fn head(ids: impl ExactSizeIterator<Item = (IdHash, MessageId)>, frame: &[u8
     head
 }
 
-/// Splits a packed run's body into ids and frame.
+/// Splits the body of a packed run into its ids and its zstd frame.
 fn split<'a>(run: &RunHeader, body: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), DecodeError> {
     let mut reader = FieldReader::new(WHAT, body);
     reader.bytes(CRC_BYTES)?;
@@ -49,12 +49,12 @@ fn split<'a>(run: &RunHeader, body: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), De
     Ok((reader.bytes(ids)?, reader.rest()))
 }
 
-/// The ids of a packed run as a bare run has them, without a look at the checksum.
+/// Returns the ids of a packed run, encoded as in a bare run. The checksum is not verified.
 pub(super) fn ids<'a>(run: &RunHeader, body: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     Ok(split(run, body)?.0)
 }
 
-/// What a packed run holds, its checksum compared.
+/// The body of a packed run whose checksum has been verified.
 #[derive(Clone, Copy, Debug)]
 pub struct Packed<'a> {
     ids: &'a [u8],
@@ -63,10 +63,10 @@ pub struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    /// Reads what stands behind the header of a packed run; nothing is inflated.
+    /// Verifies the body of a packed run without decompressing it.
     ///
     /// # Errors
-    /// It is cut off or damaged, or header and frame do not agree on what it inflates to.
+    /// The body is truncated or corrupt, or the run header and the zstd frame disagree on the decompressed size.
     pub fn open(run: &RunHeader, body: &'a [u8]) -> Result<Packed<'a>, DecodeError> {
         check_crc_at(WHAT, body, 0)?;
         let (ids, frame) = split(run, body)?;
@@ -75,21 +75,21 @@ impl<'a> Packed<'a> {
         if Packing::of(inflated_bytes) != Some(run.packing) {
             return Err(DecodeError::Field { what: WHAT, field: "declared size", got: inflated_bytes });
         }
-        // Less than 64 MiB: `Packing` has no more.
+        // The size matches a `Packing`, so it is below 64 MiB and the conversion cannot fail.
         let inflated_bytes = usize::try_from(inflated_bytes).unwrap_or(usize::MAX);
         Ok(Packed { ids, frame, inflated_bytes })
     }
 
-    /// The client's zstd frame.
+    /// Returns the zstd frame as the client sent it.
     #[must_use]
     pub fn frame(&self) -> &'a [u8] {
         self.frame
     }
 
-    /// Inflates it.
+    /// Decompresses the messages.
     ///
     /// # Errors
-    /// It does not inflate to what it declares.
+    /// The zstd frame is invalid or does not decompress to its declared size.
     pub fn inflate(&self) -> Result<Inflated, DecodeError> {
         let mut frames = vec![0; self.inflated_bytes];
         ZstdDecompressor::new().inflate(self.frame, &mut frames).map_err(compressed)?;
@@ -97,7 +97,7 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// The messages of a packed run.
+/// The decompressed messages of a packed run.
 #[derive(Clone, Debug)]
 pub struct Inflated {
     ids: Vec<u8>,
@@ -105,10 +105,10 @@ pub struct Inflated {
 }
 
 impl Inflated {
-    /// Calls `each` with the messages from `first` to `last`; the first of all is at `base`.
+    /// Calls `each` with the messages from offset `first` to `last`, inclusive. `base` is the run's first offset.
     ///
     /// # Errors
-    /// No client writes this; messages in front of that were handed out.
+    /// A message is malformed. `each` has then been called for the messages before it.
     pub fn messages(
         &self,
         base: Offset,
@@ -142,22 +142,22 @@ fn compressed(detail: String) -> DecodeError {
     DecodeError::Compressed { what: WHAT, detail }
 }
 
-/// The flag of a frame with headers. Such a frame is never stored as it is.
+/// Flag of a `Framed` message that has headers. A batch with such a message is never stored as a packed run.
 pub(crate) const FRAME_HEADERS: u8 = 8;
 
-/// A message as clients write it into a frame.
+/// One message in the encoding of the binary protocol, which is also the decompressed content of a packed run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Framed<'a> {
-    /// Its id.
+    /// The message id.
     pub id: MessageId,
-    /// Its transaction id.
+    /// The message's key for deduplication and acks.
     pub transaction_id: &'a str,
-    /// The payload.
+    /// The message's content, as the client sent it.
     pub payload: &'a [u8],
 }
 
 impl<'a> Framed<'a> {
-    /// Reads the message that `bytes` begins with, and says how many bytes it takes.
+    /// Decodes the message at the start of `bytes`, and returns it with its encoded size.
     ///
     /// # Errors
     /// Bytes are missing, a flag is set, or the transaction id is not UTF-8.

@@ -1,6 +1,8 @@
-//! The long reasons of dead letters: which part stays in memory, and where they are among encoded records.
+//! Splits long dead-letter reasons between memory and disk.
 //!
-//! A reason is the last field of its record, so it ends where the record ends.
+//! A *reason* is the error text of a dead letter. Of a long reason only a prefix stays in memory, and the whole text is
+//! read from its record when it is needed. The reason is the last field of that record, so it ends where the record
+//! ends.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -12,18 +14,18 @@ use crate::types::DeadLetterId;
 /// A reason of at most this size stays in memory, because its location would take about as much.
 const SHORT_BYTES: usize = 256;
 
-/// The characters of a long reason that stay in memory.
+/// The number of characters of a long reason that stay in memory.
 pub(crate) const PREFIX_CHARACTERS: usize = 200;
 
-/// Follows the prefix of a reason that cannot be read.
+/// The text that is appended to the prefix of a reason that cannot be read from disk.
 const UNREADABLE_NOTE: &str = " [the rest of this reason is unreadable; see the daemon's log]";
 
-/// Identifies a reason, and verifies one that was read from disk.
+/// Hashes a reason. The hash identifies the reason, and verifies it when it is read from disk.
 pub(crate) fn hash(text: &[u8]) -> u128 {
     xxh3_128(text)
 }
 
-/// The part of a long reason that stays in memory. `None` if all of it stays.
+/// Returns the part of a long reason that stays in memory, or `None` if the reason is short enough to stay whole.
 pub(crate) fn prefix(text: &str) -> Option<&str> {
     if text.len() <= SHORT_BYTES {
         return None;
@@ -31,7 +33,7 @@ pub(crate) fn prefix(text: &str) -> Option<&str> {
     text.get(..text.char_indices().nth(PREFIX_CHARACTERS)?.0)
 }
 
-/// The text that replaces a reason of which only the prefix is left.
+/// Returns the text to show for an unreadable reason, of which only the prefix is known.
 pub(crate) fn placeholder(prefix: &str) -> String {
     [prefix, UNREADABLE_NOTE].concat()
 }
@@ -44,8 +46,8 @@ pub(crate) fn long_in<'a>(record: &'a Record<'a>) -> Option<&'a DeadLetterDef<'a
     }
 }
 
-/// The dead letters with a long reason among valid records, each with the position at which its reason ends. Other
-/// records are skipped without being decoded.
+/// Finds the dead letters with a long reason in valid encoded records. Returns their ids, each with the position in
+/// `records` at which its reason ends. Other records are skipped without being decoded.
 pub(crate) fn long_ends(records: &[u8]) -> Vec<(DeadLetterId, u64)> {
     let (mut reader, mut ends) = (FieldReader::new("record", records), Vec::new());
     while reader.rest().len() > SHORT_BYTES {

@@ -1,24 +1,31 @@
-//! Any record of a cursor frame or checkpoint: a delta (format version 1), an attribute (2) or a row (3).
+//! Records: the changes of state that cursor frames and checkpoints consist of.
+//!
+//! A record is a kind byte, a varint length and the fields of that kind. It holds the new value instead of a
+//! difference, so applying it twice has the same effect as applying it once. It has no checksum: the hash of its frame
+//! or checkpoint chunk covers it.
+//!
+//! There are three families: [deltas](super::delta) since format version 1, [attributes](super::attribute) since
+//! version 2, and [rows](super::row) since version 3.
 
 use super::DecodeError;
 use super::attribute::AttributeRecord;
 use super::delta::Delta;
 use super::row::RowRecord;
 
-/// One record.
+/// One change of state, of any kind.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Record<'a> {
     /// A change to a queue, partition, consumer group, cursor, dead letter, trace or the ledger.
     Delta(Delta<'a>),
-    /// A change to an attribute.
+    /// Sets or removes a typed value that is attached to the log or to an object such as a queue.
     Attribute(AttributeRecord),
-    /// A change to a row.
+    /// Sets or removes a key-value entry, a timer or a piece of stream state.
     Row(RowRecord<'a>),
 }
 
 impl<'a> Record<'a> {
-    /// The format version that introduced its kind.
+    /// Returns the format version that introduced this kind of record.
     pub(crate) fn format_version(&self) -> u16 {
         match self {
             Record::Delta(_) => 1,
@@ -58,7 +65,7 @@ pub struct Records<'a> {
 }
 
 impl<'a> Records<'a> {
-    /// Pairs each record with the file position at which it ends, given the position at which the last one ends.
+    /// Pairs each record with the file position at which it ends. `end` is the position at which the last one ends.
     pub(crate) fn with_ends(
         mut self,
         end: u64,

@@ -1,4 +1,4 @@
-//! The part of a timer's row that makes it a schedule.
+//! Encodes the additional fields of a schedule, which is a timer that fires repeatedly.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint, put_varint_text};
@@ -8,7 +8,8 @@ use crate::types::{Offset, PartitionId, WallTime, enum_table};
 pub(crate) const SINCE_FORMAT: u16 = 5;
 
 enum_table! {
-    /// What happens to missed occurrences. The order is that of the encoding.
+    /// How many missed occurrences of a schedule are run late. The variants are stored by position, so keep their
+    /// order.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) enum CatchUp {
         #[default]
@@ -21,10 +22,10 @@ enum_table! {
     pub(crate) fn name(self) -> &'static str;
 }
 
-/// When a schedule runs, as it was declared.
+/// The client's declaration of when a schedule runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rule<'a> {
-    /// Both are empty if `every_seconds` is set.
+    /// The cron expression. It and `timezone` are empty if `every_seconds` is set.
     pub(crate) cron: &'a str,
     pub(crate) timezone: &'a str,
     pub(crate) every_seconds: u32,
@@ -32,12 +33,13 @@ pub(crate) struct Rule<'a> {
     pub(crate) skips_unfinished: bool,
 }
 
-/// The last message that a schedule stored.
+/// The latest message that a schedule pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastRun<'a> {
     pub(crate) at: WallTime,
     pub(crate) transaction_id: &'a str,
-    /// The message that `skips_unfinished` waits for. It is an earlier one if that was unfinished at a manual run.
+    /// With `offset`, the message that `skips_unfinished` waits for. After a manual run, this is still the earlier
+    /// message if that one was unfinished.
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
 }
@@ -47,10 +49,11 @@ pub(crate) struct LastRun<'a> {
 pub(crate) struct Recurrence<'a> {
     pub(crate) rule: Rule<'a>,
     pub(crate) is_paused: bool,
-    /// The time up to which occurrences were last handled, and the highest such time. They differ after a clock step.
+    /// The time up to which occurrences were last handled. `highest` is its maximum so far, which differs after the
+    /// wall clock was set back.
     pub(crate) handled: WallTime,
     pub(crate) highest: WallTime,
-    /// The occurrences that were skipped since the last run.
+    /// The number of occurrences that were skipped since the last run.
     pub(crate) skipped: u64,
     pub(crate) last_run: Option<LastRun<'a>>,
 }

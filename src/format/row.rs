@@ -1,4 +1,5 @@
-//! Rows: values under byte keys, for state that grows with use, such as key-value entries and timers.
+//! Rows: records that store a value under a byte key. They hold state with many entries: key-value entries, locks,
+//! timers and stream state. The feature that owns a table defines the meaning of its keys and values.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint};
@@ -33,14 +34,14 @@ impl Space {
     /// Every table, in the order of a checkpoint.
     pub const ALL: &[Space] = &[Space::KeyValue, Space::Timers, Space::Streams];
 
-    /// The format version that introduced it.
+    /// Returns the format version that introduced this table.
     pub(crate) fn format_version(self) -> u16 {
         match self {
             Space::KeyValue | Space::Timers | Space::Streams => 3,
         }
     }
 
-    /// Its name in settings, metrics and `combctl`.
+    /// Returns the table's name in settings, metrics and `combctl`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -55,11 +56,11 @@ impl Space {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RowRecord<'a> {
-    /// The table.
+    /// The table that the row belongs to.
     pub space: Space,
     /// The key within the table.
     pub key: &'a [u8],
-    /// `None` removes the row.
+    /// The new value, or `None` to remove the row.
     pub value: Option<&'a [u8]>,
     /// The wall time of the write in microseconds, or 0.
     pub version: u64,

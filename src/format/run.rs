@@ -1,4 +1,12 @@
-//! Runs: consecutive messages of one partition in one record of a message frame.
+//! Runs: consecutive messages of one partition that are stored together in a message frame.
+//!
+//! A run is a 48-byte header followed by one [entry] for each message. The header holds what the messages share: the
+//! partition, the first offset and the timestamps. An entry does not store its offset, which follows from its position
+//! in the run. Two special forms have no entries. A *packed* run holds a batch that the client compressed (see
+//! [packed]), and a *bare* run holds only the ids of deleted messages, for deduplication.
+//!
+//! The header's CRC-32 covers only the header, and each entry has a CRC-32 of its own. A pop can therefore verify the
+//! messages that it reads without reading the rest of the frame.
 
 use thiserror::Error;
 
@@ -8,107 +16,112 @@ use super::packed::{self, Packed};
 use super::wire::{FieldReader, FieldWriter, check_crc_at, store_crc_at};
 use crate::types::{IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
-/// Bytes of an encoded run header.
+/// The size of an encoded run header.
 pub const RUN_HEADER_BYTES: usize = 48;
 
-/// What a run is.
+/// How the messages of a run came to be stored, and whether they still have payloads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RunForm {
-    /// Messages that were pushed.
+    /// Newly appended messages.
     #[default]
     Pushed,
-    /// Messages that were pushed earlier and moved here from a segment that goes away. This copy counts.
+    /// Messages that compaction copied from an older segment, with the same offsets. The copy supersedes the original.
     Moved,
-    /// Ids of messages that are gone: hash and message id of each, 32 bytes, instead of entries.
+    /// Deleted messages whose ids are kept for deduplication. Each has a transaction id hash and a message id instead
+    /// of an entry.
     Bare,
 }
 
-/// Bytes of a message in a bare run.
+/// The size of one message in a bare run: its transaction id hash and its message id.
 pub const BARE_BYTES: usize = 32;
 
-/// Whether the messages of a run are packed, and what they inflate to: KiB, rounded up.
+/// The decompressed size of a packed run in KiB, rounded up, or 0 for a run that is not packed.
 ///
-/// One number in the run's header, in memory and in the index of a sealed segment, so that the size of an answer is
-/// known before anything is read, and is the same whoever says it.
+/// The run header, the in-memory index and the index file all store this same number. The size of a response is thus
+/// known before the run is read, and does not depend on which of them is consulted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Packing(u16);
 
 impl Packing {
-    /// Entries, one after the other.
+    /// The run is not packed.
     pub const NONE: Packing = Packing(0);
 
-    /// The packing of messages that inflate to so many bytes. `None`: they are too many for one packed run.
+    /// Returns the packing for a decompressed size, or `None` if that size is 0 or above 65,535 KiB.
     #[must_use]
     pub fn of(inflated_bytes: u64) -> Option<Packing> {
         u16::try_from(inflated_bytes.div_ceil(1024)).ok().filter(|kib| *kib > 0).map(Packing)
     }
 
-    /// The packing that `kib` gave.
+    /// The inverse of [`Packing::kib`].
     #[must_use]
     pub fn from_kib(kib: u16) -> Packing {
         Packing(kib)
     }
 
-    /// KiB that the messages inflate to, rounded up; 0 where they are not packed.
+    /// Returns the decompressed size in KiB, rounded up, or 0 if the run is not packed.
     #[must_use]
     pub fn kib(self) -> u16 {
         self.0
     }
 
-    /// Whether they are packed.
+    /// Returns whether the run holds a compressed batch instead of entries.
     #[must_use]
     pub fn is_packed(self) -> bool {
         self != Packing::NONE
     }
 
-    /// Bytes that messages take once they are read, which take so many in their run.
+    /// Returns the memory that reading a run takes: the larger of its `stored` size and its decompressed size.
     pub(crate) fn read_bytes(self, stored: u32) -> u64 {
         u64::from(stored).max(u64::from(self.0) * 1024)
     }
 }
 
-/// A run's header. `count` entries of `bytes` bytes in all follow it.
+/// The header of a run. It is followed by a body of `bytes` bytes that holds `count` messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHeader {
-    /// What it is.
+    /// Whether the messages were pushed, moved by compaction, or reduced to their ids.
     pub form: RunForm,
-    /// How its messages are written.
+    /// Whether the messages are compressed, and their decompressed size.
     pub packing: Packing,
-    /// The partition.
+    /// The partition that the messages belong to.
     pub partition: PartitionId,
-    /// Offset of the first message.
+    /// The offset of the first message.
     pub base: Offset,
-    /// Messages, at least 1.
+    /// The number of messages, at least 1.
     pub count: u32,
-    /// Bytes of the entries together, or of what a packed run has in their place.
+    /// The size of the run after this header.
     pub bytes: u32,
-    /// Wall time shared by the messages; strictly increasing per partition.
+    /// The creation time of all messages in the run. It increases strictly from run to run within a partition.
     pub created: WallTime,
-    /// Log time of the append.
+    /// The log time at which the messages were appended.
     pub logged: LogTime,
 }
 
-/// First byte of a run header: `R`.
+/// The first byte of a run header.
 const RUN_MAGIC: u8 = b'R';
 const MOVED: u8 = 1;
 const BARE: u8 = 2;
-/// Added to a form whose messages are packed.
+/// Flag of a packed run.
 const PACKED: u8 = 4;
-/// Added to a form whose entries may be bound to their places.
+/// Flag of a run whose entries may have checksums that depend on their partition and offset; see `entry::bind`.
 const BOUND: u8 = 8;
-/// Where the run header's crc32 stands.
+/// The byte position of the CRC-32 in a run header.
 const CRC_AT: usize = 4;
 const WHAT: &str = "run header";
 
 impl RunHeader {
-    /// The header's bytes, in front of entries that are as `Entry::encode` left them.
+    /// Encodes the header for entries whose checksums are not bound to a partition and offset, as `Entry::encode`
+    /// writes them.
     #[must_use]
     pub fn encode(&self) -> [u8; RUN_HEADER_BYTES] {
         self.encode_with(0)
     }
 
-    /// Makes a run of what it is to hold, as it is stored: writes the header over the first `RUN_HEADER_BYTES` of `run`, and binds
-    /// the entries behind them to their places. Those that move have been bound to them before.
+    /// Completes a run for storage. `run` is `RUN_HEADER_BYTES` of space, which receive the header, followed by the
+    /// body.
+    ///
+    /// The checksums of pushed entries are bound to their partition and offset here. Moved entries keep their offsets,
+    /// and therefore their checksums.
     pub fn seal(&self, run: &mut [u8]) {
         let has_entries = !self.packing.is_packed() && self.form != RunForm::Bare;
         let Some((header, entries)) = run.split_first_chunk_mut() else { return };
@@ -139,11 +152,11 @@ impl RunHeader {
         bytes
     }
 
-    /// Reads a header from the first bytes of `bytes`. The entries need not be there.
+    /// Decodes the header at the start of `bytes`. The body does not have to follow.
     ///
     /// # Errors
-    /// When bytes are missing, magic or crc32 are wrong, a flag or reserved byte is set, the run is empty, too
-    /// short for its count, or would pass the last offset.
+    /// Bytes are missing, the magic number or CRC-32 is wrong, the flags are invalid, the run is empty, its size does
+    /// not fit its count, or its offsets overflow.
     pub fn decode(bytes: &[u8]) -> Result<RunHeader, DecodeError> {
         let bytes = FieldReader::new(WHAT, bytes).bytes(RUN_HEADER_BYTES)?;
         let mut reader = FieldReader::new(WHAT, bytes);
@@ -192,20 +205,20 @@ impl RunHeader {
         Ok(header)
     }
 
-    /// Checks that `bytes` begin with the header of this run. A disk that wrote to another place than it was told leaves
-    /// whole runs where others are looked for.
+    /// Checks that `bytes` start with a header that has the partition, offsets and size of this one. This detects a
+    /// misdirected write, which leaves a valid run at the position of another.
     ///
     /// # Errors
-    /// There is no header, or that of another run.
+    /// The header is invalid or belongs to another run.
     pub fn check_place(&self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.check_by(bytes, |run| (run.partition, run.base, run.count, run.bytes))
     }
 
-    /// Like `check_place`, and compares the times too. After a lost write, the place can hold a run of the same
-    /// offsets and size that an earlier recovery discarded.
+    /// Like `check_place`, but also compares the timestamps. After a lost write, the position can still hold a run with
+    /// the same offsets and size that an earlier recovery discarded.
     ///
     /// # Errors
-    /// There is no header, or that of another run.
+    /// The header is invalid or belongs to another run.
     pub fn check_identity(&self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.check_by(bytes, |run| (run.partition, run.base, run.count, run.bytes, run.created, run.logged))
     }
@@ -218,23 +231,25 @@ impl RunHeader {
         }
     }
 
-    /// Offset after the run's last message.
+    /// Returns the offset after the run's last message.
     #[must_use]
     pub fn end(&self) -> Offset {
         Offset(self.base.0.saturating_add(u64::from(self.count)))
     }
 
-    /// Bytes that its messages take once they are read: what an answer and whatever holds them must reckon with.
+    /// Returns the memory that the messages take once they are read and decompressed. Limits on responses use this
+    /// size.
     #[must_use]
     pub fn read_bytes(&self) -> u64 {
         self.packing.read_bytes(self.bytes)
     }
 
-    /// Calls `each` with the messages from `first` to `last`, whatever the form of the run. `body` is what stands behind
-    /// the header; of entries it may end behind the last one wanted.
+    /// Verifies the messages from offset `first` to `last`, inclusive, and calls `each` with them.
+    ///
+    /// `body` is the run after its header. Unless the run is packed, it may end after the entry of `last`.
     ///
     /// # Errors
-    /// Where and how it is damaged; messages in front of that were handed out.
+    /// A message is corrupt. `each` has then been called for the messages before it.
     pub fn messages(
         &self,
         body: &[u8],
@@ -266,32 +281,32 @@ impl RunHeader {
     }
 }
 
-/// Messages that cannot be read.
+/// The location and cause of corruption in the body of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("byte {at} of a run: {error}")]
 pub struct Damage {
-    /// Byte of the run behind its header.
+    /// The byte position of the corrupt entry, counted from the end of the run header. It is 0 in a packed run.
     pub at: u64,
-    /// What is wrong there.
+    /// The reason why decoding failed.
     pub error: DecodeError,
 }
 
 /// One run of a message frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunItem<'a> {
-    /// Its header.
+    /// The decoded header of the run.
     pub header: RunHeader,
-    /// What stands behind its header, `header.bytes` bytes; for `RunHeader::messages`, or `ids`. Not yet checked.
+    /// The body of the run, not yet verified. `RunHeader::messages` and `ids` decode it.
     pub entries: &'a [u8],
-    /// Byte of the run's header in the frame's body.
+    /// The byte position of the run's header in the frame's body.
     pub position: u32,
 }
 
 impl RunItem<'_> {
-    /// Appends hash and id of each message to `ids`, without a look at payloads.
+    /// Appends the transaction id hash and the message id of each message to `ids`, without verifying checksums.
     ///
     /// # Errors
-    /// The entries are not as many messages as the header says.
+    /// An entry is truncated, or the number of messages differs from the count in the header.
     pub fn ids(&self, ids: &mut Vec<(IdHash, MessageId)>) -> Result<(), DecodeError> {
         let is_packed = self.header.packing.is_packed();
         let only_ids = is_packed || self.header.form == RunForm::Bare;
@@ -315,14 +330,14 @@ impl RunItem<'_> {
     }
 }
 
-/// Appends a message of a bare run.
+/// Appends one message in the encoding of a bare run.
 pub fn put_bare(hash: IdHash, id: MessageId, out: &mut Vec<u8>) {
     out.extend_from_slice(&hash.0.to_le_bytes());
     out.extend_from_slice(&id.0.to_le_bytes());
 }
 
-/// The runs of a message frame's body, in order. Ends after the first error, because nothing says where the next
-/// run begins once a header is not believed.
+/// Iterates over the runs in the body of a message frame. It stops after the first error, because only a valid header
+/// gives the position of the next run.
 #[derive(Clone, Debug)]
 pub struct Runs<'a> {
     rest: &'a [u8],
@@ -330,7 +345,7 @@ pub struct Runs<'a> {
 }
 
 impl<'a> Runs<'a> {
-    /// Walks a body. How many runs there should be is in the frame's header; the caller compares.
+    /// Starts at the first run of `body`. The caller compares the number of runs with the count in the frame header.
     #[must_use]
     pub fn new(body: &'a [u8]) -> Runs<'a> {
         Runs { rest: body, position: 0 }

@@ -1,14 +1,17 @@
-//! The keys and values of the streams table. Numbers in keys are big-endian, so that rows sort by them.
+//! Encodes the rows of the streams table, which holds the registered stream queries and their state.
+//!
+//! The first byte of a key selects the kind of row. Numbers in keys are big-endian, so that rows sort by them.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint_text};
 use crate::types::PartitionId;
 
-/// Followed by a name. The value is a [`Query`].
+/// The key prefix of a query, followed by its name. The row's value is a [`Query`].
 pub(crate) const QUERIES: &[u8] = b"q";
-/// Followed by a query id. The value is the query's name.
+/// The key prefix for looking up a query's name, followed by its id. The row's value is the name.
 const NAMES: &[u8] = b"i";
-/// Followed by a [`StateId`], a partition id and the client's key. The value is JSON, or its encrypted form.
+/// The key prefix of a query's state, followed by a [`StateId`], a partition id and the client's key. The row's value
+/// is JSON, which may be encrypted.
 pub(crate) const STATE: &[u8] = b"s";
 
 pub(crate) fn query_key(name: &[u8]) -> Vec<u8> {
@@ -19,7 +22,7 @@ pub(crate) fn name_key(id: u128) -> Vec<u8> {
     [NAMES, &id.to_be_bytes()].concat()
 }
 
-/// Identifies the state of a query between two resets.
+/// Identifies one generation of a query's state. Resetting the query starts a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StateId {
     pub(crate) query: u128,
@@ -35,7 +38,7 @@ impl StateId {
         [&self.prefix()[..], &partition.0.to_be_bytes(), key].concat()
     }
 
-    /// Sorts after every key of the partition, because UTF-8 has no byte `FF`.
+    /// Returns an upper bound for the state keys of a partition. Client keys are UTF-8, which never contains `FF`.
     pub(crate) fn end_of(self, partition: PartitionId) -> Vec<u8> {
         self.key(partition, &[0xFF])
     }
@@ -50,12 +53,12 @@ impl StateId {
     }
 }
 
-/// A registered query.
+/// A registered stream query, which reads the queue `source`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Query<'a> {
     pub(crate) state: StateId,
     pub(crate) source: &'a str,
-    /// Empty if it has none.
+    /// The queue that receives the query's output, or empty if there is none.
     pub(crate) sink: &'a str,
     pub(crate) config_hash: &'a str,
 }

@@ -1,6 +1,9 @@
-//! The stub that replaces a segment or index file whose contents are in the archive.
+//! Stubs: the small local files that replace a segment and its index after tiering has copied them to the archive.
 //!
-//! A stub is a header, then the compressed excerpts of the file that a start needs, then zeros up to a whole block.
+//! A stub is a header that describes the archived copy, compressed *excerpts* of the parts of the file that startup
+//! reads, and zeros up to a whole block. The copy is divided into *chunks* of 1 MiB with a checksum each, and 16 chunks
+//! form one *object* of the archive. *Logical* positions refer to the uncompressed file, and *stored* positions to the
+//! bytes as they are stored.
 
 use std::ops::Range;
 
@@ -14,24 +17,24 @@ use crate::types::{FileNumber, LogId, Seq};
 pub(crate) const MAGIC: [u8; 4] = *b"CbRm";
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
-/// The folder of the archive that holds the copies.
+/// The folder of the archive that holds the copies of segments and index files.
 pub(crate) const FOLDER: &str = "segments";
 
-/// The unit in which a copy is verified and cached.
+/// The size of a chunk, the unit in which an archived file is verified and cached.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The number of chunks in an object.
+/// The maximum number of chunks in one object of the archive.
 pub(crate) const OBJECT_CHUNKS: usize = 16;
 
 /// The maximum size of an excerpt before compression.
 pub(crate) const EXCERPT_BYTES: u64 = 32 << 10;
 
-/// The magic, the size of the header and its checksum.
+/// The size of the fields that start a stub: the magic number, the header's size and the header's checksum.
 const PREFIX_BYTES: usize = 16;
 const HEADER_BYTES_MAX: usize = 4 << 20;
 const WHAT: &str = "stub of an offloaded file";
 
-/// One of the two files of a segment.
+/// Selects one of the two files of a segment: the segment file itself or its index file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Half {
     Messages,
@@ -42,16 +45,17 @@ impl Half {
     pub(crate) const BOTH: [Half; 2] = [Half::Messages, Half::Index];
 }
 
+/// The description of one chunk of an archived file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chunk {
     pub(crate) hash: u64,
-    /// A read that overlaps these logical bytes may need the chunk.
+    /// The range of the uncompressed file for which a read may need this chunk.
     pub(crate) serves: Range<u64>,
-    /// Opening the file reads the chunk.
+    /// Whether this chunk is needed to open the file.
     pub(crate) opens: bool,
 }
 
-/// A file as it is stored in the archive, compressed or not.
+/// The sizes and chunks of one archived file, which may be compressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) logical_bytes: u64,
@@ -60,18 +64,18 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    /// The stored bytes of consecutive chunks.
+    /// Returns the byte range that these chunks occupy in the archived file.
     pub(crate) fn range(&self, chunks: &Range<usize>) -> Range<u64> {
         chunks.start as u64 * CHUNK_BYTES..(chunks.end as u64 * CHUNK_BYTES).min(self.bytes)
     }
 
-    /// The chunks of each object.
+    /// Returns the range of chunk numbers of each object that the file is stored in.
     pub(crate) fn objects(&self) -> impl Iterator<Item = Range<usize>> + use<> {
         let count = self.chunks.len();
         (0..count).step_by(OBJECT_CHUNKS).map(move |first| first..(first + OBJECT_CHUNKS).min(count))
     }
 
-    /// Whether `data` is exactly these chunks.
+    /// Returns whether `data` matches the checksums of exactly these chunks.
     pub(crate) fn matches(&self, chunks: &Range<usize>, data: &[u8]) -> bool {
         let expected = self.chunks.get(chunks.clone()).unwrap_or_default().iter().map(|chunk| chunk.hash);
         expected.eq(data.chunks(CHUNK_BYTES as usize).map(xxh3_64))
@@ -104,10 +108,10 @@ impl Stored {
 pub(crate) struct RemoteCopy {
     /// The URL of the archive.
     pub(crate) archive: String,
-    /// The log that wrote the files. A restore has another id, and reads them under this one.
+    /// The id of the log that wrote the files. A restored log has a new id, but verifies the files with this one.
     pub(crate) log: LogId,
     pub(crate) segment: FileNumber,
-    /// Identifies the segment's messages. It is the same on every node of a cluster.
+    /// A hash that identifies the segment's messages. It is the same on every node of a cluster.
     pub(crate) digest: u64,
     /// The last commit with messages in the segment.
     pub(crate) last_seq: Seq,
@@ -120,7 +124,7 @@ pub(crate) fn receipt_name(segment: FileNumber, digest: u64) -> String {
     format!("{FOLDER}/{:016}-{digest:016x}", segment.0)
 }
 
-/// The segment that an object belongs to.
+/// Parses the segment number from the name of an archive object.
 pub(crate) fn segment_in(name: &str) -> Option<FileNumber> {
     let digits = name.strip_prefix(FOLDER)?.strip_prefix('/')?.split_once('-')?.0;
     digits.parse().ok().filter(|_| digits.len() == 16).map(FileNumber)
@@ -138,7 +142,8 @@ impl RemoteCopy {
         receipt_name(self.segment, self.digest)
     }
 
-    /// The object that holds a chunk. Its name depends on its contents, so a repeated upload leaves nothing behind.
+    /// Returns the name of the object that holds a chunk. The name is derived from the contents, so a repeated upload
+    /// creates no additional object.
     pub(crate) fn object_name(&self, half: Half, chunk: usize) -> String {
         let (number, mut hash) = (chunk / OBJECT_CHUNKS, Xxh3::new());
         let chunks = self.file(half).chunks.iter().skip(number * OBJECT_CHUNKS).take(OBJECT_CHUNKS);
@@ -147,7 +152,8 @@ impl RemoteCopy {
         format!("{}.{extension}.{number}.{:016x}", self.name(), hash.digest())
     }
 
-    /// The objects of both files that a listing of sizes lacks, or has with another size.
+    /// Returns the names of this copy's objects that are missing from `listing` or have another size in it. `listing`
+    /// maps object names to sizes.
     pub(crate) fn absent_from(&self, listing: &SortedMap<String, u64>) -> Vec<String> {
         let absent = self.objects().filter_map(|(half, chunks)| {
             let (name, range) = (self.object_name(half, chunks.start), self.file(half).range(&chunks));
@@ -156,23 +162,23 @@ impl RemoteCopy {
         absent.collect()
     }
 
-    /// The chunks of each object of both files.
+    /// Returns every object of the copy, as its file and its range of chunk numbers.
     pub(crate) fn objects(&self) -> impl Iterator<Item = (Half, Range<usize>)> {
         Half::BOTH.into_iter().flat_map(|half| self.file(half).objects().map(move |chunks| (half, chunks)))
     }
 }
 
-/// Bytes of the file that its stub holds, as one zstd frame.
+/// A range of the original file that the stub holds locally, as one zstd frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Excerpt {
     pub(crate) logical: Range<u64>,
-    /// Counted from the end of the header.
+    /// The byte range of the zstd frame in the stub, counted from the end of the header.
     pub(crate) stored: Range<u64>,
     pub(crate) hash: u64,
 }
 
 impl Excerpt {
-    /// Verifies and decompresses its stored bytes.
+    /// Verifies and decompresses the excerpt's stored bytes.
     pub(crate) fn open(&self, stored: &[u8]) -> Result<Vec<u8>, DecodeError> {
         let bytes = (self.logical.end - self.logical.start) as usize;
         let opened = (xxh3_64(stored) == self.hash).then(|| zstd::bulk::decompress(stored, bytes).ok());
@@ -180,16 +186,17 @@ impl Excerpt {
     }
 }
 
+/// The header of a stub, which describes the archived copy and lists the excerpts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StubHeader {
     pub(crate) half: Half,
     pub(crate) copy: RemoteCopy,
-    /// In ascending order.
+    /// The excerpts, in ascending order of position.
     pub(crate) excerpts: Vec<Excerpt>,
 }
 
 impl StubHeader {
-    /// The size of the header that starts with these bytes.
+    /// Reads the size of the header from the first bytes of a stub.
     pub(crate) fn bytes(start: &[u8]) -> Result<usize, DecodeError> {
         let mut reader = FieldReader::new(WHAT, start);
         if reader.take()? != MAGIC {
@@ -238,7 +245,7 @@ impl StubHeader {
     }
 }
 
-/// A whole stub.
+/// A complete stub: its header and the compressed excerpts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stub {
     pub(crate) header: StubHeader,
@@ -250,7 +257,7 @@ impl Stub {
         Stub { header: StubHeader { half, copy, excerpts: Vec::new() }, body: Vec::new() }
     }
 
-    /// Adds an excerpt after the earlier ones.
+    /// Adds the bytes at `position` of the original file as an excerpt. Excerpts must be added in ascending order.
     pub(crate) fn keep(&mut self, position: u64, data: &[u8]) -> std::io::Result<()> {
         let (frame, start) = (zstd::bulk::compress(data, 3)?, self.body.len() as u64);
         self.body.extend_from_slice(&frame);

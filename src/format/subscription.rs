@@ -1,7 +1,7 @@
-//! What a consumer group asked for before it was there, as a record of fixed size.
+//! Subscriptions: a consumer group's claim on queues that it has not popped from yet, and that may not exist yet.
 //!
-//! Names are hashed: they may be long, there may be many of these, and nothing asks for more than whether a name is the
-//! same. Hashes are seeded like those of transaction ids, so that clients cannot choose names that collide.
+//! A subscription stores hashes instead of names, because names can be long, subscriptions can be many, and they are
+//! only compared for equality. The hashes are seeded with the log id, so clients cannot choose names that collide.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -9,31 +9,31 @@ use super::DecodeError;
 use super::wire::{FieldReader, put_varint};
 use crate::types::{LogId, WallTime};
 
-/// What a group asks for.
+/// The queues that a consumer group subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted<'a> {
-    /// The queue of that name.
+    /// The queue with this name.
     Queue(&'a str),
-    /// Every queue that matches each given value.
+    /// Every queue that has the given labels.
     Labels {
-        /// Namespace to match.
+        /// The required namespace, or `None` for any.
         namespace: Option<&'a str>,
-        /// Task to match.
+        /// The required task label, or `None` for any.
         task: Option<&'a str>,
     },
 }
 
-/// Who asks for what. Ordered by group.
+/// A consumer group and the queues that it subscribes to, both as hashes. Subscriptions sort by group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Subscription {
-    /// Hash of the group's name.
+    /// The hash of the group's name.
     pub group: u64,
-    /// Hash of what it asks for.
+    /// The hash of the queue name or the labels; see [`Wanted`].
     pub wanted: u64,
 }
 
 impl Subscription {
-    /// Of a group of this log.
+    /// Hashes a group's name and the queues that it subscribes to.
     #[must_use]
     pub fn new(log: LogId, group: &str, wanted: Wanted<'_>) -> Subscription {
         let wanted = match wanted {
@@ -43,7 +43,8 @@ impl Subscription {
         Subscription { group: group_hash(log, group), wanted }
     }
 
-    /// A distinct subscription for a token with these queue patterns.
+    /// Derives the subscription for a token that is restricted to these queue patterns. It differs from the
+    /// unrestricted one.
     pub(crate) fn within(self, patterns: &[String]) -> Subscription {
         let scoped = hashed(self.wanted, 4, Some(""));
         Subscription {
@@ -67,13 +68,14 @@ impl Subscription {
     }
 }
 
-/// Hash of a group's name, as subscriptions have it.
+/// Returns the hash of a group's name, as in [`Subscription::group`].
 #[must_use]
 pub fn group_hash(log: LogId, group: &str) -> u64 {
     hashed(log.0 as u64, 0, Some(group))
 }
 
-/// What is not given changes nothing, so that it differs from an empty text.
+/// Mixes `text` into `seed`; `part` distinguishes the kinds of names. `None` leaves the seed unchanged, and so differs
+/// from an empty text.
 fn hashed(seed: u64, part: u64, text: Option<&str>) -> u64 {
     text.map_or(seed, |text| xxh3_64_with_seed(text.as_bytes(), seed.wrapping_add(part)))
 }

@@ -1,34 +1,38 @@
-//! The superblock: two 4 KiB slots, written in turn; the valid one with the higher generation counts.
+//! The superblock: the file that identifies the log and names its two latest checkpoints.
+//!
+//! It has two slots of 4096 bytes, each with a CRC-32. The valid slot with the higher generation is the active one, and
+//! an update overwrites the other. A torn update therefore leaves the previous contents readable.
 
 use super::wire::{FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
 use crate::types::{Epoch, LogId, Seq};
 
-/// Contents of a superblock slot.
+/// The contents of a superblock slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// Raised by every write.
+    /// A counter that every update increments.
     pub generation: u64,
-    /// Identity of the log.
+    /// The random id of the log, chosen when the data directory is created.
     pub log: LogId,
-    /// Shard of this log, from 0.
+    /// The index of this log among `shards`, from 0.
     pub shard: u16,
-    /// Shards in all; 1.
+    /// The number of logs in the data directory, which is always 1. It is unrelated to the shards of a deployment.
     pub shards: u16,
-    /// Newest process start.
+    /// The number of the latest process start.
     pub epoch: Epoch,
-    /// Newest kept checkpoint; 0 for none.
+    /// The seq of the newest checkpoint, or 0 if there is none.
     pub checkpoint: Seq,
-    /// The kept checkpoint before it; 0 for none.
+    /// The seq of the checkpoint before the newest, or 0 if there is none.
     pub previous_checkpoint: Seq,
-    /// The last process shut down cleanly at this seq; 0 while one runs or after a crash.
+    /// The last seq at a clean shutdown, which proves that all commits up to it were durable. It is 0 while the daemon
+    /// runs and after a crash.
     pub clean_seq: Seq,
 }
 
-/// First four bytes of a slot: `CbSb`.
+/// The first four bytes of a slot: `CbSb`.
 pub const SUPERBLOCK_MAGIC: u32 = u32::from_le_bytes(*b"CbSb");
 
-/// Bytes of the superblock file: two slots.
+/// The size of the superblock file, which has two slots.
 pub const SUPERBLOCK_FILE_BYTES: usize = 2 * BLOCK_BYTES;
 
 const KIND: u8 = 4;
@@ -36,13 +40,13 @@ const BLOCK: u32 = BLOCK_BYTES as u32;
 const WHAT: &str = "superblock slot";
 
 impl Superblock {
-    /// A slot's bytes.
+    /// Encodes a slot with the current format version.
     #[must_use]
     pub fn encode(&self) -> [u8; BLOCK_BYTES] {
         self.encode_as(FORMAT_VERSION)
     }
 
-    /// A slot's bytes in a directory of this format version.
+    /// Encodes a slot with the given format version.
     pub(crate) fn encode_as(&self, version: u16) -> [u8; BLOCK_BYTES] {
         let mut block = [0; BLOCK_BYTES];
         let mut writer = FieldWriter::new(&mut block);
@@ -61,10 +65,10 @@ impl Superblock {
         block
     }
 
-    /// Reads one slot.
+    /// Decodes one slot.
     ///
     /// # Errors
-    /// When it is short, was never written, is damaged, of a newer version, or holds a field no writer writes.
+    /// The slot is truncated, empty or corrupt, or has a newer version or an invalid field.
     pub fn decode(bytes: &[u8]) -> Result<Superblock, DecodeError> {
         let mut reader = HeaderPrefix::check_block(WHAT, bytes, SUPERBLOCK_MAGIC, KIND)?;
         let log = LogId(reader.u128()?);
@@ -101,12 +105,13 @@ impl Superblock {
         Some(u16::from_le_bytes(*slot.get(4..)?.first_chunk()?))
     }
 
-    /// The slot that counts, and which one it is (0 or 1): the valid one of the higher generation.
+    /// Returns the active slot and its index, 0 or 1. The active slot is the valid one with the higher generation.
     ///
     /// # Errors
-    /// `Version` when either slot is valid and of a newer version, whatever the other holds: nothing may be
-    /// written then. `BothSlots` when neither is valid. `Field` when both are valid but cannot have been written
-    /// by one log: two log ids, or one generation with two contents.
+    /// - `Version` if either slot has a valid checksum and a newer version. The directory must then not be written to.
+    /// - `BothSlots` if neither slot is valid.
+    /// - `Field` if both are valid but contradict each other: they have different log ids, or the same generation with
+    ///   different contents.
     pub fn pick(slot0: &[u8], slot1: &[u8]) -> Result<(Superblock, usize), DecodeError> {
         match (Superblock::decode(slot0), Superblock::decode(slot1)) {
             (Err(newer @ DecodeError::Version { .. }), _) | (_, Err(newer @ DecodeError::Version { .. })) => {

@@ -1,17 +1,20 @@
-//! The key and value of a row in the timers table.
+//! Encodes the rows of the timers table.
+//!
+//! A timer pushes a stored message when it is due. A *schedule* is a recurring timer. The row key is the queue's name,
+//! a separator byte and the timer's key, so the rows of one queue are adjacent.
 
 use super::DecodeError;
 use super::recurrence::Recurrence;
 use super::wire::FieldReader;
 use crate::types::WallTime;
 
-/// Separates the queue from the timer's key. It does not occur in UTF-8.
+/// Separates the queue's name from the timer's key in a row key. This byte does not occur in UTF-8.
 const SEPARATOR: u8 = 0xFF;
 
-/// The same for a schedule's name.
+/// Replaces `SEPARATOR` in the row key of a schedule.
 const SCHEDULE_SEPARATOR: u8 = 0xFE;
 
-/// The start of every `delayed_key`.
+/// The prefix of the timer key of every delayed push; see `delayed_key`.
 pub(crate) const DELAYED_PREFIX: &str = "push:";
 
 const CLIENT_ENCRYPTED: u8 = 1;
@@ -23,23 +26,23 @@ const REPEATS_ID: u8 = 2;
 pub struct Timer<'a> {
     /// The destination queue.
     pub queue: &'a str,
-    /// Unique within the queue.
+    /// The timer's key, which is unique within its queue.
     pub key: &'a str,
-    /// When it fires, in microseconds on the timer clock.
+    /// When the timer fires, in microseconds on the timer clock. That clock counts elapsed time, including downtime.
     pub due_us: u64,
-    /// The wall time that was reported to the client.
+    /// The delivery time that was reported to the client.
     pub deliver_at: WallTime,
-    /// When the key was first scheduled.
+    /// When a timer with this key was first scheduled.
     pub created: WallTime,
     /// The client declared that it encrypted the payload itself.
     pub client_encrypted: bool,
-    /// Its message is stored even if the partition already has its transaction id.
+    /// Whether the message is exempt from deduplication, and is stored even if the partition has its transaction id.
     pub(crate) repeats_id: bool,
     /// The destination partition.
     pub partition: &'a str,
     /// The message, as an encoded [`Entry`](super::entry::Entry).
     pub entry: &'a [u8],
-    /// Makes it a schedule, whose name is `key`.
+    /// The rule and progress of a schedule, whose name is `key`. It is `None` for a timer that fires once.
     pub(crate) recurrence: Option<Recurrence<'a>>,
 }
 
@@ -62,7 +65,8 @@ pub(crate) fn is_schedule(row_key: &[u8]) -> bool {
     row_key.get(queue_of(row_key).len()) == Some(&SCHEDULE_SEPARATOR)
 }
 
-/// The key of a delayed push. Without a partition, it is the prefix of the keys of all partitions, and ends in a colon.
+/// Builds the timer key of a delayed push. Without a partition, the result ends in a colon and is the common prefix of
+/// this transaction id's keys in all partitions.
 pub(crate) fn delayed_key(transaction_id: &str, partition: Option<&str>) -> String {
     let escaped = |text: &str| text.replace('%', "%25").replace(':', "%3A");
     format!("{DELAYED_PREFIX}{}:{}", escaped(transaction_id), escaped(partition.unwrap_or_default()))
@@ -76,7 +80,7 @@ pub(crate) fn split_delayed_key(key: &str) -> Option<(String, String)> {
 }
 
 impl<'a> Timer<'a> {
-    /// Size of a value without its partition name and entry.
+    /// The size of a row's value without the partition name and the entry.
     pub(crate) const FIXED_BYTES: usize = 29;
 
     /// The format version that introduced `repeats_id`.
@@ -96,10 +100,10 @@ impl<'a> Timer<'a> {
         out
     }
 
-    /// Decodes a row.
+    /// Decodes a row of the timers table.
     ///
     /// # Errors
-    /// The row is not a timer.
+    /// The key or the value is malformed.
     pub fn decode(row_key: &'a [u8], value: &'a [u8]) -> Result<Timer<'a>, DecodeError> {
         let mut names = FieldReader::new("timer key", row_key);
         let queue = names.text("queue", queue_of(row_key).len())?;

@@ -1,29 +1,29 @@
-//! A trace: what a consumer says about a message on its way, as one record.
+//! The record of a trace: an event that a consumer reports while it processes a message.
 
 use super::DecodeError;
 use super::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{LogTime, PartitionId, TraceId, WallTime};
 
-/// A trace. Nothing in it refers to anything that has to exist.
+/// One trace event. The partition, message and consumer group that it names do not have to exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceDef<'a> {
-    /// Identity.
+    /// The id of the trace.
     pub id: TraceId,
-    /// When it was recorded. No two traces share it, and they are stored in its order.
+    /// When the trace was recorded. No two traces have the same time, and they are stored in this order.
     pub created: WallTime,
-    /// Log time of that moment: what its age is counted from.
+    /// The log time at which the trace was recorded. Its age for retention is measured from this.
     pub logged: LogTime,
-    /// The message's partition.
+    /// The partition of the traced message.
     pub partition: PartitionId,
-    /// The message's transaction id.
+    /// The transaction id of the traced message.
     pub transaction_id: &'a str,
-    /// The group that its consumer named.
+    /// The name of the consumer group, as the client gave it.
     pub group: &'a str,
-    /// A word for what happened.
+    /// The type of the event, as the client named it.
     pub event: &'a str,
-    /// Names under which it is found, ascending and each once.
+    /// The names under which the trace can be looked up, in ascending order and without duplicates.
     pub names: Vec<&'a str>,
-    /// A JSON document, as it came.
+    /// The client's JSON document, unchanged.
     pub data: &'a str,
 }
 
@@ -44,10 +44,10 @@ impl<'a> TraceDef<'a> {
         put_varint_text(out, self.data);
     }
 
-    /// Reads the record's fields, all of them.
+    /// Decodes the record's fields, which must fill `body` exactly.
     ///
     /// # Errors
-    /// When bytes are missing or left over, a text is not UTF-8, or names are not in order.
+    /// Bytes are missing or left over, a text is not UTF-8, or the names are not in ascending order.
     pub fn decode(body: &'a [u8]) -> Result<TraceDef<'a>, DecodeError> {
         let mut reader = FieldReader::new("trace", body);
         let mut def = TraceDef {
@@ -61,7 +61,7 @@ impl<'a> TraceDef<'a> {
             names: Vec::new(),
             data: "",
         };
-        // Nothing is set aside for a number that only the bytes themselves can prove.
+        // The count may be corrupt, so no capacity is reserved for it.
         for index in 0..reader.varint()? {
             let name = reader.varint_text("name")?;
             if def.names.last().is_some_and(|last| *last >= name) {

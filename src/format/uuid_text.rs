@@ -1,4 +1,4 @@
-//! The canonical text of a UUID. A delivered message has up to four, so all digits are converted at once.
+//! Formats a UUID as its canonical text. Delivering a message formats up to four UUIDs, so this uses SIMD.
 
 use wide::{u8x16, u16x8};
 

@@ -1,24 +1,21 @@
-//! Bounded readers and writers of little-endian fields.
+//! The primitives that the codecs in `format` share: little-endian fields, varints, CRC-32 and the header prefix.
 //!
-//! Purpose: the few primitives that every codec of this folder is made of.
-//!
-//! Invariants: a reader never reads past the bytes it was given, never allocates, and never panics. A varint has
-//! exactly one accepted spelling, so that equal values have equal bytes.
-//!
-//! Must not: know any structure.
+//! [`FieldReader`] checks every read against the end of its input, and never allocates or panics. A *varint* is an
+//! LEB128 number: seven bits per byte, lowest first, with the high bit set on all but the last byte. Only the shortest
+//! encoding is accepted, so equal values always have equal bytes.
 
 use std::ops::RangeInclusive;
 
 use super::DecodeError;
 
-/// Longest varint: ten groups of seven bits hold 64.
+/// The maximum size of a varint: 64 bits need ten bytes of seven bits each.
 pub(super) const VARINT_MAX_BYTES: usize = 10;
 
-/// Where a block structure keeps its crc32; the same in every version, so that a version number is only believed
-/// under a matching checksum.
+/// The byte position of the CRC-32 in a [`HeaderPrefix`]. It is the same in every format version, so that the checksum
+/// can be verified before the version number is trusted.
 const CRC_AT: usize = 8;
 
-/// A reader over the bytes of one structure.
+/// Reads the fields of one encoded structure in order. `what` names the structure in errors.
 #[derive(Clone, Debug)]
 pub(super) struct FieldReader<'a> {
     what: &'static str,
@@ -30,12 +27,12 @@ impl<'a> FieldReader<'a> {
         FieldReader { what, rest: bytes }
     }
 
-    /// What was not read yet.
+    /// Returns the bytes that have not been read yet.
     pub(super) fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The error for a field of this structure.
+    /// Builds the error for a field that has the invalid value `got`.
     pub(super) fn field(&self, field: &'static str, got: u64) -> DecodeError {
         DecodeError::Field { what: self.what, field, got }
     }
@@ -74,26 +71,26 @@ impl<'a> FieldReader<'a> {
         self.take().map(u128::from_le_bytes)
     }
 
-    /// A number of bytes, as a slice of the input.
+    /// Reads `len` bytes without copying them.
     pub(super) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (head, tail) = self.rest.split_at_checked(len).ok_or_else(|| self.short(len))?;
         self.rest = tail;
         Ok(head)
     }
 
-    /// A number of bytes of UTF-8.
+    /// Reads `len` bytes as UTF-8 text.
     pub(super) fn text(&mut self, field: &'static str, len: usize) -> Result<&'a str, DecodeError> {
         let bytes = self.bytes(len)?;
         std::str::from_utf8(bytes).map_err(|_| DecodeError::Text { what: self.what, field })
     }
 
-    /// UTF-8 behind a varint length.
+    /// Reads a varint length, and then that many bytes as UTF-8 text.
     pub(super) fn varint_text(&mut self, field: &'static str) -> Result<&'a str, DecodeError> {
         let len = self.varint_len()?;
         self.text(field, len)
     }
 
-    /// An LEB128 number; a spelling longer than necessary is an error.
+    /// Reads a varint. An encoding that is longer than necessary is an error.
     pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0_u64;
         for index in 0..VARINT_MAX_BYTES {
@@ -113,13 +110,13 @@ impl<'a> FieldReader<'a> {
         Err(self.field("varint longer than ten bytes", value))
     }
 
-    /// A varint that must fit 32 bits.
+    /// Reads a varint that must fit in 32 bits.
     pub(super) fn varint32(&mut self, field: &'static str) -> Result<u32, DecodeError> {
         let value = self.varint()?;
         u32::try_from(value).map_err(|_| self.field(field, value))
     }
 
-    /// A byte that must be in a range.
+    /// Reads a byte that must be within `valid`.
     pub(super) fn u8_in(
         &mut self,
         field: &'static str,
@@ -129,18 +126,18 @@ impl<'a> FieldReader<'a> {
         if valid.contains(&byte) { Ok(byte) } else { Err(self.field(field, byte.into())) }
     }
 
-    /// A byte that must be 0 or 1.
+    /// Reads a byte that must be 0 or 1.
     pub(super) fn flag(&mut self, field: &'static str) -> Result<bool, DecodeError> {
         Ok(self.u8_in(field, 0..=1)? == 1)
     }
 
-    /// A varint that counts bytes which must be there.
+    /// Reads a varint length or count, which must not exceed the number of remaining bytes.
     pub(super) fn varint_len(&mut self) -> Result<usize, DecodeError> {
         let len = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
         if len > self.rest.len() { Err(self.short(len)) } else { Ok(len) }
     }
 
-    /// All remaining bytes must be zero.
+    /// Checks that all remaining bytes are zero.
     pub(super) fn zeros(self, field: &'static str) -> Result<(), DecodeError> {
         match self.rest.iter().find(|byte| **byte != 0) {
             None => Ok(()),
@@ -148,7 +145,7 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// No bytes may remain.
+    /// Checks that no bytes remain.
     pub(super) fn end(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() {
             Ok(())
@@ -158,7 +155,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Appends an LEB128 number.
+/// Appends a varint.
 #[inline]
 pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
     match u8::try_from(value) {
@@ -167,7 +164,8 @@ pub(super) fn put_varint(out: &mut Vec<u8>, value: u64) {
     }
 }
 
-/// Encodes up to eight groups of seven bits without a loop: a timestamp has eight.
+/// Appends a varint of at least two bytes. Up to eight bytes, the size of a timestamp, are encoded without a loop:
+/// three shifts spread the value into seven bits per byte.
 fn put_long_varint(out: &mut Vec<u8>, value: u64) {
     const CONTINUED: u64 = 0x8080_8080_8080_8080;
     let halves = value & 0x0fff_ffff | (value & 0x00ff_ffff_f000_0000) << 4;
@@ -182,25 +180,25 @@ fn put_long_varint(out: &mut Vec<u8>, value: u64) {
     out.truncate(out.len() - unused_bytes as usize);
 }
 
-/// Appends UTF-8 behind its varint length.
+/// Appends a varint length followed by the text.
 pub(super) fn put_varint_text(out: &mut Vec<u8>, text: &str) {
     put_varint(out, text.len() as u64);
     out.extend_from_slice(text.as_bytes());
 }
 
-/// Small for small differences of either sign.
+/// Encodes `to - from` so that a small difference of either sign becomes a small number, and thus a short varint.
 pub(super) fn zigzag(from: u64, to: u64) -> u64 {
     let difference = to.wrapping_sub(from).cast_signed();
     ((difference << 1) ^ (difference >> 63)).cast_unsigned()
 }
 
-/// The `to` that `zigzag(from, to)` came from.
+/// The inverse of `zigzag`: returns `to`, given `from` and the encoded difference.
 pub(super) fn unzigzag(from: u64, coded: u64) -> u64 {
     let difference = (coded >> 1).cast_signed() ^ -((coded & 1).cast_signed());
     from.wrapping_add(difference.cast_unsigned())
 }
 
-/// A writer over a structure of fixed size, whose remaining bytes stay as they are.
+/// Writes the fields of a fixed-size structure in order. The bytes after the last field are left unchanged.
 pub(super) struct FieldWriter<'a>(&'a mut [u8]);
 
 impl<'a> FieldWriter<'a> {
@@ -208,16 +206,16 @@ impl<'a> FieldWriter<'a> {
         FieldWriter(out)
     }
 
-    /// Writes the next field.
+    /// Writes the next field. It panics if the buffer is too short.
     pub(super) fn put<const N: usize>(&mut self, field: [u8; N]) {
         let rest = std::mem::take(&mut self.0);
-        let (head, tail) = rest.split_first_chunk_mut::<N>().expect("every layout fits its structure");
+        let (head, tail) = rest.split_first_chunk_mut::<N>().expect("the fields fit in the buffer");
         *head = field;
         self.0 = tail;
     }
 }
 
-/// The crc32 of bytes that stand in two places.
+/// Returns the CRC-32 of `first` followed by `then`.
 pub(super) fn crc_of(first: &[u8], then: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(first);
@@ -225,26 +223,27 @@ pub(super) fn crc_of(first: &[u8], then: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// Returns the CRC-32 of all bytes except the four at position `at`, and the value that those four hold.
 fn crc_around(bytes: &[u8], at: usize) -> Option<(u32, u32)> {
     let (before, rest) = bytes.split_at_checked(at)?;
     let (stored, after) = rest.split_first_chunk::<4>()?;
     Some((crc_of(before, after), u32::from_le_bytes(*stored)))
 }
 
-/// Stores at `at` the crc32 of every other byte of the structure.
+/// Computes the CRC-32 of all bytes except the four at position `at`, and stores it in those four.
 pub(super) fn store_crc_at(bytes: &mut [u8], at: usize) {
-    let (crc, _) = crc_around(bytes, at).expect("every layout has room for its crc32");
+    let (crc, _) = crc_around(bytes, at).expect("the buffer includes the CRC-32 field");
     if let Some(cell) = bytes.get_mut(at..at + 4) {
         cell.copy_from_slice(&crc.to_le_bytes());
     }
 }
 
-/// Whether `seal_crc_at` would change nothing.
+/// Verifies a CRC-32 that `store_crc_at` has stored.
 pub(super) fn check_crc_at(what: &'static str, bytes: &[u8], at: usize) -> Result<(), DecodeError> {
     check_bound_crc_at(what, bytes, at, 0)
 }
 
-/// The same, where the crc32 may have been combined with `seal` since.
+/// Like `check_crc_at`, but also accepts a CRC-32 that was combined with `mask` by XOR.
 pub(super) fn check_bound_crc_at(
     what: &'static str,
     bytes: &[u8],
@@ -258,7 +257,8 @@ pub(super) fn check_bound_crc_at(
     }
 }
 
-/// The twelve bytes that every block structure begins with, in every version.
+/// The first twelve bytes of every file header, frame header and superblock slot: magic number, version, kind, flags
+/// and CRC-32. Their layout is the same in every format version.
 pub(super) struct HeaderPrefix {
     pub(super) magic: u32,
     pub(super) version: u16,
@@ -266,15 +266,17 @@ pub(super) struct HeaderPrefix {
 }
 
 impl HeaderPrefix {
-    /// Writes magic, version, kind, no flags and room for the crc32.
+    /// Writes the prefix, with zeros for the flags and the CRC-32. Call `store_header_crc` once the header is complete.
     pub(super) fn put(&self, writer: &mut FieldWriter<'_>) {
         writer.put(self.magic.to_le_bytes());
         writer.put(self.version.to_le_bytes());
         writer.put([self.kind, 0, 0, 0, 0, 0]);
     }
 
-    /// Checks magic, crc32 and version, in this order, over exactly `size` bytes, and leaves the reader behind the
-    /// prefix. A version is believed only under a valid checksum: a damaged structure is damaged, not newer.
+    /// Checks the magic number, CRC-32 and version of a header of `size` bytes. Returns its kind, and a reader for the
+    /// fields after the prefix.
+    ///
+    /// The CRC-32 is checked before the version, so that corruption is not mistaken for a newer format.
     pub(super) fn check<'a>(
         what: &'static str,
         bytes: &'a [u8],
@@ -318,7 +320,7 @@ impl HeaderPrefix {
     }
 }
 
-/// Stores the crc32 of a block structure.
+/// Stores the CRC-32 of a complete header in its [`HeaderPrefix`].
 pub(super) fn store_header_crc(bytes: &mut [u8]) {
     store_crc_at(bytes, CRC_AT);
 }

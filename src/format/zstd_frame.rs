@@ -1,20 +1,19 @@
-//! One zstd frame: what it declares, and inflating it into exactly that.
+//! Inspects and decompresses the zstd frames that clients send. They are unrelated to the frames of the log.
 
 use zstd::bulk::Decompressor;
 use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
 
 /// The first bytes of a zstd frame that holds data.
 const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// Flag of a frame whose window is all of what it holds; otherwise a byte for the window follows the flags.
+/// Flag of a zstd frame whose window is its whole content. Without it, a byte with the window size follows the flags.
 const SINGLE_SEGMENT: u8 = 1 << 5;
-/// Largest window that RFC 8878 asks every decoder to take.
+/// The largest window size that RFC 8878 recommends every decoder to support.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 
-/// The content size that a frame declares, if it does; the bytes must be one whole frame and nothing else. Nothing is
-/// inflated.
+/// Returns the decompressed size that a zstd frame declares, if it declares one, without decompressing it.
 ///
 /// # Errors
-/// What is wrong with it.
+/// `frame` is not exactly one complete zstd frame. The text describes the defect.
 pub(crate) fn declared_size(frame: &[u8]) -> Result<Option<u64>, &'static str> {
     if !frame.starts_with(&MAGIC) {
         return Err("is not a zstd frame");
@@ -27,8 +26,10 @@ pub(crate) fn declared_size(frame: &[u8]) -> Result<Option<u64>, &'static str> {
     get_frame_content_size(frame).map_err(|_| "is a zstd frame with a corrupt header")
 }
 
-/// Whether every decoder takes a frame: one that inflates bit by bit needs a window as large as the frame says, and refuses
-/// more than it is ready to allocate. Here, where all of the result is in memory, that does not matter.
+/// Returns whether a zstd frame's window is small enough for every client to decompress it.
+///
+/// A streaming decoder allocates the window, and rejects one above its limit. The daemon itself has no such limit,
+/// because it decompresses into one buffer.
 pub(crate) fn has_portable_window(frame: &[u8]) -> bool {
     let [_, _, _, _, flags, window, ..] = frame else { return false };
     if flags & SINGLE_SEGMENT != 0 {
@@ -38,7 +39,7 @@ pub(crate) fn has_portable_window(frame: &[u8]) -> bool {
     base + base / 8 * u64::from(window & 7) <= WINDOW_BYTES_MAX
 }
 
-/// Inflates frames, one after the other.
+/// A zstd context that can be reused to decompress many frames.
 pub(crate) struct ZstdDecompressor(Decompressor<'static>);
 
 impl ZstdDecompressor {
@@ -46,10 +47,10 @@ impl ZstdDecompressor {
         ZstdDecompressor(Decompressor::default())
     }
 
-    /// Fills `into` with what a frame holds.
+    /// Decompresses `frame`, which must fill `into` exactly.
     ///
     /// # Errors
-    /// What is wrong with it, also when it holds more or less than `into` takes.
+    /// The frame is invalid or its content has another size. The text describes the defect.
     pub(crate) fn inflate(&mut self, frame: &[u8], into: &mut [u8]) -> Result<(), String> {
         let declared = into.len();
         match self.0.decompress_to_buffer(frame, into) {

@@ -1,4 +1,5 @@
-//! Alike operations in the form of their record: what they share once, and what differs for each (`docs/adr/0048`).
+//! Holds alike operations in memory as compactly as their record does: the shared fields once, and the differing fields
+//! for each *member* of the batch (`docs/adr/0048`).
 
 use std::sync::Arc;
 
@@ -11,24 +12,24 @@ use crate::types::{Offset, OperationId};
 pub(crate) struct AlikeMember {
     pub(crate) id: OperationId,
     pub(crate) fingerprint: [u8; 32],
-    /// The offset of its only message.
+    /// The offset of the operation's only message.
     pub(crate) offset: Offset,
-    /// The start and end of its result in `Batch::results`.
+    /// The start and end of the operation's result id in `Batch::results`.
     result: (u32, u32),
 }
 
 /// The content of a [`LedgerDelta::Alike`], without an [`Operation`] for each member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The first operation. It has exactly one message.
+    /// The first operation, which has exactly one message and supplies the shared fields.
     pub(crate) first: Operation,
     members: Vec<AlikeMember>,
-    /// The results that the members' evidence names.
+    /// The concatenated result ids of the members' evidence.
     results: String,
 }
 
 impl Batch {
-    /// A batch of only its first operation, with room for this many members. A record needs at least two.
+    /// Creates a batch that contains only `first`, with capacity for `members` members. A record needs at least two.
     pub(crate) fn new(first: Operation, members: usize) -> Batch {
         let (id, fingerprint, offset) = (first.id, first.fingerprint, super::offset(&first));
         let result = first.evidence.as_ref().map(|known| known.result.clone()).unwrap_or_default();
@@ -38,7 +39,8 @@ impl Batch {
         batch
     }
 
-    /// Adds a member with a new id and a higher offset. The result is empty unless the first operation has evidence.
+    /// Adds a member, which must have a new id and a higher offset than the others. `result` must be empty unless the
+    /// first operation has evidence.
     #[inline]
     pub(crate) fn push(&mut self, id: OperationId, fingerprint: [u8; 32], offset: Offset, result: &str) {
         let length =
@@ -58,7 +60,7 @@ impl Batch {
         self.results.get(start as usize..end as usize).expect("the member belongs to this batch")
     }
 
-    /// The operation of one member.
+    /// Builds the complete operation of one member.
     pub(crate) fn operation(&self, member: &AlikeMember) -> Operation {
         let AlikeMember { id, fingerprint, offset, .. } = *member;
         let first = &self.first;
@@ -86,12 +88,12 @@ impl Batch {
         self.members.iter().map(|member| Arc::new(self.operation(member)))
     }
 
-    /// The record that it stands for.
+    /// Builds the record that has the same content as this batch.
     pub(crate) fn record(&self) -> LedgerDelta {
         LedgerDelta::Alike(self.operations().collect())
     }
 
-    /// Appends the same bytes as `record` would.
+    /// Appends the encoding of the record that `record` returns, without building its operations.
     pub(crate) fn encode_record(&self, out: &mut Vec<u8>) {
         encode_record(kind::ALIKE, out, |out| {
             self.first.encode(out);
@@ -104,7 +106,7 @@ impl Batch {
     }
 }
 
-/// An operation, or a member of a batch.
+/// A reference to an operation that is held either in full or as a member of a [`Batch`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OperationRef<'a> {
     Whole(&'a Operation),
@@ -112,7 +114,8 @@ pub(crate) enum OperationRef<'a> {
 }
 
 impl<'a> OperationRef<'a> {
-    /// For a member, this is the first operation of its batch, so the fields of [`Member`] do not apply.
+    /// Returns an operation from which the shared fields can be read. For a member this is the first operation of its
+    /// batch, whose id, fingerprint, offset and result id may differ from the member's.
     pub(crate) fn shared(self) -> &'a Operation {
         match self {
             OperationRef::Whole(operation) => operation,
@@ -130,7 +133,7 @@ impl<'a> OperationRef<'a> {
         }
     }
 
-    /// The result that its evidence names; empty without evidence.
+    /// Returns the result id of the operation's evidence, or an empty string if it has no evidence.
     pub(crate) fn result(self) -> &'a str {
         match self {
             OperationRef::Whole(operation) => operation.evidence.as_ref().map_or("", |known| &known.result),

@@ -52,7 +52,7 @@ impl Attribute for ContractVersion {
     }
 }
 
-/// Ledger entries before this time were written by a version that recorded no history.
+/// The time from which the ledger has recorded histories. Older operations were written by a version that kept none.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HistorySince(pub(crate) WallTime);
 

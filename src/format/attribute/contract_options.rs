@@ -1,4 +1,4 @@
-//! What a contract version stores besides the released `Contract` record, which cannot gain fields.
+//! Attributes with the additional fields of a contract version. The released `Contract` record cannot gain fields.
 //!
 //! Both attributes have the key `ContractVersion::key(queue, def.changed)`, and are removed with that version.
 
@@ -17,15 +17,17 @@ pub(crate) const SINCE_FORMAT: u16 = 4;
 /// Each is encoded as a tag and a value, so a new field takes the next tag and leaves stored values readable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ContractOptions {
-    /// An ack needs a local commit after the effect is confirmed.
+    /// Whether the worker must report a commit in its own database between confirming the effect and its ack.
     pub(crate) local_commit: bool,
-    /// For how long an operation may be postponed in total.
+    /// The maximum total time for which an operation may be postponed.
     pub(crate) postponement_max_seconds: Option<u32>,
-    /// An unknown outcome may be attempted again while the provider deduplicates its key.
+    /// Whether an operation with an unknown outcome may be attempted again while the provider still deduplicates its
+    /// key.
     pub(crate) retry_within_provider_window: bool,
-    /// Strings and numbers as JSON text. Empty if every version is supported.
+    /// The payload schema versions that may be processed, each a JSON string or number. An empty list allows all.
     pub(crate) supported_schema_versions: Vec<String>,
-    /// A message takes the terminal route only after the failure step. Since format version 5.
+    /// Whether a worker must conclude a terminated operation before its message moves to the dead letters or the review
+    /// queue. Since format version 5.
     pub(crate) failure_step: bool,
 }
 
@@ -75,12 +77,14 @@ impl Attribute for ContractOptions {
     }
 }
 
-/// What the ids of a contract's operations are computed from, besides the scope and the key. Later versions inherit it.
+/// The queue and group from which a contract's operation ids are computed, together with the scope and the operation's
+/// key. Later versions of the contract inherit it, so the ids stay the same.
 ///
-/// A version without this attribute uses the number of its queue and the group name that its `ContractVersion` has.
+/// A version without this attribute uses the queue id and the group name in its `ContractVersion`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IdOrigin {
-    /// The queue's number, for a contract that began before format version 4. Others use the queue's name.
+    /// The queue's id, for a contract that began before format version 4. With `None`, the queue's name is used
+    /// instead.
     pub(crate) queue: Option<QueueId>,
     /// The name that the group had when it first got a contract.
     pub(crate) group: Arc<str>,

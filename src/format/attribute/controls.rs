@@ -1,4 +1,5 @@
-//! Attributes for the operator's controls of a consumer group, and for the failures of a partition's first message.
+//! Attributes for the pause and the limits that an operator sets on a consumer group, and for the failures of the
+//! message at a cursor's position.
 
 use std::num::NonZeroU32;
 
@@ -13,24 +14,25 @@ use crate::types::{LogTime, Offset, QueueId, WallTime};
 /// The format version that introduced everything in this file.
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
-/// Limits across all workers of a group.
+/// Delivery limits that apply to all workers of a consumer group together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Limits {
-    /// Messages per 1,000 seconds.
+    /// The maximum delivery rate, in messages per 1,000 seconds.
     pub(crate) millirate: Option<NonZeroU32>,
-    /// Partitions leased at once.
+    /// The maximum number of partitions that are leased at the same time.
     pub(crate) concurrency: Option<NonZeroU32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pause {
     pub(crate) until: Option<WallTime>,
-    /// The authenticated subject; it can be empty, like the reason.
+    /// The authenticated subject that paused the group. It can be empty, as can `reason`.
     pub(crate) by: SmolStr,
     pub(crate) reason: SmolStr,
 }
 
-/// The pause and limits of a group. They are stored by name, so they can precede its first pop and survive its reset.
+/// The pause and limits of a consumer group. They are stored under its name, so they can be set before its first pop
+/// and survive its reset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupControls {
     pub(crate) group: SmolStr,
@@ -43,7 +45,7 @@ impl GroupControls {
         Key::new(Owner::Queue(queue), xxh3_128(group.as_bytes()))
     }
 
-    /// Drops a pause that has ended.
+    /// Returns the controls that apply at `now`, without a pause that has ended by then.
     pub(crate) fn at(mut self, now: WallTime) -> GroupControls {
         self.pause.take_if(|pause| pause.until.is_some_and(|until| until <= now));
         self
@@ -91,23 +93,25 @@ impl Attribute for GroupControls {
     }
 }
 
-/// The log time up to which a group may have used its rate. The next process or leader delivers only after it.
+/// The log time up to which a consumer group may have used up its rate limit. After a restart or a change of leader,
+/// delivery resumes only after this time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RateUsed(pub(crate) LogTime);
 
 attribute!(RateUsed = 115, "rateUsed" { 0 });
 
-/// The unsuccessful deliveries of a message that its cursor has not passed. Delivery never depends on it.
+/// The failed deliveries of a message that the cursor has not passed yet. It is only for diagnosis and never affects
+/// delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FailureHistory {
     pub(crate) offset: Offset,
     pub(crate) failures: u32,
     pub(crate) expired_leases: u32,
-    /// Whether the latest one was an expired lease.
+    /// Whether the latest failure was an expired lease.
     pub(crate) last_expired: bool,
     pub(crate) first: WallTime,
     pub(crate) last: WallTime,
-    /// The start of the latest error that a worker reported.
+    /// A prefix of the latest error text that a worker reported.
     pub(crate) error: SmolStr,
 }
 

@@ -13,13 +13,14 @@ use crate::types::{Epoch, LogTime, WallTime};
 pub(crate) struct Subscriber {
     /// The group's name. Empty if only its hash is known, as in format version 1.
     pub(crate) group: Arc<str>,
-    /// When the group's queue was deleted, or a pop last asked for this. Without a `subscribed` record, which holds the
-    /// start time, the group reads the next queue of that name from its first message.
+    /// When the group's queue was deleted, or when a pop last used the subscription. Unless a `Delta::Subscribed`
+    /// record gives a start time, the group reads the next queue with that name from its first message.
     pub(crate) last_used: Option<WallTime>,
 }
 
 impl Subscriber {
-    /// Keys sort by target, so the subscribers of one target form a range.
+    /// Returns the attribute key of a subscription. Keys sort by the subscribed queue name or labels first, so all
+    /// their subscribers form a range.
     pub(crate) fn key(subscription: Subscription) -> Key {
         Key::new(Owner::Log, u128::from(subscription.wanted) << 64 | u128::from(subscription.group))
     }
@@ -32,14 +33,14 @@ impl Subscriber {
 
 attribute!(Subscriber = 80, "subscriber" { group: varint_text("group"), last_used: or_zero(WallTime) });
 
-/// The clock readings at a process start, and the time that log time missed at that start and earlier ones.
+/// The clock readings at a process start, and the periods of downtime, during which log time did not advance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Downtime {
     pub(crate) epoch: Epoch,
     pub(crate) log_time: LogTime,
     pub(crate) boot_us: u64,
     pub(crate) wall: WallTime,
-    /// The log time of a start and the microseconds missed just before it, oldest first.
+    /// For each start, oldest first: its log time, and the length in microseconds of the downtime before it.
     pub(crate) gaps: Vec<(LogTime, u64)>,
 }
 

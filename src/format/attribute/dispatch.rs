@@ -8,11 +8,11 @@ use crate::types::LogTime;
 /// The format version that introduced everything in this file.
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
-/// The `auto_partitions` that stands for `"each"`, and the format version that introduced it.
+/// The value of `auto_partitions` that stands for the setting `"each"`.
 pub(crate) const EACH: u32 = u32::MAX;
 pub(crate) const EACH_SINCE_FORMAT: u16 = 5;
 
-/// The options of a `QueuePolicy` that its released encoding has no place for.
+/// The options of a `QueuePolicy` that are stored separately, because its released encoding cannot gain fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DispatchOptions {
     pub(crate) auto_partitions: u32,
@@ -25,7 +25,8 @@ impl DispatchOptions {
         if self.auto_partitions == EACH { EACH_SINCE_FORMAT } else { SINCE_FORMAT }
     }
 
-    /// The seconds for which a `windowBuffer` withholds a message that no other follows.
+    /// Limits the `windowBuffer` delay to `windowBufferMax`, if that is set. The result is how long a message is
+    /// withheld if no other message follows it.
     pub(crate) fn capped_window(self, window_seconds: u32) -> u32 {
         if self.window_max_seconds > 0 { window_seconds.min(self.window_max_seconds) } else { window_seconds }
     }
@@ -56,8 +57,8 @@ impl Attribute for DispatchOptions {
     }
 }
 
-/// The range of the earlier non-zero values of a queue's `autoPartitions`, and when the last of them was replaced.
-/// `"each"` has an attribute of its own, with the id 1.
+/// The range of the earlier nonzero values of a queue's `autoPartitions`, and when the last of them was replaced. An
+/// earlier value of `"each"` is recorded in a second attribute, whose key has the id 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FormerCounts {
     pub(crate) min: u32,

@@ -1,4 +1,5 @@
-//! Records where encryption keys are used, so that the broker knows it without reading a message.
+//! Attributes that record which data is encrypted with which key, so that the broker need not read messages to find
+//! out.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use crate::format::envelope::KeyId;
 use crate::format::wire::FieldReader;
 use crate::types::LogTime;
 
-/// The key of a partition's messages from the offset in the attribute's id up to the next change. `None` is plaintext.
+/// The encryption key of a partition's messages from one offset up to the next `KeyChange`, or `None` for plaintext.
+/// That offset is the id in the attribute's key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyChange(pub(crate) Option<KeyId>);
 
@@ -44,7 +46,7 @@ impl Attribute for KeyRequired {
     }
 }
 
-/// An encrypted queue was deleted, so the next queue of its name is encrypted too.
+/// Records that an encrypted queue was deleted, so that the next queue with its name is encrypted too.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeletedEncrypted {
     pub(crate) queue: Arc<str>,

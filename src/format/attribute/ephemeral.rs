@@ -1,4 +1,5 @@
-//! The declaration of an ephemeral queue, which is its only durable part.
+//! The declaration of an ephemeral queue. Such a queue keeps its messages only in memory, so nothing else of it is
+//! stored.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -13,13 +14,14 @@ pub(crate) struct Options {
     pub(crate) drop_oldest: bool,
     pub(crate) max_bytes: u64,
     pub(crate) max_length: u64,
-    /// 0 means that messages do not expire.
+    /// How long a message is kept, or 0 if messages do not expire.
     pub(crate) ttl_seconds: u64,
     pub(crate) lease_seconds: u64,
     pub(crate) retry_limit: u64,
     pub(crate) window_ms: u64,
     pub(crate) window_count: u64,
-    /// 0 means that subscriptions do not expire. It is stored as [`SubscriptionIdle`], not in the declaration.
+    /// How long an unused subscription is kept, or 0 for no limit. It is stored as [`SubscriptionIdle`], not in the
+    /// declaration.
     pub(crate) subscription_idle_seconds: u64,
 }
 

@@ -1,25 +1,27 @@
-//! Deletions and erasures that every member of a cluster carries out (`docs/adr/0099`).
+//! The attributes that make every member of a cluster delete a partition or erase deleted data (`docs/adr/0099`).
+//!
+//! A *round* of erasure compacts the segments that contain deleted messages, and then removes the obsolete files.
 
 use super::attribute;
 use crate::types::WallTime;
 
 pub(crate) const SINCE_FORMAT: u16 = 5;
 
-/// The rounds of erasure, which are numbered from 1.
+/// The progress of the rounds of erasure, which are numbered from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Erasure {
-    /// The last round that was requested, and when.
+    /// The number of the latest round that was requested.
     pub(crate) requested: u64,
     pub(crate) requested_at: WallTime,
     /// The last round whose segments are compacted. Each member then removes its obsolete files.
     pub(crate) compacted: u64,
-    /// The number of segments that this round could not compact.
+    /// The number of segments that the round `compacted` had to skip.
     pub(crate) skipped: u64,
     /// No segment in use has a message that was deleted before this time.
     pub(crate) covers: WallTime,
-    /// The last round whose files a leader has removed. This record makes the archive take another snapshot.
+    /// The last round whose obsolete files a leader has removed. When it changes, the archive takes another snapshot.
     pub(crate) purged: u64,
-    /// Since when `log.erase_within_seconds` has been set.
+    /// The time since which the setting `log.erase_within_seconds` has been in effect, or `None` if it is not set.
     pub(crate) enabled: Option<WallTime>,
 }
 
@@ -29,7 +31,7 @@ attribute!(Erasure = 90, "erasure" {
 
 /// A partition was deleted at this time. Applying the record removes the partition's traces up to then.
 ///
-/// If the partition no longer exists, the log owns the attribute, and the id of the key is the partition.
+/// If the partition no longer exists, the attribute belongs to the log, and the id in its key is the partition's id.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeletedAt(pub(crate) WallTime);
 

@@ -1,4 +1,4 @@
-//! Attributes for deliveries that do not count towards `maxDeliveries`.
+//! Attributes for *excused* deliveries, which do not count towards `maxDeliveries`.
 
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
@@ -9,16 +9,17 @@ use crate::types::{LeaseId, Offset};
 /// The format version that introduced everything in this file.
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
-/// The deliveries at a cursor's position that ended through no fault of the message.
+/// The deliveries at a cursor's position that ended for a reason unrelated to the message, and so do not count towards
+/// `maxDeliveries`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Excused {
-    /// The cursor's position.
+    /// The position of the cursor to which the count applies.
     pub(crate) next: Offset,
     /// How many of the cursor's attempts are excused.
     pub(crate) deliveries: u32,
-    /// The lease of the last one.
+    /// The lease of the latest excused delivery.
     pub(crate) lease: LeaseId,
-    /// Whether a `failed` ack under that lease is excused too.
+    /// Whether a `failed` ack under that lease is excused too, and uses no retry.
     pub(crate) covers_failure: bool,
 }
 
@@ -29,16 +30,16 @@ attribute!(Excused = 111, "excused" {
     covers_failure: flag("flags"),
 });
 
-/// Whether a stream query has a gate, which holds messages back by letting their lease expire.
+/// Whether a stream query has a *gate*: a step that holds messages back by letting their lease expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gate {
     Absent = 0,
-    /// The runner reads state as a gate does, and has not completed a message yet.
+    /// The client that runs the query reads state as a gate would, and has not completed a message yet.
     Possible = 1,
     Present = 2,
 }
 
-/// What is known about the stream query that a consumer group serves.
+/// Records whether the stream query that a consumer group serves has a gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreamGate {
     pub(crate) state: StateId,

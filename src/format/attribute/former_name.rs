@@ -6,10 +6,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Key, Owner, attribute};
 
-/// The log owns it, because the subscriptions of the renamed group outlive the deletion of a queue.
+/// Records that a consumer group was renamed. The attribute belongs to the log instead of the queue, because the
+/// group's subscriptions outlive the deletion of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FormerName {
-    /// A queue's name, or [`FormerName::ALL_QUEUES`].
+    /// The queue in which the group was renamed, or [`FormerName::ALL_QUEUES`].
     pub(crate) queue: String,
     pub(crate) from: String,
     pub(crate) to: String,
@@ -23,7 +24,7 @@ impl FormerName {
         Key::new(Owner::Log, FormerName::keys(group).start().id | u128::from(xxh3_64(queue.as_bytes())))
     }
 
-    /// The keys of a group's name in every queue.
+    /// Returns the range of attribute keys that covers this former group name in all queues.
     pub(crate) fn keys(group: &str) -> RangeInclusive<Key> {
         let first = u128::from(xxh3_64(group.as_bytes())) << 64;
         Key::new(Owner::Log, first)..=Key::new(Owner::Log, first | u128::from(u64::MAX))

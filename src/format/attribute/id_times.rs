@@ -1,12 +1,15 @@
-//! Bounds the log time at which a time-ordered transaction id can have been stored (`docs/adr/0094`).
+//! Shortens the search for duplicates when transaction ids have the UUIDv7 format, which contains a timestamp
+//! (`docs/adr/0094`).
 //!
-//! A UUIDv7 contains the time of its client's clock. Its *lead* is how far that was ahead of the log when the id was
-//! stored. If no lead exceeds four seconds, an id cannot have been stored earlier than four seconds before its time, so
-//! the search for a new id covers a few seconds instead of the window.
+//! The timestamp comes from the client's clock. An id's *lead* is how far its timestamp was ahead of the daemon's clock
+//! when the id was stored. If no lead exceeds four seconds, an id cannot have been stored more than four seconds before
+//! its timestamp. The search for a new id then covers a few seconds of the log instead of the whole deduplication
+//! window.
 //!
-//! Larger leads are recorded in the commit that stores the id. They fall into classes that double in width, and each
-//! class has a log time from which it has had no id. The bound is thus exact arithmetic on what was stored. A wrong clock
-//! only makes searches longer, until its ids have left the window. All times here are whole seconds.
+//! Larger leads are recorded in the commit that stores the id. They are grouped into *classes* whose ranges double in
+//! width, and each class has a log time before which all its ids were stored. The bound thus follows from what was
+//! actually stored, and does not assume correct clocks. A wrong client clock only makes searches longer, until its ids
+//! have left the window. All times here are whole seconds.
 
 use std::ops::RangeInclusive;
 
@@ -15,25 +18,27 @@ use crate::format::DecodeError;
 use crate::format::wire::{FieldReader, put_varint};
 use crate::types::LogTime;
 
-/// The largest lead that needs no record.
+/// The largest lead, in seconds, that does not have to be recorded.
 const USUAL_LEAD: i64 = 4;
 
-/// The last class has no upper end, and begins at a year.
+/// The number of classes of leads. The last class starts at about a year and has no upper limit.
 const CLASSES: usize = 24;
 
-/// A class is recorded this far ahead, so that a fast client causes few records.
+/// The end time of a class is set this many seconds ahead, so that a client with a fast clock causes few records.
 const RECORDED_AHEAD: i64 = 60;
 
-/// Beyond every time and lead, and small enough that sums cannot overflow.
+/// Stands for infinity: it is above every time and lead, but small enough that sums cannot overflow.
 const ENDLESS: i64 = 1 << 60;
 
+/// Records until when ids with timestamps ahead of the daemon's clock were stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IdTimes {
-    /// The lead of an id is its time, minus this, minus the log time.
+    /// The wall time minus the log time. An id's lead is its timestamp minus `origin` minus the log time of its push.
     origin: i64,
     /// Nothing is known about ids that were stored before this log time.
     known_from: i64,
-    /// Every id of a class was stored before this log time. Missing classes have had none.
+    /// For each class of leads, a log time before which all its ids were stored. Classes beyond the list have had no
+    /// ids.
     ends: Vec<i64>,
 }
 
@@ -41,6 +46,7 @@ pub(crate) fn seconds(microseconds: u64) -> i64 {
     (microseconds / 1_000_000).cast_signed()
 }
 
+/// Returns the smallest and the largest lead of a class.
 fn leads_of(class: usize) -> (i64, i64) {
     ((USUAL_LEAD << class) + 1, if class + 1 == CLASSES { ENDLESS } else { USUAL_LEAD << (class + 1) })
 }
@@ -48,24 +54,26 @@ fn leads_of(class: usize) -> (i64, i64) {
 impl IdTimes {
     pub(crate) const SINCE_FORMAT: u16 = 5;
 
-    /// `origin` is the wall time minus the log time.
+    /// Starts without any recorded leads. `origin` is the wall time minus the log time.
     pub(crate) fn new(origin: i64, known_from: i64) -> IdTimes {
         IdTimes { origin, known_from, ends: Vec::new() }
     }
 
-    /// Whether ids up to this time need no record, and give no reason to suspect the origin.
+    /// Returns whether ids with timestamps up to `newest` can be stored at log time `now` without an update. That
+    /// requires a small lead, and no lag so large that `origin` may be out of date.
     #[inline]
     pub(crate) fn is_usual(&self, newest: i64, now: i64) -> bool {
         (-4 * USUAL_LEAD..=USUAL_LEAD).contains(&(newest - self.origin - now))
     }
 
-    /// Covers an id that is stored now.
+    /// Records the lead of an id with the timestamp `time` that is stored at log time `now`.
     pub(crate) fn record(&mut self, time: i64, now: i64) {
         let lead = time - self.origin - now;
         self.cover((lead, lead), now + 1, RECORDED_AHEAD);
     }
 
-    /// Follows a restart or a step of the wall clock. The ids stored so far get the classes of their new leads.
+    /// Changes `origin` after a restart or a step of the wall clock. That shifts the leads of all stored ids, so they
+    /// are assigned to classes again.
     pub(crate) fn move_origin(&mut self, origin: i64, now: i64) {
         let shift = self.origin - origin;
         if shift.abs() > 1 {
@@ -77,6 +85,8 @@ impl IdTimes {
         }
     }
 
+    /// Records that ids with leads from `low` to `high` were stored before `end`. An end time that has to move is set
+    /// `ahead` seconds later.
     fn cover(&mut self, (low, high): (i64, i64), end: i64, ahead: i64) {
         for class in (0..CLASSES).take_while(|it| leads_of(*it).0 <= high).filter(|it| leads_of(*it).1 >= low)
         {
@@ -87,7 +97,8 @@ impl IdTimes {
         }
     }
 
-    /// The first log time, from `since` on, at which an id with one of these times can have been stored.
+    /// Returns the earliest log time, not before `since`, at which an id with a timestamp in `times` can have been
+    /// stored.
     pub(crate) fn earliest(&self, times: RangeInclusive<i64>, since: LogTime) -> LogTime {
         let (oldest, newest, from) =
             (times.start() - self.origin, times.end() - self.origin, seconds(since.0));

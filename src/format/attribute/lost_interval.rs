@@ -1,4 +1,9 @@
-//! Records that the history of the log is incomplete after a restore, a salvage or a rollback.
+//! Attributes that record a *lost interval*: commits that the log lacks after a restore, a salvage or a rollback.
+//!
+//! Workers may have caused effects in that interval, so the work of consumer groups with a contract is *in doubt*. The
+//! broker *holds* such work until its outcome has been looked up or an operator releases it.
+//!
+//! In this file, a *run* is one process start of a single node or one term of a leader, not a run of messages.
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -11,12 +16,13 @@ use crate::types::{LogTime, Offset, QueueId, Seq, WallTime, enum_table};
 /// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the notes `held` and `commit_in_doubt`.
 pub(crate) const SINCE_FORMAT: u16 = 6;
 
-/// The log does not say what the group did after this time.
+/// Marks a consumer group whose activity after this time may be missing from the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LostInterval(pub(crate) WallTime);
 
 impl LostInterval {
-    /// Like an operation's identity, the key uses the group's name, so deleting the group does not clear the mark.
+    /// Returns the attribute key for a group. Like an operation's id, it uses the group's name, so deleting the group
+    /// does not remove the attribute.
     pub(crate) fn key(queue: QueueId, group: &str) -> Key {
         Key::new(Owner::Queue(queue), xxh3_128(group.as_bytes()))
     }
@@ -24,13 +30,14 @@ impl LostInterval {
 
 attribute!(LostInterval = 72, "lost_interval" { 0 });
 
-/// The offset after a partition's last message from a timer that was pending when a lost interval began.
+/// The offset after the last message that a restored timer pushed to a partition. Such a timer was pending when a lost
+/// interval began, so it may already have fired in that interval.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoredTimers(pub(crate) Offset);
 
 attribute!(RestoredTimers = 110, "restoredTimers" { 0 });
 
-/// The messages and timers of a group that are in doubt and have no operation yet.
+/// The number of a group's messages and timers that are in doubt, but have no ledger operation yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Undelivered {
     pub(crate) messages: u64,
@@ -41,7 +48,7 @@ pub(crate) struct Undelivered {
 attribute!(Undelivered = 78, "undelivered" { messages, counted_at });
 
 enum_table! {
-    /// What showed that the log has lost an interval. The order is that of the stored numbers.
+    /// How the daemon learned that the log has lost commits. The variants are stored by position, so keep their order.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum LossCause {
         Restore => "restore",
@@ -68,16 +75,16 @@ impl LossCause {
 }
 
 enum_table! {
-    /// The order is that of the stored numbers.
+    /// The progress of a [`LookupPeriod`]. The variants are stored by position, so keep their order.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum PeriodPhase {
-        /// No broker has begun the period yet.
+        /// The loss is recorded, but no broker has started the period yet.
         Recorded,
-        /// The broker is holding the earlier work.
+        /// The broker is putting the work from before the loss on hold.
         Holding,
-        /// The period lasts until `ends`.
+        /// The work is on hold, and the period lasts until `LookupPeriod::ends`.
         Running,
-        /// An operator has ended it.
+        /// An operator has ended the period.
         Ended,
     }
 
@@ -85,7 +92,7 @@ enum_table! {
 }
 
 impl PeriodPhase {
-    /// Whether some of the earlier work may not be held yet.
+    /// Returns whether some of the work from before the loss may not be on hold yet.
     pub(crate) fn is_unfinished(self) -> bool {
         matches!(self, PeriodPhase::Recorded | PeriodPhase::Holding)
     }
@@ -111,12 +118,13 @@ pub(super) use numbered;
 
 numbered!(LossCause "cause", PeriodPhase "phase");
 
-/// The latest loss of the log, and the period after it in which workers look up every effect first.
+/// The latest loss of commits, and the period after it in which workers must look up each effect at the provider before
+/// they attempt it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LookupPeriod {
     pub(crate) phase: PeriodPhase,
     pub(crate) cause: LossCause,
-    /// False for a copy that may only have been moved.
+    /// Whether commits were certainly lost. It is false for a copied data directory, which may only have been moved.
     pub(crate) is_certain: bool,
     /// Work up to this time is in doubt.
     pub(crate) since: WallTime,
@@ -125,23 +133,24 @@ pub(crate) struct LookupPeriod {
     pub(crate) ends: LogTime,
     /// The hash of the URL of the last archive that showed a loss, or 0.
     pub(crate) archive: u64,
-    /// The `since` of the first of several losses within a day of each other, such as a restore that is declared again.
+    /// The `since` of the first loss in a series of losses within a day of each other, as when a restore is declared
+    /// twice.
     pub(crate) first_since: WallTime,
 }
 
 attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive, first_since });
 
-/// Maximum number of listed runs.
+/// The maximum number of runs that `Runs` lists.
 const RUNS_MAX: usize = 32;
 
-/// Maximum size of their record.
+/// An upper bound on the encoded size of the `Runs` record.
 pub(crate) const RUNS_BYTES: u64 = 64 + 20 * RUNS_MAX as u64;
 
-/// One start of a single node, or one term of a leader.
+/// A period in which one broker served the log: one process start of a single node, or one term of a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) started: WallTime,
-    /// The last seq before it.
+    /// The seq of the last commit before this run started.
     pub(crate) first_seq: Seq,
 }
 
@@ -156,7 +165,7 @@ impl Field for Run {
     }
 }
 
-/// The latest runs of the log, oldest first.
+/// The latest process starts or leader terms of the log, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runs {
     /// Runs that served up to this time may be missing from the list.
@@ -176,7 +185,11 @@ impl Runs {
         self.list.push(run);
     }
 
-    /// Whether the log lacks a position. `last` is the latest seq of the current run.
+    /// Returns whether the log lacks the commit at `position`, which a worker or another shard has seen. `last` is the
+    /// latest seq of the current run.
+    ///
+    /// The commit is lost if its seq is beyond the end of its run, or if its run is not listed although it is too
+    /// recent to have been dropped from the list.
     pub(crate) fn lacks(&self, position: Position, last: Seq) -> bool {
         let mut from_it = self.list.iter().skip_while(|run| run.started != position.run);
         match from_it.next() {
@@ -197,17 +210,17 @@ impl Field for Runs {
     }
 }
 
-/// A point in the history of the log.
+/// A point in the history of the log. It includes the run, because new commits reuse the seqs of lost ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
-    /// The start of the run, which identifies it.
+    /// The start time of the run, which identifies that run.
     pub(crate) run: WallTime,
     pub(crate) seq: Seq,
     pub(crate) issued: WallTime,
 }
 
 impl Position {
-    /// Reads what `Display` writes.
+    /// Parses the text that `Display` writes: three hexadecimal numbers separated by dots.
     pub(crate) fn parse(text: &str) -> Option<Position> {
         let mut numbers = text.split('.').map(|number| u64::from_str_radix(number, 16).ok());
         let [run, seq, issued] = [(); 3].map(|()| numbers.next().flatten());
@@ -221,7 +234,7 @@ impl std::fmt::Display for Position {
     }
 }
 
-/// Whether a record is one of those that begin a lookup period and mark the groups.
+/// Returns whether a record sets one of the attributes that are written when a loss of commits is recorded.
 pub(crate) fn records_loss(record: &AttributeRecord) -> bool {
     record.value::<LookupPeriod>().is_some()
         || record.value::<LostInterval>().is_some()

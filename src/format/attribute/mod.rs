@@ -97,11 +97,11 @@ pub(crate) fn kind_names() -> impl Iterator<Item = &'static str> {
     KINDS.iter().map(|kind| kind.name)
 }
 
-/// The value of an attribute.
+/// A type that can be stored as the value of an attribute.
 pub trait Attribute: Debug + Send + Sync + Sized + 'static {
-    /// Its record kind, from 64 to 127.
+    /// The kind byte of this attribute's records, from 64 to 127.
     const KIND: u8;
-    /// Its name in errors and in `combctl dump`.
+    /// The name of this kind of attribute in errors and in `combctl dump`.
     const NAME: &'static str;
 
     /// Appends the encoded value.
@@ -116,9 +116,11 @@ pub trait Attribute: Debug + Send + Sync + Sized + 'static {
 
 /// Implements [`Attribute`] for a struct that is stored as the listed fields, in the order of the list.
 ///
-/// A field without an encoding is a `Field`, so numbers are varints. `varint32`, `varint_text` and `flag` are the methods
-/// of `Reader`, and take the field's name in errors. `or_zero` stores an optional number as a varint, with 0 for `None`,
-/// and `u128` stores an id in 16 bytes; both take the type that wraps the number.
+/// By default a field is encoded through the `Field` trait, so numbers are varints. A field can name another encoding:
+///
+/// - `varint32`, `varint_text` and `flag` use those methods of `FieldReader`, and take the field's name for errors.
+/// - `or_zero` stores an optional number as a varint, with 0 for `None`. It takes the type that wraps the number.
+/// - `u128` stores an id in 16 bytes. It also takes the wrapping type.
 macro_rules! attribute {
     ($type:ident = $kind:literal, $name:literal { $($field:tt $(: $encoding:ident($with:expr))?),* $(,)? }) => {
         impl $crate::format::attribute::Attribute for $type {
@@ -150,7 +152,7 @@ macro_rules! attribute {
 
 pub(super) use attribute;
 
-/// A value of any kind.
+/// The value of an attribute of any kind, usable as a trait object.
 pub(crate) trait Value: Any + Debug + Send + Sync {
     fn append_to(&self, out: &mut Vec<u8>);
 }
@@ -163,6 +165,7 @@ impl<A: Attribute> Value for A {
 
 type Decode = fn(&[u8]) -> Result<Arc<dyn Value>, DecodeError>;
 
+/// An element of `KINDS`: the number, name, first format version and decoder of one kind of attribute.
 struct AttributeKind {
     number: u8,
     name: &'static str,
@@ -184,7 +187,7 @@ impl AttributeKind {
         KINDS.iter().find(|kind| kind.number == number)
     }
 
-    /// The kind number of `A`. Recovery could not read a kind that is not registered, so writing one is a bug.
+    /// Returns the kind byte of `A`. It panics if `A` is not in `KINDS`, because recovery could not read such a record.
     fn registered<A: Attribute>() -> u8 {
         assert!(
             AttributeKind::find(A::KIND).is_some_and(|kind| kind.name == A::NAME),
@@ -195,19 +198,19 @@ impl AttributeKind {
     }
 }
 
-/// What an attribute is attached to. Deleting the owner deletes its attributes.
+/// The object that an attribute is attached to. Deleting the owner deletes its attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Owner {
-    /// The data directory.
+    /// The log as a whole, for attributes that belong to no other object.
     Log,
-    /// A queue.
+    /// The queue with this id.
     Queue(QueueId),
-    /// A consumer group.
+    /// The consumer group with this id.
     Group(GroupId),
-    /// A partition.
+    /// The partition with this id.
     Partition(PartitionId),
-    /// A consumer group in one partition.
+    /// The cursor of a consumer group in one partition.
     Cursor(PartitionId, GroupId),
 }
 
@@ -221,9 +224,9 @@ impl Owner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct Key {
-    /// What it is attached to.
+    /// The object that the attribute is attached to.
     pub owner: Owner,
-    /// Distinguishes the attributes of one owner; 0 if there is only one.
+    /// Distinguishes several attributes of the same kind and owner. It is 0 if the owner has only one.
     pub id: u128,
 }
 
@@ -291,18 +294,18 @@ impl AttributeRecord {
         AttributeRecord { kind: AttributeKind::registered::<A>(), key: key.into(), value: None }
     }
 
-    /// The name of its kind.
+    /// Returns the name of the attribute's kind.
     #[must_use]
     pub fn name(&self) -> &'static str {
         AttributeKind::find(self.kind).map_or("attribute", |kind| kind.name)
     }
 
-    /// The format version that introduced its kind.
+    /// Returns the format version that introduced the attribute's kind.
     pub(crate) fn format_version(&self) -> u16 {
         AttributeKind::find(self.kind).map_or(super::FORMAT_VERSION, |kind| kind.format_version)
     }
 
-    /// The attribute that it changes.
+    /// Returns the key of the attribute that the record sets or removes.
     #[must_use]
     pub fn key(&self) -> Key {
         self.key

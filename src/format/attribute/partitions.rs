@@ -1,4 +1,6 @@
-//! Attributes for the removal of empty partitions, and the tombstones that a removal leaves in the index.
+//! Attributes for the removal of empty partitions, and the *tombstones* that a removal leaves in the index.
+//!
+//! Tombstones remember a removed partition's name and cursors, so that a repeated push or ack is still recognized.
 
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
@@ -17,19 +19,20 @@ pub(crate) struct PartitionIdle(pub(crate) u32);
 
 attribute!(PartitionIdle = 121, "partitionIdle" { 0: varint32("seconds") });
 
-/// Until this time, tombstones and the ids of removed partitions are needed. The id of the key is their maximum age in
-/// seconds.
+/// The log time until which tombstones, and the transaction ids of removed partitions, must be kept. The id in the
+/// attribute's key is the maximum age in seconds to which this applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TombstonesUntil(pub(crate) LogTime);
 
 attribute!(TombstonesUntil = 122, "tombstonesUntil" { 0 });
 
-/// Removed partitions that had the owner's name, newest first, each with the time of its last push.
+/// The removed partitions that had the same name as the owning partition, newest first, each with the time of its last
+/// push.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Predecessors(pub(crate) SmallVec<[(PartitionId, LogTime); 1]>);
 
 impl Predecessors {
-    /// Those that received a push at or after `since`.
+    /// Returns the removed partitions that received a push at or after `since`.
     pub(crate) fn since(&self, since: LogTime) -> impl Iterator<Item = PartitionId> {
         self.0.iter().filter(move |(_, pushed)| *pushed >= since).map(|(id, _)| *id)
     }
@@ -54,7 +57,7 @@ impl Attribute for Predecessors {
 
 /// The offset at which a queue's new partitions start, for the names in one hash bucket (`docs/adr/0088`).
 ///
-/// The entry with the id 0 belongs to no bucket. It records that a client reads the queue by offset.
+/// The attribute whose key has the id 0 belongs to no bucket. It records that a client reads the queue by offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FirstOffset(pub(crate) Offset);
 
@@ -69,8 +72,8 @@ impl FirstOffset {
 
 attribute!(FirstOffset = 93, "firstOffset" { 0 });
 
-/// An entry of a bare run of [`Tombstone::PARTITION`]. It has a key in place of the hash of a transaction id, and two
-/// numbers in place of a message id.
+/// A fact about a removed partition, stored like a message in a bare run of [`Tombstone::PARTITION`] so that the index
+/// can find it. `key` replaces the transaction id hash, and `value` replaces the message id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tombstone {
     pub(crate) key: IdHash,
@@ -78,15 +81,17 @@ pub(crate) struct Tombstone {
 }
 
 impl Tombstone {
-    /// No partition has this id.
+    /// The partition id under which tombstones are stored. No real partition has it.
     pub(crate) const PARTITION: PartitionId = PartitionId(0);
 
-    /// The key of a partition's name. The value is the partition and the time of its last push.
+    /// Returns the key of the tombstone for a partition's name. Its value is the partition's id and the time of its
+    /// last push.
     pub(crate) fn name_key(log: LogId, queue: QueueId, partition: &str) -> IdHash {
         key(log, queue.0 << 1, partition)
     }
 
-    /// The key of a cursor. The value is the queue and the `lease_digest` of the last completed batch.
+    /// Returns the key of the tombstone for a cursor. Its value is the queue's id and the `lease_digest` of the last
+    /// completed batch.
     pub(crate) fn cursor_key(log: LogId, partition: PartitionId, group: &str) -> IdHash {
         key(log, partition.0 << 1 | 1, group)
     }

@@ -29,14 +29,14 @@ impl Default for Backoff {
     }
 }
 
-/// What `retryLimit` counts.
+/// Selects which failures count towards `retryLimit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RetryScope {
-    /// All failures in a partition since a batch was last completed.
+    /// All failures in a partition count, since the last completed batch.
     #[default]
     Batch,
-    /// The failures of each message.
+    /// The failures of each message are counted separately.
     Message,
 }
 
@@ -44,28 +44,29 @@ pub enum RetryScope {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BacklogLimit {
-    /// Maximum number of messages.
+    /// The maximum number of unacknowledged messages.
     pub messages: u64,
-    /// Maximum uncompressed size of their log entries.
+    /// The maximum uncompressed size of the unacknowledged messages in the log.
     pub bytes: u64,
 }
 
-/// The queue options that Comb adds to the protocol. A queue with the default policy has no attribute.
+/// The queue options that are not part of `QueueOptions`. They are stored as an attribute, unless all have their
+/// default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueuePolicy {
-    /// `retryBackoff`.
+    /// The option `retryBackoff`: the growing delay before a failed message is delivered again.
     pub backoff: Option<Backoff>,
-    /// `retryScope`.
+    /// The option `retryScope`: which failures count towards `retryLimit`.
     pub retry_scope: RetryScope,
-    /// `maxDeliveries`; 0 means unlimited.
+    /// The option `maxDeliveries`: how often a message may be delivered, or 0 for no limit.
     pub max_deliveries: u32,
-    /// `maxBacklog`.
+    /// The option `maxBacklog`: the limits on unacknowledged messages.
     pub max_backlog: BacklogLimit,
-    /// `partitionIdleSeconds`; 0 means never, and `None` the default. It is stored in an attribute of its own, and is
-    /// not part of this one's encoding.
+    /// The option `partitionIdleSeconds`: how long an empty partition is kept. 0 means forever, and `None` selects the
+    /// default. It is stored in a separate attribute.
     pub partition_idle_seconds: Option<u32>,
-    /// Also an attribute of its own.
+    /// Further options, which are also stored in a separate attribute.
     pub(crate) dispatch: DispatchOptions,
 }
 
@@ -73,7 +74,8 @@ pub struct QueuePolicy {
 pub(crate) const MAX_DELAY_MS: u32 = 604_800_000;
 
 impl QueuePolicy {
-    /// `retryBackoff`, or else an enforced `retryDelay` as a backoff that does not grow.
+    /// Returns the backoff that applies: `retryBackoff` if it is set, or else an enforced `retryDelay` as a constant
+    /// delay.
     pub(crate) fn effective_backoff(&self, options: &QueueOptions) -> Option<Backoff> {
         let ms = options.retry_delay_ms.clamp(0, MAX_DELAY_MS.into()) as u32;
         let constant = Backoff { initial_ms: ms, max_ms: ms, multiplier_permille: 1000, jitter_permille: 0 };
@@ -124,16 +126,16 @@ impl Attribute for QueuePolicy {
     }
 }
 
-/// The nacked messages that a cursor has not passed yet.
+/// The retry state of the nacked messages that a cursor has not passed yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Retries {
-    /// The message that was nacked last.
+    /// The offset of the message that was nacked last.
     pub(crate) offset: Offset,
-    /// When that happened.
+    /// The process start in which that nack arrived. `logged` and `wall` are the times of the nack.
     pub(crate) epoch: Epoch,
     pub(crate) logged: LogTime,
     pub(crate) wall: WallTime,
-    /// Nothing is delivered for this long, unless the cursor passes `offset`.
+    /// The cursor delivers nothing for this long after the nack, unless it passes `offset` first.
     pub(crate) delay_us: u64,
     /// Failures per message, ordered by offset.
     pub(crate) failures: SmallVec<[(Offset, u32); 1]>,
@@ -161,14 +163,14 @@ impl Attribute for Retries {
     }
 }
 
-/// A cursor whose messages are delivered one at a time, to find the one that makes workers fail.
+/// The state of a cursor whose messages are delivered one at a time, to find the one that makes workers fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Isolation {
-    /// The message that is being delivered alone.
+    /// The offset of the message that is being delivered alone.
     pub(crate) head: Offset,
-    /// The last suspect message.
+    /// The offset of the last message that may be the cause of the failures.
     pub(crate) end: Offset,
-    /// Deliveries of `head` before it was isolated.
+    /// The number of deliveries of `head` before it was isolated.
     pub(crate) earlier_deliveries: u32,
     /// The cursor's attempt count when `head` was isolated.
     pub(crate) attempts_before: u32,
@@ -181,12 +183,12 @@ attribute!(Isolation = 66, "isolation" {
     attempts_before: varint32("attempts"),
 });
 
-/// Consecutive messages that were replayed to one consumer group. The id of the key is their first offset.
+/// Restricts consecutive replayed messages to one consumer group. The id in the attribute's key is their first offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Audience {
     /// The offset after the last message.
     pub(crate) end: Offset,
-    /// The group's name, which survives a reset of the group.
+    /// The name of the only group that receives the messages. Unlike its id, the name survives a reset of the group.
     pub(crate) group: SmolStr,
 }
 

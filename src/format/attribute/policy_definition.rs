@@ -1,4 +1,5 @@
-//! A policy for the queues that match some patterns: the options that it forces, and their shared quotas (ADR 73).
+//! The attributes for policies. A policy forces options on the queues that match its patterns, and gives them shared
+//! quotas (ADR 73).
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -10,7 +11,7 @@ use crate::format::{DecodeError, options};
 use crate::types::{QueueOptions, enum_table};
 
 enum_table! {
-    /// What a quota limits. The order is that of the encoding.
+    /// The resource that a quota limits. Quotas are stored in the order of these variants.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub(crate) enum Quota {
         StoredBytes => "storedBytes",
@@ -30,7 +31,7 @@ impl Quota {
         matches!(self, Quota::StoredBytes | Quota::KvBytes | Quota::TimerBytes)
     }
 
-    /// How a team reduces its usage.
+    /// Returns advice on how to reduce the usage of this resource.
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Quota::StoredBytes => {
@@ -65,14 +66,14 @@ impl<T> std::ops::IndexMut<Quota> for ByQuota<T> {
     }
 }
 
-/// All options of a queue except its labels.
+/// All options of a queue except its namespace and task labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AllOptions {
     pub(crate) base: QueueOptions,
     pub(crate) extensions: QueuePolicy,
 }
 
-/// An option that can be forced.
+/// A queue option that a policy can force: its API name, and functions that copy and compare its value.
 pub(crate) struct Field {
     pub(crate) name: &'static str,
     pub(crate) copy: fn(&AllOptions, &mut AllOptions),
@@ -89,7 +90,8 @@ macro_rules! fields {
     };
 }
 
-/// In the order of the bits of [`Forced`], so add new ones at the end.
+/// Every option that a policy can force. The order is that of the stored bits of [`Forced`], so add new ones at the
+/// end.
 pub(crate) const FIELDS: &[Field] = fields! {
     "leaseTime" base.lease_seconds,
     "retryLimit" base.retry_limit,
@@ -120,11 +122,11 @@ pub(crate) const FIELDS: &[Field] = fields! {
     "retryDelayEnforced" extensions.dispatch.enforces_retry_delay,
 };
 
-/// Some options, with their values.
+/// A subset of the queue options, with their values. Bit n of `mask` selects `FIELDS[n]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Forced {
     mask: u32,
-    /// The other options have their built-in defaults.
+    /// The values of the selected options. The other options have their built-in defaults.
     pub(crate) values: AllOptions,
 }
 
@@ -168,7 +170,8 @@ impl Forced {
         self.fields().any(|field| field.name == name)
     }
 
-    /// Adds the options with which a client could suspend a forced age limit or retry delay.
+    /// Also forces the options that a client could otherwise change to disable a forced retention period or retry
+    /// delay.
     pub(crate) fn with_implied(&self) -> Forced {
         let mut values = self.values.clone();
         let expires = values.base.retention_seconds > 0 || values.base.completed_retention_seconds > 0;
@@ -181,12 +184,13 @@ impl Forced {
     }
 }
 
-/// What the API calls a policy. The queues and key-value namespaces that it matches are its team.
+/// A policy, as the API defines it. It applies to the queues and key-value namespaces that match its patterns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PolicyDefinition {
     pub(crate) name: String,
     pub(crate) patterns: Vec<String>,
-    /// If several policies force an option, the highest priority wins, and then the first name.
+    /// If several policies force an option, the one with the highest priority wins. A tie goes to the name that sorts
+    /// first.
     pub(crate) priority: i64,
     pub(crate) forced: Forced,
     pub(crate) quotas: ByQuota<Option<u64>>,
@@ -228,8 +232,8 @@ impl Attribute for PolicyDefinition {
     }
 }
 
-/// The options that a queue has without its policies (ADR 87). The mask marks those whose own value is unknown,
-/// because a policy overwrote it before format version 5.
+/// The options that a queue would have without its policies (ADR 87). Here the mask of `Forced` marks the options whose
+/// own value is unknown, because a policy overwrote it before format version 5.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnOptions(pub(crate) Forced);
 

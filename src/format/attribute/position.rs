@@ -1,4 +1,4 @@
-//! The text that a client stores with a position.
+//! The attribute for the text that a client stores with a cursor's position.
 
 use super::Attribute;
 use crate::format::DecodeError;

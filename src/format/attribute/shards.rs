@@ -1,4 +1,4 @@
-//! What a shard of a deployment stores about it.
+//! The attributes in which a shard stores the map of its deployment, and its view of itself and the other shards.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub(crate) const SINCE_FORMAT: u16 = 5;
 /// The format version that introduced `ShardHistory` and `PeerAuthorities`.
 pub(crate) const HISTORY_SINCE_FORMAT: u16 = 6;
 
-/// The shard's number and the map, stored as JSON.
+/// This shard's number and the deployment's shard map, stored as JSON.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredAssignment(pub(crate) Arc<Assignment>);
 
@@ -33,27 +33,28 @@ impl Attribute for StoredAssignment {
     }
 }
 
-/// When a spread queue first took a message whose transaction id does not determine its shard. It can have no contract.
+/// When a queue that is spread over shards first accepted a message whose transaction id does not determine its shard.
+/// Such a queue cannot have a contract.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnroutedIds(pub(crate) WallTime);
 
 attribute!(UnroutedIds = 106, "unroutedIds" { 0 });
 
 enum_table! {
-    /// Whether a daemon may act as its shard. The order is that of the stored numbers.
+    /// Whether a daemon may act as its shard. The variants are stored by position, so keep their order.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub(crate) enum Activity {
         #[default]
         Active => "active",
-        /// The map names another log, as it does after a restore or a salvage.
+        /// The shard map names another log for this shard, as it does after a restore or a salvage.
         Restored => "restored",
-        /// It has the map, and `combctl` is giving it the configuration of the deployment.
+        /// The daemon has the shard map, and `combctl` is still copying the deployment's configuration to it.
         Joining => "joining",
-        /// A copy of a stopped daemon, which may only have been moved.
+        /// The data directory is a copy of a stopped daemon's directory, and may only have been moved.
         Copy => "copy",
-        /// A copy whose original has commits that it lacks, or still runs.
+        /// The data directory is a copy whose original has newer commits or is still running.
         Outdated => "outdated",
-        /// A newer map no longer names it.
+        /// A newer shard map no longer names this daemon.
         Replaced => "replaced",
     }
 
@@ -66,7 +67,7 @@ numbered!(Activity "activity");
 /// The latest position at which another shard was seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerPosition {
-    /// The hash of its id.
+    /// The hash of the other shard's id.
     pub(crate) peer: u64,
     pub(crate) position: Position,
 }
@@ -84,21 +85,24 @@ impl Field for PeerPosition {
     }
 }
 
-/// What a shard needs in order to compare its history with what the other shards have seen of it.
+/// The data with which a shard detects lost commits, by comparing its history with what the other shards have seen of
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardHistory {
-    /// Seeds the shard's id. It is 0 until the directory turns out to be an outdated copy.
+    /// The seed of the shard's id. It is 0 until the data directory turns out to be an outdated copy.
     pub(crate) incarnation: u64,
     pub(crate) activity: Activity,
-    /// The id to which `activity` applies. A restore changes the id, and so ends that activity.
+    /// The shard id to which `activity` applies. A restore changes the id, after which `activity` no longer applies.
     pub(crate) activity_of: u64,
     /// Whether another shard has ever confirmed this one, which shows that they can reach each other.
     pub(crate) was_confirmed: bool,
-    /// Unlike the ledger's list, this one is not reset when a loss is declared.
+    /// This shard's latest process starts or leader terms. Unlike the `Runs` attribute, it is not reset when a loss is
+    /// declared.
     pub(crate) runs: Runs,
-    /// At most one for each other shard.
+    /// The latest known position of each other shard.
     pub(crate) peers: Vec<PeerPosition>,
-    /// The newest stamp at a start that no other shard has confirmed since. Later writes may be outside the deployment.
+    /// The newest timestamp at a process start that no other shard has confirmed since. The rest of the deployment may
+    /// not know about later writes.
     pub(crate) unconfirmed_since: Option<WallTime>,
 }
 

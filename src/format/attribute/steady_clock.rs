@@ -1,4 +1,7 @@
-//! Relates timestamps to elapsed time (`docs/adr/0060`).
+//! The attribute that converts the broker's timestamps to elapsed time, for ages and TTLs (`docs/adr/0060`).
+//!
+//! Timestamps never decrease. After the wall clock is set back, they advance at a quarter of the real rate until it has
+//! caught up. The *steady clock* measures elapsed time regardless of such steps.
 
 use super::Attribute;
 use crate::format::DecodeError;
@@ -8,22 +11,22 @@ use crate::types::WallTime;
 /// The format version that introduced the attribute.
 pub(crate) const SINCE_FORMAT: u16 = 4;
 
-/// Maximum number of stretches.
+/// The maximum number of `Stretch`es that the attribute keeps.
 pub(crate) const STRETCHES_MAX: usize = 32;
 
-/// Maximum size of the record.
+/// An upper bound on the encoded size of the `SteadyAnchor` record.
 pub(crate) const RECORD_BYTES: u64 = 64 + 17 * STRETCHES_MAX as u64;
 
-/// A period in which timestamps advanced at one rate. It lasts until the next one begins.
+/// A period in which timestamps advanced at a constant rate. It lasts until the next `Stretch` begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stretch {
     pub(crate) steady_us: u64,
     pub(crate) stamp: WallTime,
-    /// Timestamps were ahead of the wall clock, and advanced more slowly.
+    /// Whether timestamps were ahead of the wall clock, and therefore advanced at a quarter of the real rate.
     pub(crate) is_slow: bool,
 }
 
-/// Simultaneous readings of the clocks, and the latest stretches, oldest first.
+/// Simultaneous readings of the boot, timer, steady and wall clocks, and the latest `Stretch`es, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SteadyAnchor {
     pub(crate) boot_id: u64,

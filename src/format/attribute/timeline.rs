@@ -1,4 +1,4 @@
-//! The attribute that dates group commits for point-in-time restore.
+//! The attribute from which a point-in-time restore derives the wall time of each group commit.
 
 use super::attribute;
 use crate::types::{LogTime, WallTime};

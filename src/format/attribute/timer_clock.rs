@@ -1,11 +1,11 @@
-//! Relates the clock that timers run on to the clocks that survive a restart.
+//! The attribute that relates the timer clock to wall time and log time, so that it can resume after a restart.
 
 use super::Attribute;
 use crate::format::DecodeError;
 use crate::format::wire::FieldReader;
 use crate::types::{LogTime, WallTime};
 
-/// Simultaneous readings of three clocks.
+/// Simultaneous readings of the timer clock, the wall clock and log time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockAnchor {
     pub(crate) timer_us: u64,

@@ -1,10 +1,11 @@
-//! Encodes rows of one size by leaving out the byte columns that are the same in all of them.
+//! Compresses fixed-size rows by storing the first row, and then only the byte columns that vary between rows.
 //!
-//! Index rows are wide integers with a small range, and random ids. Decoding them needs no entropy tables.
+//! This suits index rows, which consist of wide integers with a small range and of random ids. Unlike zstd, it needs no
+//! entropy tables for decoding.
 
 use crate::format::wire::{FieldReader, put_varint};
 
-/// `rows` is a whole number of rows of 1 to 64 bytes.
+/// Appends the encoding of `rows`, which must be a whole number of rows of `width` bytes. `width` is 1 to 64.
 pub(super) fn encode(rows: &[u8], width: usize, out: &mut Vec<u8>) {
     let column = |at| rows.iter().skip(at).step_by(width);
     let varying = (0..width).filter(|at| column(*at).any(|byte| Some(byte) != rows.get(*at)));
@@ -18,7 +19,7 @@ pub(super) fn encode(rows: &[u8], width: usize, out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the decoded size.
+/// Decodes the rows into `out`. Returns their total size, or `None` if the input is invalid.
 pub(super) fn decode(bytes: &[u8], out: &mut [u8]) -> Option<usize> {
     let mut reader = FieldReader::new("columns", bytes);
     let width = reader.varint().ok().filter(|width| (1..=64).contains(width))? as usize;

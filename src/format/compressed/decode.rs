@@ -1,4 +1,4 @@
-//! Decodes the slices of a block that a read needs.
+//! Decodes the slices of a block of a compressed file, skipping those that a read does not need.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use zstd::zstd_safe::{DCtx, DDict};
 use super::{COLUMNS, CompressedHeader, SLICE_BYTES_MAX, VERBATIM, ZSTD, ZSTD_MAGIC, columns, derived};
 use crate::format::wire::FieldReader;
 
-/// What the slices of one file are decoded with.
+/// The data needed to decode the slices of one file: its zstd dictionary and the seed of its transaction id hashes.
 #[derive(Default)]
 pub(crate) struct Dictionary {
     prepared: Option<DDict<'static>>,
@@ -15,7 +15,7 @@ pub(crate) struct Dictionary {
 }
 
 impl Dictionary {
-    /// `None` if zstd rejects it.
+    /// Prepares a file's stored dictionary. Returns `None` if zstd rejects it.
     pub(crate) fn new(header: &CompressedHeader, bytes: &[u8]) -> Option<Dictionary> {
         let prepared = if bytes.is_empty() { None } else { Some(DDict::try_create(bytes)?) };
         Some(Dictionary { prepared, seed: header.seed() })
@@ -26,7 +26,7 @@ impl Dictionary {
     }
 }
 
-/// Working memory, which serves any file.
+/// The zstd context and buffers for decoding. One decoder can be reused for any file.
 pub(crate) struct Decoder {
     context: DCtx<'static>,
     frame: Vec<u8>,
@@ -38,8 +38,8 @@ impl Decoder {
         Decoder { context: DCtx::create(), frame: ZSTD_MAGIC.into(), scratch: vec![0; SLICE_BYTES_MAX] }
     }
 
-    /// Fills `out` with a block's original bytes after the first `skip`. Returns the number of bytes that it decoded
-    /// for this, or `None` if the slices are invalid.
+    /// Fills `out` with a block's original bytes, starting `skip` bytes into the block. Returns the number of bytes
+    /// that had to be decoded, or `None` if the slices are invalid.
     pub(crate) fn read(
         &mut self,
         dictionary: &Dictionary,

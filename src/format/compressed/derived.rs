@@ -1,7 +1,8 @@
-//! Removes the checksums and id hashes from the runs of a slice. They look random, but follow from the other bytes.
+//! Removes the checksums and transaction id hashes from the runs of a slice before compression. They are
+//! incompressible, but can be computed again from the other bytes.
 //!
-//! Each such field is combined by xor with the value that it should have, which normally leaves zeros. The structure is
-//! read only from bytes that do not change, so `restore` undoes `remove` for any input.
+//! Each such field is combined by XOR with its expected value, which normally leaves zeros. The layout of the runs is
+//! read only from bytes that this does not change, so `restore` reverses `remove` for any input, even a corrupt one.
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -12,7 +13,8 @@ use crate::format::uuid_text;
 use crate::format::wire::{FieldReader, crc_of};
 use crate::types::{Offset, PartitionId};
 
-/// `seed` is the low half of the log id.
+/// Replaces the checksums and hashes in `slice` with zeros if they are correct. `seed` is the low 64 bits of the log
+/// id.
 pub(super) fn remove(slice: &mut [u8], seed: u64) {
     toggle_runs(slice, seed, true);
 }
@@ -26,7 +28,8 @@ fn xor<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) -> Option<()
     Some(())
 }
 
-/// Stops at the first run or entry that is incomplete or has no payloads of its own.
+/// Applies the XOR to each run of a slice. `is_original` is true for `remove` and false for `restore`. It stops at the
+/// first run or entry that is incomplete, and at the first bare or packed run.
 fn toggle_runs(mut rest: &mut [u8], seed: u64, is_original: bool) -> Option<()> {
     if rest.starts_with(b"CbFr") {
         rest.split_off_mut(..FRAME_HEADER_BYTES)?;
@@ -44,7 +47,8 @@ fn toggle_runs(mut rest: &mut [u8], seed: u64, is_original: bool) -> Option<()> 
             let length = u32::from_le_bytes(*rest.first_chunk()?) as usize;
             let entry = rest.split_off_mut(..8 + length)?;
             let hash = id_hash(entry, seed)?.to_le_bytes();
-            // The checksum covers the original hash.
+            // The CRC-32 covers the original hash, so the hash is restored before it is computed, or removed
+            // afterwards.
             if !is_original {
                 xor(entry, 9, hash)?;
             }

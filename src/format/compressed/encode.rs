@@ -18,19 +18,21 @@ use crate::types::LogId;
 
 const LEVEL: i32 = 3;
 
-/// Maximum size of a sample for the dictionary.
+/// The maximum size of one sample for training the dictionary.
 const SAMPLE_BYTES: usize = 2048;
 
-/// What a slice holds, which decides its encoding.
+/// The kind of data in a slice, which determines its encoding.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shape {
+    /// Incompressible data, which is stored unchanged.
     Random,
+    /// Runs of messages, which are compressed with zstd.
     Messages,
-    /// Rows of this size.
+    /// Index rows of this size in bytes, which `columns` encodes.
     Rows(usize),
 }
 
-/// Up to `SLICE_BYTES_MAX` original bytes, and the zeros after them.
+/// A piece of the original file: up to `SLICE_BYTES_MAX` bytes, and the number of zeros that follow them.
 #[derive(Debug)]
 pub(crate) struct Slice {
     pub(crate) bytes: Bytes,
@@ -38,14 +40,14 @@ pub(crate) struct Slice {
     pub(crate) shape: Shape,
 }
 
-/// A quick estimate of what compression leaves of these bytes.
+/// Estimates the compressed size of these bytes, using a fast zstd level.
 pub(crate) fn compressed_size(bytes: &[u8]) -> usize {
     zstd::bulk::compress(bytes, 1).map_or(bytes.len(), |compressed| compressed.len())
 }
 
-/// Builds a dictionary from excerpts of a segment. It is empty if they hold too little.
+/// Trains a zstd dictionary on excerpts of a segment. The result is empty if they contain too little data.
 pub(crate) fn dictionary(log: LogId, excerpts: &[Bytes]) -> Vec<u8> {
-    // The samples should resemble slices, so they begin where runs do.
+    // The samples should resemble slices, so the excerpts are split at run headers.
     let begins_run = |bytes: &[u8]| bytes.starts_with(b"R") && RunHeader::decode(bytes).is_ok();
     let mut samples: Vec<Vec<u8>> = Vec::new();
     for mut rest in excerpts.iter().map(Bytes::as_ref) {
@@ -72,13 +74,13 @@ pub(crate) struct Encoder {
     compressor: Compressor<'static>,
     dictionary: Vec<u8>,
     verifier: (Decoder, Dictionary),
-    /// The start of the open block, its slices, and the end of their original bytes.
+    /// The start of the open block. `slices` holds its encoded slices, and `end` is their end in the original file.
     start: Bound,
     slices: Vec<u8>,
     end: u32,
     table: Vec<u8>,
     scratch: Vec<u8>,
-    /// The bytes after the header that the caller has not taken yet.
+    /// The encoded bytes that the caller has not taken yet. They follow the header in the file.
     pub(crate) output: Vec<u8>,
 }
 
@@ -87,7 +89,7 @@ fn too_large() -> io::Error {
 }
 
 impl Encoder {
-    /// `first` is the header block of the original file. The slices follow it.
+    /// Starts a compressed file. `first` is the header block of the original file; `push` adds the rest as slices.
     pub(crate) fn new(first: &[u8], original_bytes: u64, dictionary: Vec<u8>) -> io::Result<Encoder> {
         let original = first.split_first_chunk().filter(|(_, rest)| rest.iter().all(|byte| *byte == 0));
         let header = CompressedHeader {
@@ -163,7 +165,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Completes `output`, and returns the header that goes before it.
+    /// Appends the rest of the file to `output`, and returns the header, which the caller writes at position 0.
     pub(crate) fn finish(&mut self) -> io::Result<CompressedHeader> {
         if !self.slices.is_empty() {
             self.close_block()?;

@@ -1,8 +1,9 @@
 //! The compressed form of a sealed segment or index file (`docs/internals/FORMAT.md`).
 //!
-//! The original bytes are cut into slices that are decoded independently, and the slices are stored in checksummed
-//! blocks. A table maps positions in the original file to blocks. The header and the dictionary are stored twice and
-//! the table can be rebuilt, so a bad sector loses only the blocks in it.
+//! The original file is split into *slices* that can be decoded independently, so a read decompresses only the slices
+//! that it needs. Consecutive slices are stored in checksummed *blocks* of variable size, and a table maps positions in
+//! the original file to blocks. The header and the zstd dictionary are stored twice, and the table can be rebuilt from
+//! the blocks, so a bad sector loses only the blocks in it.
 
 mod columns;
 mod decode;
@@ -23,7 +24,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CbZs");
 const KIND: u8 = 6;
 const WHAT: &str = "compressed file header";
 
-/// Maximum decoded size of a slice, without the zeros after it.
+/// The maximum decoded size of a slice, not counting the zeros that follow it in the original file.
 pub(crate) const SLICE_BYTES_MAX: usize = 32 << 10;
 
 /// A block ends with the slice that brings it to this size.
@@ -32,22 +33,22 @@ const BLOCK_TARGET_BYTES: usize = 2 << 10;
 /// Maximum size of a block.
 pub(crate) const BLOCK_BYTES_MAX: usize = 2 * SLICE_BYTES_MAX;
 
-/// Checksum, size and the end of the block's original bytes.
+/// The size of a block's header: its checksum, its size, and the position in the original file at which it ends.
 const BLOCK_HEADER_BYTES: usize = 16;
 
 const DICTIONARY_BYTES_MAX: usize = 16 << 10;
 
-/// The part of the original header that is kept. The rest of it is zeros.
+/// The number of bytes of the original file's header block that are stored. The rest of that block must be zeros.
 const ORIGINAL_HEADER_BYTES: usize = 128;
 
 const VERBATIM: u64 = 0;
 const ZSTD: u64 = 1;
 const COLUMNS: u64 = 2;
 
-/// The start of every zstd frame, which is not stored.
+/// The magic number with which every zstd frame starts. It is omitted from stored slices.
 const ZSTD_MAGIC: [u8; 4] = zstd::zstd_safe::MAGICNUMBER.to_le_bytes();
 
-/// A checksummed range of the stored file.
+/// The location and checksum of the block table, or of one copy of the dictionary, in the compressed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Part {
     pub(crate) position: u64,
@@ -61,14 +62,14 @@ impl Part {
     }
 }
 
-/// The boundary between two blocks, as a position in each file.
+/// The boundary between two blocks, as a position in the original file and in the compressed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bound {
     pub(crate) original: u32,
     pub(crate) stored: u32,
 }
 
-/// The first and the last 4096 bytes of a compressed file.
+/// The header of a compressed file. It is stored in both the first and the last 4096 bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CompressedHeader {
     pub(crate) original_bytes: u32,
@@ -81,7 +82,7 @@ pub(crate) struct CompressedHeader {
 }
 
 impl CompressedHeader {
-    /// Whether a file that starts with these bytes is an uncompressed log file.
+    /// Returns whether `first` starts with the magic number of a file that is not compressed.
     pub(crate) fn is_uncompressed(first: &[u8]) -> bool {
         [b"CbSg", b"CbIx", b"CbCu", b"CbCk", b"CbSb"].iter().any(|magic| first.starts_with(*magic))
     }
@@ -124,7 +125,7 @@ impl CompressedHeader {
         Ok(header)
     }
 
-    /// The low half of the log id, from the original header.
+    /// Returns the seed of transaction id hashes: the low 64 bits of the log id in the original header.
     fn seed(&self) -> u64 {
         self.original.as_chunks().0.get(2).map_or(0, |half| u64::from_le_bytes(*half))
     }
@@ -138,7 +139,7 @@ impl CompressedHeader {
         Part { position: self.table_position.into(), bytes: self.blocks as usize * 8, hash: self.table_hash }
     }
 
-    /// Both copies of the dictionary. They never share a sector.
+    /// Returns the locations of the two copies of the dictionary, which never share a sector.
     pub(crate) fn dictionaries(&self) -> [Part; 2] {
         let (table, block) = (self.table(), BLOCK_BYTES as u64);
         let (bytes, hash) = (self.dictionary_bytes as usize, self.dictionary_hash);
@@ -154,7 +155,8 @@ impl CompressedHeader {
         copy.position + (copy.bytes.next_multiple_of(BLOCK_BYTES) + BLOCK_BYTES) as u64
     }
 
-    /// The start of the first block and the end of every block, if the table is valid.
+    /// Decodes the block table into the start of the first block and the end of every block. Returns `None` if the
+    /// table is corrupt.
     pub(crate) fn bounds(&self, table: &[u8]) -> Option<Vec<Bound>> {
         let mut reader = self.table().matches(table).then(|| FieldReader::new("block table", table))?;
         let mut bounds = Vec::with_capacity(table.len() / 8 + 1);
@@ -173,7 +175,8 @@ impl CompressedHeader {
             && end.original <= self.original_bytes
     }
 
-    /// The end and the slices of the block with which `bytes` starts, if it is valid at this place.
+    /// Verifies the block at the start of `bytes`, which was read at `start`. Returns its end and its encoded slices,
+    /// or `None` if it is corrupt or misplaced.
     pub(crate) fn block<'a>(&self, start: Bound, bytes: &'a [u8]) -> Option<(Bound, &'a [u8])> {
         let mut reader = FieldReader::new("block", bytes);
         let (hash, size, original) = (reader.u64().ok()?, reader.u32().ok()?, reader.u32().ok()?);
@@ -183,7 +186,8 @@ impl CompressedHeader {
         is_valid.then_some((end, block.get(BLOCK_HEADER_BYTES..)?))
     }
 
-    /// The original header names the log, the segment and the kind of file.
+    /// Returns a block's checksum. It depends on the block's position and on the original header, which names the log,
+    /// the segment and the kind of file, so a misplaced block fails its check.
     fn block_hash(&self, start: Bound, bytes: &[u8]) -> u64 {
         xxh3_64_with_seed(&self.original, start.original.into()) ^ xxh3_64(bytes)
     }

@@ -1,6 +1,4 @@
-//! Building an index file.
-//!
-//! Memory: the rows; the file itself is handed out page by page.
+//! Builds the index file of a segment. All rows are collected in memory, and the file is then written page by page.
 
 use super::{
     FILTER_BLOCK_BYTES, Filter, IdRow, IndexInfo, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow,
@@ -11,7 +9,7 @@ use crate::format::run::Packing;
 use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
 
-/// Collects runs in commit order and writes the file.
+/// Collects the runs of a segment in commit order, and encodes their index file.
 #[derive(Debug)]
 pub struct Builder {
     log: LogId,
@@ -21,27 +19,28 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// A builder for the index of a segment.
+    /// Starts an empty index for a segment.
     #[must_use]
     pub fn new(log: LogId, segment: FileNumber) -> Builder {
         Builder { log, segment, runs: Vec::new(), ids: Vec::new() }
     }
 
-    /// Allocates for this many runs and messages.
+    /// Reserves memory for this many runs and messages.
     pub(crate) fn reserve(&mut self, runs: usize, messages: usize) {
         self.runs.reserve_exact(runs);
         self.ids.reserve_exact(messages);
     }
 
-    /// Adds the next run of the segment with the ids of its messages; `first_id` is filled in.
+    /// Adds the next run of the segment with the ids of its messages. The builder overwrites `run.first_id`.
     pub fn push_run(&mut self, run: RunRow, ids: &[(IdHash, MessageId)]) {
         let row = number(self.runs.len());
         self.runs.push(RunRow { first_id: number(self.ids.len()), ..run });
         self.ids.extend(ids.iter().map(|(hash, id)| IdRow { hash: *hash, id: *id, run: row }));
     }
 
-    /// Adds a placeholder run for each message of these spans that no run holds, so that its partition has no gap. A
-    /// placeholder points at the first frame header, where no run can be, so reading it reports corruption.
+    /// Adds a placeholder run for each message of these spans that is in none of the added runs, so that its partition
+    /// has no gap. A placeholder points at the segment's first frame header instead of a run, so reading it reports
+    /// corruption.
     pub(crate) fn fill_gaps(&mut self, spans: &[SpanRow]) {
         let known = self.runs.iter().filter(|run| !run.bare);
         let known: SortedMap<_, _> = known
@@ -61,7 +60,7 @@ impl Builder {
                 packing: Packing::from_kib(0),
             };
             while run.base < span.end {
-                // Retention can begin a span in the middle of a run.
+                // After retention has deleted a run's first messages, a span can start in the middle of that run.
                 let before = known.range((run.partition, Offset(0))..=(run.partition, run.base)).next_back();
                 if let Some((_, &(end, created))) = before.filter(|(_, (end, _))| *end > run.base) {
                     (run.base, run.created) = (end, created);
@@ -86,10 +85,10 @@ impl Builder {
         }
     }
 
-    /// Writes the file: the header block and every page, in order.
+    /// Passes the header block and then every page to `write`, in file order. Returns the header.
     ///
     /// # Errors
-    /// What `write` said.
+    /// `write` fails.
     pub fn finish<E>(self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<IndexInfo, E> {
         let (order, new_rows) = self.order();
         let sorted = || order.iter().filter_map(|row| self.runs.get(*row as usize).copied());
@@ -121,12 +120,12 @@ impl Builder {
         Ok(info)
     }
 
-    /// The rows of the runs by partition and offset, and the position of each row in that order. The runs themselves are not
-    /// moved, because with single pushes they are half of the builder's memory.
+    /// Sorts the runs by partition and offset. Returns their indexes in sorted order, and the inverse permutation. The
+    /// runs are not copied, because with one message per run they take half of the builder's memory.
     fn order(&self) -> (Vec<u32>, Vec<u32>) {
         let mut keys: Vec<(u64, u32)> = self.runs.iter().map(|run| run.partition.0).zip(0..).collect();
         keys.sort_by_key(|(partition, _)| *partition);
-        // Within a partition only compaction leaves runs out of order.
+        // A partition's runs are already in offset order, unless compaction has moved older messages into the segment.
         for rows in keys.chunk_by_mut(|one, other| one.0 == other.0) {
             rows.sort_by_key(|(_, row)| self.runs.get(*row as usize).map(|run| (run.base, run.position)));
         }
@@ -138,6 +137,7 @@ impl Builder {
     }
 }
 
+/// Merges runs, sorted by partition and offset, into spans.
 fn spans(runs: impl Iterator<Item = RunRow>) -> Vec<SpanRow> {
     let mut spans: Vec<SpanRow> = Vec::new();
     for (row, run) in (0..).zip(runs) {
@@ -166,9 +166,10 @@ fn spans(runs: impl Iterator<Item = RunRow>) -> Vec<SpanRow> {
 }
 
 fn number(rows: usize) -> u32 {
-    u32::try_from(rows).unwrap_or_else(|_| unreachable!("a segment is below 4 GiB, and a message has bytes"))
+    u32::try_from(rows).unwrap_or_else(|_| unreachable!("a segment under 4 GiB has fewer than 2^32 rows"))
 }
 
+/// Encodes the sections of an index as numbered, checksummed pages.
 struct PageWriter<'a, W> {
     info: IndexInfo,
     number: u32,
@@ -195,7 +196,8 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PageWriter<'_, W> {
         Ok(())
     }
 
-    /// Puts each row into the page of its key, or the next one with room, around the end.
+    /// Writes a hash table. A row goes to the page that its key selects or, if that is full, to the next page with
+    /// space, wrapping around after the last page.
     fn table<R: Row + Copy>(
         &mut self,
         section: Section,

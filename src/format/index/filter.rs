@@ -1,15 +1,14 @@
-//! Filters: which segments cannot hold an id, without asking their index files.
+//! A Bloom filter that rules out segments in the search for a transaction id, without reading their index files.
 //!
-//! A blocked Bloom filter: all bits of a key are in one cache line, so that asking costs one access to memory.
-//!
-//! Invariant: a key that was inserted is never denied.
+//! The filter is divided into blocks of one cache line. All bits of a key are in the same block, so a lookup costs one
+//! memory access. A lookup can report a key that was never inserted, but never misses one that was.
 
 use super::{FILTER_BLOCK_BYTES, filter_blocks, place_of};
 
-/// Bits of a key. With twelve bits of room a key about one in two hundred others passes.
+/// The number of bits that a key sets. With 12 bits of filter per key, about 1 lookup in 200 is a false positive.
 const BITS: u32 = 6;
 
-/// One filter.
+/// A blocked Bloom filter of 64-bit keys.
 #[derive(Debug)]
 pub struct Filter {
     /// Padding up to the first cache line boundary, then the blocks.
@@ -25,20 +24,20 @@ impl Clone for Filter {
 }
 
 impl Filter {
-    /// An empty filter with room for so many messages.
+    /// Creates an empty filter that is sized for this many messages.
     #[must_use]
     pub fn for_messages(messages: u32) -> Filter {
         Filter::aligned(filter_blocks(messages), &[])
     }
 
-    /// A filter from its bytes: whole blocks, at least one.
+    /// Creates a filter from its stored bytes. Returns `None` unless they are one or more whole blocks.
     #[must_use]
     pub fn from_bytes(bits: Vec<u8>) -> Option<Filter> {
         let blocks = u32::try_from(bits.len() / FILTER_BLOCK_BYTES).ok()?;
         (blocks > 0 && bits.len().is_multiple_of(FILTER_BLOCK_BYTES)).then(|| Filter::aligned(blocks, &bits))
     }
 
-    /// A filter that starts with `content`, placed so that no block spans two cache lines.
+    /// Creates a filter whose bytes start with `content`, aligned in memory so that no block spans two cache lines.
     fn aligned(blocks: u32, content: &[u8]) -> Filter {
         let bytes = blocks as usize * FILTER_BLOCK_BYTES;
         let mut bits: Vec<u8> = Vec::with_capacity(bytes + FILTER_BLOCK_BYTES);
@@ -49,18 +48,18 @@ impl Filter {
         Filter { bits, padding, blocks }
     }
 
-    /// Its bytes.
+    /// Returns the blocks as they are stored in a file.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         self.bits.get(self.padding..).unwrap_or_default()
     }
 
-    /// A byte in the cache line of a key.
+    /// Returns the first byte of a key's block. Reading it loads the block into the CPU cache ahead of a lookup.
     pub(crate) fn line(&self, key: u64) -> Option<&u8> {
         self.bits.get(self.block(key))
     }
 
-    /// The byte at which a key's block begins.
+    /// Returns the position in `bits` of a key's block.
     fn block(&self, key: u64) -> usize {
         self.padding + place_of(key, self.blocks) as usize * FILTER_BLOCK_BYTES
     }
@@ -75,10 +74,10 @@ impl Filter {
         }
     }
 
-    /// Whether a key may have been added.
+    /// Returns false if the key was certainly not inserted.
     ///
-    /// All bits are looked at, whatever the first ones say: a branch on each would have the processor wait for the memory of
-    /// one filter before it asks the next.
+    /// All bits are tested without an early exit. A branch on each bit would make the CPU wait for one filter's memory
+    /// before it could start to load the next filter.
     #[must_use]
     pub fn may_hold(&self, key: u64) -> bool {
         let block = self.bits.get(self.block(key)..).and_then(<[u8]>::first_chunk::<FILTER_BLOCK_BYTES>);
@@ -89,8 +88,8 @@ impl Filter {
     }
 }
 
-/// A key's bits in its block. Nine bits choose one of 512, from the low half of the key, which has no part in the choice of the
-/// block.
+/// Returns the positions of a key's bits within its 512-bit block. They are derived from the low 32 bits of the key,
+/// because the high 32 bits select the block.
 fn bits(key: u64) -> impl Iterator<Item = usize> {
     let mixed = (key & 0xFFFF_FFFF).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (0..BITS).map(move |index| (mixed >> (9 * index + 1)) as usize & 511)

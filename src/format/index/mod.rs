@@ -1,11 +1,23 @@
-//! The index file of a sealed segment: a header block, then pages, each with a checksum of its own.
+//! The index file of a sealed segment, which finds messages by offset and by transaction id.
 //!
-//! Sections, in this order: runs sorted by partition and offset; spans, a table by partition; messages in commit order;
-//! slots, a table by transaction id that names messages; filter bits. Rows never straddle pages. A table's rows stand in
-//! the page that their key hashes to, or in the next one that has room.
+//! The file is a header block followed by 4096-byte pages of fixed-size rows. No row crosses a page boundary. The pages
+//! form five sections:
 //!
-//! Invariants: nothing is read without its page's checksum, which is bound to log, segment and page number, so that a
-//! page of another place never passes; no count is believed before it was held against the file's size.
+//! | section | contents |
+//! |---|---|
+//! | runs | a [`RunRow`] for each run, sorted by partition and offset |
+//! | spans | a hash table from a partition to its [`SpanRow`]s, each of which names a range of run rows |
+//! | messages | an [`IdRow`] for each message, in segment order |
+//! | slots | a hash table of [`SlotRow`]s, from a partition and transaction id to a message row |
+//! | filter | a Bloom [`Filter`] of the keys of the slots |
+//!
+//! In a hash table, a row is stored in the page that its key selects or, if that is full, in the next page with space.
+//! A search by transaction id goes from the slot to the message row and then to its run row. The message's offset is
+//! the run's first offset plus the distance between the message row and the run's first message row.
+//!
+//! Each page has a checksum that also depends on the log, segment and page number, so a misplaced page fails its check.
+//! The counts in the header are validated against the size of the file. The index is derived from the segment, and is
+//! rebuilt if it is missing or corrupt.
 
 mod build;
 mod filter;
@@ -20,66 +32,66 @@ use super::wire::{FieldReader, FieldWriter, HeaderPrefix, store_header_crc};
 use super::{BLOCK_BYTES, DecodeError, LAYOUT_VERSION};
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, WallTime};
 
-/// First four bytes of an index file: `CbIx`.
+/// The first four bytes of an index file.
 const MAGIC: u32 = u32::from_le_bytes(*b"CbIx");
 const KIND: u8 = 5;
 const WHAT: &str = "index header";
 const PAGE_WHAT: &str = "index page";
 
-/// Bytes of rows in a page; its checksum follows them.
+/// The space for rows in a page. The remaining 8 bytes are the page's checksum.
 pub const PAGE_ROW_BYTES: usize = BLOCK_BYTES - 8;
 
-/// Bytes of a block of filter bits: one cache line.
+/// The size of a block of the Bloom filter, which is one CPU cache line.
 pub const FILTER_BLOCK_BYTES: usize = 64;
 
-/// One run of the segment.
+/// The location and metadata of one run in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunRow {
-    /// The partition.
+    /// The partition that the run belongs to.
     pub partition: PartitionId,
-    /// Offset of its first message.
+    /// The offset of the run's first message.
     pub base: Offset,
-    /// Messages, at least 1.
+    /// The number of messages, at least 1.
     pub count: u32,
-    /// Bytes of its entries.
+    /// The size of the run after its header.
     pub bytes: u32,
-    /// Wall time of the append.
+    /// The wall time at which the run was appended.
     pub created: WallTime,
-    /// Log time of the append.
+    /// The log time at which the run was appended.
     pub logged: LogTime,
-    /// Byte of its header in the segment.
+    /// The byte position of the run's header in the segment.
     pub position: u32,
-    /// Row of its first message.
+    /// The row number of the run's first message in the messages section.
     pub first_id: u32,
-    /// It has hashes only, no payloads.
+    /// Whether the run holds only the ids of its messages, without payloads.
     pub bare: bool,
-    /// How its messages are written.
+    /// Whether the messages are compressed, and their decompressed size.
     pub packing: Packing,
 }
 
-/// Consecutive messages of one partition.
+/// A span: runs of one partition in the segment whose offsets are consecutive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanRow {
-    /// The partition.
+    /// The partition that the span belongs to.
     pub partition: PartitionId,
-    /// First offset.
+    /// The offset of the first message.
     pub base: Offset,
-    /// Offset behind the last.
+    /// The offset after the last message.
     pub end: Offset,
-    /// Row of its first run.
+    /// The row number of the span's first run in the runs section.
     pub first_run: u32,
-    /// Runs.
+    /// The number of runs, which are in consecutive rows.
     pub runs: u32,
-    /// Wall time of the first message.
+    /// The wall time at which the first message was appended.
     pub first_created: WallTime,
-    /// Log time of the last message.
+    /// The log time at which the last message was appended.
     pub last_logged: LogTime,
-    /// It has hashes only, no payloads.
+    /// Whether the runs hold only the ids of their messages, without payloads.
     pub bare: bool,
 }
 
 impl SpanRow {
-    /// Messages whose runs are unknown, with the times of the first and the last one.
+    /// Builds a span for messages whose runs are unknown, from the times of the first and the last message.
     pub(crate) fn placeholder(
         partition: PartitionId,
         offsets: std::ops::Range<Offset>,
@@ -90,44 +102,44 @@ impl SpanRow {
     }
 }
 
-/// One message.
+/// The ids of one message in the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdRow {
-    /// Hash of its transaction id.
+    /// The hash of the message's transaction id.
     pub hash: IdHash,
-    /// Its id.
+    /// The message id.
     pub id: MessageId,
-    /// Row of its run.
+    /// The row number of the message's run in the runs section.
     pub run: u32,
 }
 
-/// A place in the table of transaction ids.
+/// A slot of the hash table that finds a message by partition and transaction id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRow {
-    /// High half of the message's key.
+    /// The low 32 bits of the message's [`id_key`]. They rule out most other messages without reading their rows.
     pub print: u32,
-    /// Row of the message.
+    /// The row number of the message in the messages section.
     pub message: u32,
 }
 
-/// A row of fixed size. All zeros is no row.
+/// A fixed-size row of an index page. An encoded row is never all zeros, because zeros mark unused space.
 pub trait Row: Sized {
-    /// Bytes of a row.
+    /// The size of an encoded row.
     const BYTES: usize;
-    /// Rows of a page.
+    /// The maximum number of rows in a page.
     const PER_PAGE: usize = PAGE_ROW_BYTES / Self::BYTES;
 
     /// Writes the row into exactly `BYTES` bytes.
     fn encode(&self, out: &mut [u8]);
 
-    /// Reads a row; `None` where there is none.
+    /// Decodes a row, or returns `None` for unused space.
     ///
     /// # Errors
-    /// No writer writes this.
+    /// The input is too short or a field is invalid.
     fn decode(bytes: &[u8]) -> Result<Option<Self>, DecodeError>;
 }
 
-/// Flags of runs and spans. `THERE` tells a row from zeros.
+/// Flag that is set in every run row and span row, to distinguish it from unused space.
 const PRESENT: u16 = 1;
 const BARE: u16 = 2;
 
@@ -135,7 +147,7 @@ fn flags(bare: bool) -> [u8; 2] {
     (PRESENT | if bare { BARE } else { 0 }).to_le_bytes()
 }
 
-/// Whether a row is there, and is bare.
+/// Reads the flags of a run row or span row. Returns whether the row is bare, or `None` for unused space.
 fn read_flags(reader: &mut FieldReader<'_>) -> Result<Option<bool>, DecodeError> {
     match reader.u16()? {
         0 => Ok(None),
@@ -146,7 +158,8 @@ fn read_flags(reader: &mut FieldReader<'_>) -> Result<Option<bool>, DecodeError>
 }
 
 impl RunRow {
-    /// Partition and offset of an encoded row, for searching without decoding it. `None` for an empty cell.
+    /// Returns the partition and first offset of an encoded row, for searching without decoding it, or `None` for
+    /// unused space.
     pub(crate) fn sort_key(cell: &[u8; RunRow::BYTES]) -> Option<(u64, u64)> {
         let number = |at: usize| Some(u64::from_le_bytes(*cell.get(at..)?.first_chunk()?));
         number(4).zip(number(12)).filter(|_| !cell.starts_with(&[0, 0]))
@@ -269,7 +282,7 @@ impl Row for SlotRow {
     }
 }
 
-/// What one message is filed under: a mix of its partition and its id's hash.
+/// Returns a message's key in the slots section and in the filter: a hash of its partition and transaction id hash.
 #[must_use]
 pub fn id_key(partition: PartitionId, hash: IdHash) -> u64 {
     let mut bytes = [0; 24];
@@ -279,66 +292,66 @@ pub fn id_key(partition: PartitionId, hash: IdHash) -> u64 {
     xxh3_64(&bytes)
 }
 
-/// What a span is filed under.
+/// Returns the key of a partition's rows in the spans section.
 #[must_use]
 pub fn span_key(partition: PartitionId) -> u64 {
     xxh3_64(&partition.0.to_le_bytes())
 }
 
-/// The half of a key that a slot keeps. The other half chooses the page.
+/// Returns the low 32 bits of a key, which a slot stores as a fingerprint. The high 32 bits select the page.
 #[must_use]
 pub fn print_of(key: u64) -> u32 {
     (key & u64::from(u32::MAX)) as u32
 }
 
-/// Which of `of` pages, blocks or other places a key belongs to: by its high half.
+/// Maps a key to a page or block number below `of`, using the key's high 32 bits.
 #[must_use]
 pub fn place_of(key: u64, of: u32) -> u32 {
     (((key >> 32) * u64::from(of)) >> 32) as u32
 }
 
-/// What an index file says about itself.
+/// The header of an index file. The size and position of every section follow from its counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexInfo {
-    /// The log.
+    /// The id of the log that the segment belongs to.
     pub log: LogId,
-    /// The segment.
+    /// The number of the indexed segment.
     pub segment: FileNumber,
-    /// Runs.
+    /// The number of runs in the segment.
     pub runs: u32,
-    /// Spans.
+    /// The number of spans in the segment.
     pub spans: u32,
-    /// Messages, those of bare runs included.
+    /// The number of messages, including those in bare runs.
     pub messages: u32,
-    /// Messages of bare runs.
+    /// The number of messages in bare runs, which have no payloads.
     pub bare: u32,
-    /// Bytes of entries, bare runs excepted.
+    /// The total size of the runs that are not bare, without their headers.
     pub entry_bytes: u64,
-    /// Log time of the newest append.
+    /// The log time of the latest append to the segment.
     pub last_logged: LogTime,
 }
 
-/// A section of the file.
+/// A section of an index file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Section {
-    /// `RunRow`s.
+    /// The [`RunRow`]s, sorted by partition and offset.
     Runs,
-    /// `SpanRow`s.
+    /// The hash table of [`SpanRow`]s, by partition.
     Spans,
-    /// `IdRow`s.
+    /// The [`IdRow`]s, in segment order.
     Messages,
-    /// `SlotRow`s.
+    /// The hash table of [`SlotRow`]s, by partition and transaction id.
     Slots,
-    /// Filter bits.
+    /// The bits of the Bloom filter.
     Filter,
 }
 
 impl IndexInfo {
-    /// Pages of a section: it follows from the counts.
+    /// Returns the number of pages in a section.
     #[must_use]
     pub fn pages(&self, section: Section) -> u32 {
         let packed = |rows: u32, per_page: usize| rows.div_ceil(per_page as u32);
-        // A table is three quarters full, so that few rows stand in another page than their own.
+        // A hash table is filled to three quarters, so that few rows overflow into the next page.
         let table = |rows: u32, per_page: usize| rows.div_ceil((per_page * 3 / 4) as u32).max(1);
         match section {
             Section::Runs => packed(self.runs, RunRow::PER_PAGE),
@@ -349,27 +362,27 @@ impl IndexInfo {
         }
     }
 
-    /// Blocks of filter bits: about twelve bits a message.
+    /// Returns the number of blocks in the Bloom filter, which has about 12 bits per message.
     #[must_use]
     pub fn filter_blocks(&self) -> u32 {
         filter_blocks(self.messages)
     }
 
-    /// Page in which a section begins.
+    /// Returns the number of a section's first page. Pages are counted from 0, after the header block.
     #[must_use]
     pub fn first_page(&self, section: Section) -> u32 {
         let order = [Section::Runs, Section::Spans, Section::Messages, Section::Slots, Section::Filter];
         order.iter().take_while(|other| **other != section).map(|other| self.pages(*other)).sum()
     }
 
-    /// Bytes of the whole file.
+    /// Returns the size of the index file.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         let pages = self.first_page(Section::Filter) + self.pages(Section::Filter);
         (u64::from(pages) + 1) * BLOCK_BYTES as u64
     }
 
-    /// The header block.
+    /// Encodes the header as the first block of the file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK_BYTES];
@@ -389,10 +402,11 @@ impl IndexInfo {
         block
     }
 
-    /// Reads the header block of the index of a segment of a log; `file_bytes` is the length of the file.
+    /// Decodes the header of an index file that must belong to this log and segment and be `file_bytes` long.
     ///
     /// # Errors
-    /// It is short, damaged, of a newer version, of another log, segment or length, or holds what no writer writes.
+    /// The header is truncated or corrupt, has a newer version or an invalid field, or states another log, segment or
+    /// file size.
     pub fn decode(
         bytes: &[u8],
         log: LogId,
@@ -415,7 +429,7 @@ impl IndexInfo {
         }
         let (entry_bytes, last_logged) = (reader.u64()?, LogTime(reader.u64()?));
         let info = IndexInfo { log, segment, runs, spans, messages, bare, entry_bytes, last_logged };
-        // Counts that no file of this length has room for are not even multiplied.
+        // Reject counts that cannot fit in the file before computing sizes from them. A row has at least 8 bytes.
         let count_max = file_bytes / 8;
         for (field, count) in [("runs", runs), ("spans", spans), ("messages", messages)] {
             if u64::from(count) > count_max {
@@ -431,14 +445,14 @@ impl IndexInfo {
     }
 }
 
-/// Blocks of filter bits for so many messages.
+/// Returns the number of Bloom filter blocks for this many messages, at 12 bits per message.
 #[must_use]
 pub fn filter_blocks(messages: u32) -> u32 {
     let bits = u64::from(messages) * 12;
     u32::try_from(bits.div_ceil(8 * FILTER_BLOCK_BYTES as u64)).unwrap_or(u32::MAX).max(1)
 }
 
-/// Checksum of a page's rows.
+/// Returns the checksum of a page's rows. Its seed depends on the log, the segment and the page number.
 fn page_hash(info: &IndexInfo, page: u32, rows: &[u8]) -> u64 {
     let mut place = [0; 28];
     let mut writer = FieldWriter::new(&mut place);
@@ -448,17 +462,17 @@ fn page_hash(info: &IndexInfo, page: u32, rows: &[u8]) -> u64 {
     xxh3_64_with_seed(rows, xxh3_64(&place))
 }
 
-/// Puts a page's checksum behind its rows. `page` is `BLOCK_BYTES` long.
+/// Writes a page's checksum after its rows. `page` is `BLOCK_BYTES` long.
 fn store_page_hash(info: &IndexInfo, number: u32, page: &mut [u8]) {
     let Some((rows, sum)) = page.split_at_mut_checked(PAGE_ROW_BYTES) else { return };
     let hash = page_hash(info, number, rows);
     FieldWriter::new(sum).put(hash.to_le_bytes());
 }
 
-/// The rows of a page, if its checksum is right.
+/// Verifies the page with this number, and returns the bytes of its rows.
 ///
 /// # Errors
-/// It is damaged, or not this page.
+/// The page is truncated or corrupt, or belongs to another position or file.
 pub fn open_page<'a>(info: &IndexInfo, number: u32, page: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let short = DecodeError::Short { what: PAGE_WHAT, need: BLOCK_BYTES, got: page.len() };
     let (rows, sum) = page.split_at_checked(PAGE_ROW_BYTES).ok_or(short)?;

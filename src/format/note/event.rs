@@ -44,12 +44,12 @@ enum_table! {
 
     #[cfg(test)]
     pub(super) const ALL;
-    /// The name of each kind, on disk and on the wire.
+    /// Returns the name of this kind of event, both on disk and in the API.
     pub(crate) fn name(self) -> &'static str;
     fn from_name(&str) -> Option<Self>;
 }
 
-/// One event. A field that does not apply is empty or 0.
+/// One event in the history of an operation. A field that does not apply is empty or 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Event {
     pub(crate) kind: EventKind,
@@ -60,10 +60,10 @@ pub(crate) struct Event {
     pub(crate) attempt: SmolStr,
     /// A result id, or the reference of a handoff.
     pub(crate) result: SmolStr,
-    /// The source that the client named.
+    /// The external system that the client named as the source of the result.
     pub(crate) source: SmolStr,
     pub(crate) reason: SmolStr,
-    /// The name that the client gave.
+    /// The person or system that made the decision, as the client named it.
     pub(crate) by: SmolStr,
     /// The authenticated subject of the request.
     pub(crate) subject: SmolStr,
@@ -77,13 +77,13 @@ impl Event {
         Event { kind, at, ..Event::default() }
     }
 
-    /// An event that reports this evidence.
+    /// Creates an event with the result, source and times of this evidence.
     pub(crate) fn reporting(kind: EventKind, evidence: &Evidence) -> Event {
         let Evidence { result, source, observed, recorded } = evidence.clone();
         Event { result, source, observed, ..Event::new(kind, recorded) }
     }
 
-    /// Adds who decided, and why.
+    /// Sets who made the decision that the event records, and why.
     pub(crate) fn decided(self, by: &str, reason: &str) -> Event {
         Event { by: by.into(), reason: reason.into(), ..self }
     }
@@ -107,7 +107,7 @@ impl Event {
 /// A list of events, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Events {
-    /// The number of events that were dropped to limit its size.
+    /// The number of events that were dropped to limit the size of the list.
     pub(crate) omitted: u64,
     pub(crate) list: Vec<Event>,
 }
@@ -119,7 +119,7 @@ impl Events {
     }
 }
 
-/// Removes the text up to the next `end`, and `end` itself.
+/// Returns the text before the next `end`, and advances `rest` past that character.
 fn take<'a>(rest: &mut &'a str, end: char) -> Option<&'a str> {
     let (word, after) = rest.split_once(end)?;
     *rest = after;

@@ -1,7 +1,8 @@
-//! Notes: typed facts that the broker keeps with an operation.
+//! Notes: typed facts that the broker stores with a ledger operation. [`ledger`](super::ledger) defines the terms.
 //!
-//! `Operation` is a released type that cannot gain fields, so a note is carried as an entry of `Operation::anomalies` whose source
-//! begins with NUL. It commits, checkpoints and is archived with its operation. Only this module knows that encoding.
+//! `Operation` is a released type that cannot gain fields, so a note is stored as an element of `Operation::anomalies`
+//! whose source begins with NUL. A note is thus committed, checkpointed and archived with its operation. Only this
+//! module knows that encoding.
 
 mod event;
 #[cfg(test)]
@@ -15,71 +16,83 @@ pub(crate) use self::event::{Event, EventKind, Events};
 use super::ledger::{Delivery, Evidence, Operation, Place, Settlement};
 use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
 
-/// A `completed` ack arrived without evidence. The end of this lease makes the effect indeterminate.
+/// A `completed` ack arrived without evidence under this lease. When the lease ends, the outcome becomes unknown.
 pub(crate) const UNPROVEN_ACK: Note<LeaseId> = Note::new("\0unproven_ack");
 /// Digests of the applied requests that allowed another attempt, newest first.
 pub(crate) const DECISIONS: Note<Vec<u64>> = Note::new("\0decisions");
-/// The terminal policy ended the operation, and the broker routes its messages without waiting for a worker.
+/// The contract's rule for repeated failures terminated the operation. The broker moves its messages to the dead
+/// letters or the review queue without waiting for a worker.
 pub(crate) const EXHAUSTED: Note<()> = Note::new("\0exhausted");
 /// The effect is indeterminate only because a restore lost part of the log.
 pub(crate) const RESTORED: Note<()> = Note::new("\0restored");
-/// The delivery that the statement credits with the acknowledgement.
+/// The delivery that the operation's evidence statement reports as the acknowledged one.
 pub(crate) const ACKNOWLEDGED: Note<Delivery> = Note::new("\0acknowledged");
 /// The latest delivery of a message that had already been acknowledged.
 pub(crate) const REDELIVERED: Note<Delivery> = Note::new("\0redelivered");
-/// The history, once it can no longer be derived from the operation's fields.
+/// The operation's list of events. It is stored only when it can no longer be derived from the operation's fields.
 pub(crate) const HISTORY: Note<Events> = Note::new("\0history");
-/// The authenticated subject of the steps in a derived history.
+/// The authenticated subject that took the operation's steps. It is stored while there is no `HISTORY` note.
 pub(crate) const WORKER: Note<SmolStr> = Note::new("\0worker");
-/// The first `completed` ack, if the settlement time does not tell when it arrived.
+/// The time of this note is when the first `completed` ack arrived. It is stored if the settlement time does not show
+/// that.
 pub(crate) const ACK_ATTEMPT: Note<()> = Note::new("\0ack_attempt");
 /// The schema version of the first message that had one.
 pub(crate) const SCHEMA_VERSION: Note<SmolStr> = Note::new("\0schema_version");
-/// The queue and creation time of the contract version that the operation cites, once another group has taken it over.
+/// The queue and creation time that identify the operation's contract version, after another consumer group has taken
+/// the operation over.
 pub(crate) const CITED_VERSION: Note<Vec<u64>> = Note::new("\0cited_version");
-/// The latest heartbeat.
+/// The latest progress report from the operation's owner.
 pub(crate) const HEARTBEAT: Note<Heartbeat> = Note::new("\0heartbeat");
-/// Evidence of compensation, oldest first.
+/// Evidence of actions that compensated for the effect, such as a refund, oldest first.
 pub(crate) const COMPENSATIONS: Note<Events> = Note::new("\0compensations");
-/// On a conflicting operation: the operation that used its key first.
+/// The id of the operation that used this conflicting operation's key first.
 pub(crate) const CONFLICTS_WITH: Note<OperationId> = Note::new("\0conflicts_with");
 
 /// The format version that introduced the notes below, and the event `postponed`.
 pub(crate) const WORKFLOW_FORMAT: u16 = 4;
-/// A local commit is required. The value is the number of its failures.
+/// The worker must report a commit in its own database before it can ack. The value counts the failures of that commit.
 pub(crate) const COMMIT_REQUIRED: Note<[u64; 1]> = Note::new("\0commit_required");
-/// The local commit. It has an event only if there is a name, reason or subject to keep.
+/// The worker has reported the commit in its own database. The value has an event only if the report had a name, reason
+/// or subject.
 pub(crate) const LOCAL_COMMIT: Note<Events> = Note::new("\0local_commit");
-/// An attempt with a longer window than the contract's: its number, and the seconds.
+/// An attempt has more time to call the provider than the contract gives. The value is the attempt's number and that
+/// time in seconds.
 pub(crate) const ATTEMPT_WINDOW: Note<[u64; 2]> = Note::new("\0attempt_window");
-/// The latest run that was denied without an attempt: its fence, and the number of attempts.
+/// An owner reported, without an open attempt, that its work had no effect. The value is the operation's fence and
+/// number of attempts at the latest such report.
 pub(crate) const NO_EFFECT: Note<[u64; 2]> = Note::new("\0no_effect");
-/// Postponements: the log time of the first, their count, and the fence and number of attempts of the latest.
+/// The operation was postponed. The value is the log time of the first postponement, the number of postponements, and
+/// the operation's fence and number of attempts at the latest one.
 pub(crate) const POSTPONED: Note<[u64; 4]> = Note::new("\0postponed");
-/// The first call with an unknown outcome that another may follow: its time, and 1 if it was reconciled.
+/// Another call to the provider may follow one whose outcome was unknown. The value is the wall time of the first such
+/// call, and 1 if it was reconciled or else 0.
 pub(crate) const UNRESOLVED_CALL: Note<[u64; 2]> = Note::new("\0unresolved_call");
-/// The claim of a lookup: the digest of its id, the log times of its start and end, and the wall time of its end.
+/// A worker has claimed the right to look up the outcome at the provider. The value is the digest of the lookup's id,
+/// the log times of the claim's start and end, and the wall time of its end.
 pub(crate) const LOOKUP: Note<[u64; 4]> = Note::new("\0lookup");
-/// When the message was acknowledged on its handoff, if a relay's attempt has reopened the operation since. The value is 1 if
-/// that happened in the review queue.
+/// The message was acknowledged after a handoff, and a relay's attempt has since reopened the operation. The time of
+/// the note is that of the ack. The value is 1 if the message was in the review queue then, or else 0.
 pub(crate) const HANDOFF_ACK: Note<[u64; 1]> = Note::new("\0handoff_ack");
-/// A lookup found nothing after this many attempts.
+/// A lookup at the provider found no effect. The value is the operation's number of attempts at that time.
 pub(crate) const RECHECK: Note<[u64; 1]> = Note::new("\0recheck");
 
 /// The format version that introduced the notes below, the event `concluded` and the contract field `failureStep`.
 pub(crate) const FAILURE_STEP_FORMAT: u16 = 5;
-/// A failure step is required: the number of its failures, and 1 if a message was delivered for it.
+/// The worker must report a *failure step*, which concludes a failed operation. The value is the number of failures of
+/// that step, and 1 if a message was delivered for it or else 0.
 pub(crate) const FAILURE_STEP_REQUIRED: Note<[u64; 2]> = Note::new("\0failure_step_required");
-/// The failure step of the latest termination is done.
+/// The worker has reported the failure step for the operation's latest termination.
 pub(crate) const FAILURE_STEP: Note<()> = Note::new("\0failure_step");
 
-/// Since format version 6: a restore holds an operation whose outcome was unknown (0) or that awaited its failure step (1).
+/// The operation is on hold after a restore. The value is 0 if its outcome was unknown, and 1 if it was waiting for its
+/// failure step. Since format version 6.
 pub(crate) const HELD: Note<[u64; 1]> = Note::new("\0held");
 
-/// Since format version 6: a worker may report a local commit from a lost interval. See `stale_commit` for the values.
+/// A worker may report a local commit whose record was lost in a restore. `broker::operation::stale_commit` defines the
+/// values. Since format version 6.
 pub(crate) const COMMIT_IN_DOUBT: Note<[u64; 1]> = Note::new("\0commit_in_doubt");
 
-/// The value of a note.
+/// A type that can be stored as the text of a note.
 pub(crate) trait NoteValue: Sized {
     fn encode(&self) -> SmolStr;
     fn decode(text: &str) -> Option<Self>;
@@ -113,7 +126,7 @@ impl<T: NoteValue> Note<T> {
         self.entry(operation).is_some()
     }
 
-    /// Whether the note was set between two versions of an operation.
+    /// Returns whether the note was added or changed between two versions of an operation.
     pub(crate) fn is_new(&self, before: Option<&Operation>, after: &Operation) -> bool {
         self.entry(after).is_some_and(|entry| Some(entry) != before.and_then(|before| self.entry(before)))
     }
@@ -122,7 +135,7 @@ impl<T: NoteValue> Note<T> {
         self.remove(operation);
         let (result, source) = (value.encode(), SmolStr::new_static(self.source));
         operation.anomalies.reserve_exact(1);
-        // Results stay at the end, in order of arrival.
+        // Notes go to the front, so that real evidence stays at the end in order of arrival.
         operation.anomalies.insert(0, Evidence { result, source, observed: WallTime(0), recorded });
     }
 
@@ -136,17 +149,18 @@ pub(crate) fn is_reserved(source: &str) -> bool {
     source.starts_with('\0')
 }
 
-/// The reported results that contradict the record, oldest first.
+/// Returns the reported results that contradict the operation's recorded outcome, oldest first, without the notes.
 pub(crate) fn contrary_results(operation: &Operation) -> impl Iterator<Item = &Evidence> {
     operation.anomalies.iter().filter(|entry| !is_reserved(&entry.source))
 }
 
-/// When the message of an acknowledged operation was acknowledged. A relay settles the operation again later.
+/// Returns when the message of an acknowledged operation was acknowledged. After a handoff this differs from
+/// `times.settled`, because the relay settles the operation again later.
 pub(crate) fn acknowledged_at(operation: &Operation) -> WallTime {
     HANDOFF_ACK.time(operation).unwrap_or(operation.times.settled)
 }
 
-/// The settlement that a relay's attempt has suspended, now or earlier.
+/// Returns the settlement that the operation had before a relay's attempt reopened it, if that has happened.
 pub(crate) fn handoff_settlement(operation: &Operation) -> Option<Settlement> {
     HANDOFF_ACK
         .get(operation)
@@ -164,7 +178,7 @@ pub(crate) fn acknowledged_delivery(operation: &Operation) -> Option<Delivery> {
 /// An owner's report that its work is advancing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Heartbeat {
-    /// Heartbeats of all owners so far.
+    /// The number of heartbeats from all owners of the operation so far.
     pub(crate) count: u64,
     pub(crate) progress: SmolStr,
 }
@@ -244,7 +258,7 @@ impl<const N: usize> NoteValue for [u64; N] {
     }
 }
 
-/// Lease and place are not stored.
+/// A note does not store the delivery's `lease` and `place`; decoding fills in fixed values.
 impl NoteValue for Delivery {
     fn encode(&self) -> SmolStr {
         format_smolstr!("{} {} {}", self.partition.0, self.offset.0, self.count)

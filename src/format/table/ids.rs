@@ -1,4 +1,4 @@
-//! Compressed sets of partition ids.
+//! Compressed sets of partition ids, built on Roaring bitmaps.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -10,7 +10,7 @@ use crate::types::PartitionId;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct IdSet {
     pub(super) bits: RoaringTreemap,
-    /// The bitmap would count its members on every call.
+    /// The cached number of members, because the bitmap counts them on every call.
     len: u64,
 }
 
@@ -62,12 +62,12 @@ impl IdSet {
         id.0.checked_sub(1).map_or(0, |last| self.bits.rank(last))
     }
 
-    /// The member that has so many below it.
+    /// Returns the member at index `rank` in ascending order, counted from 0.
     pub(super) fn nth(&self, rank: u64) -> Option<PartitionId> {
         self.bits.select(rank).map(PartitionId)
     }
 
-    /// The members in a range. Each takes a search, so this suits a few from either end.
+    /// Iterates over the members in a range. Each step is a search, so use this only to take a few from either end.
     pub(crate) fn within(&self, range: Range<PartitionId>) -> impl DoubleEndedIterator<Item = PartitionId> {
         (self.count_below(range.start)..self.count_below(range.end)).filter_map(|rank| self.nth(rank))
     }
@@ -96,12 +96,12 @@ impl IdSet {
         IdSet::of(&self.bits & &other.bits)
     }
 
-    /// Chooses the smallest representation.
+    /// Converts the bitmap to its smallest representation.
     pub(crate) fn compact(&mut self) {
         self.bits.optimize();
     }
 
-    /// Approximate memory.
+    /// Estimates the memory use in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bits.serialized_size() as u64
     }

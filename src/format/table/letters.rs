@@ -1,4 +1,5 @@
-//! Dead letters in tables (`docs/adr/0070`). Their rows are numbered in order of failure, above all partition ids.
+//! The rows of dead letters in partition tables (`docs/adr/0070`). Their keys ascend in order of failure, and are above
+//! all partition ids.
 
 use std::ops::Range;
 
@@ -10,18 +11,20 @@ use crate::format::record::Record;
 use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::{Offset, PartitionId, QueueId};
 
-/// The key of a dead letter's row. It has the type of the other keys, so that loads and merges treat all rows alike.
+/// The key of a dead letter's row. It has the same type as a partition's key, so that loads and merges treat both kinds
+/// of rows alike.
 pub(crate) type RowKey = PartitionId;
 
 pub(crate) const FIRST_LETTER: RowKey = PartitionId(1 << 63);
-/// Above every key.
+/// An exclusive upper bound for the keys of all rows.
 pub(crate) const END: RowKey = PartitionId(u64::MAX);
 
 pub(crate) fn is_letter(key: RowKey) -> bool {
     key >= FIRST_LETTER
 }
 
-/// A dead letter with its whole reason. It repeats the name of its partition, which can then stay cold.
+/// The row of a dead letter, with its complete reason. It includes the partition's name, so that reading the dead
+/// letter does not require loading the partition.
 #[derive(Debug)]
 pub(crate) struct LetterRow<'a> {
     pub(crate) queue: QueueId,
@@ -49,18 +52,18 @@ impl<'a> LetterRow<'a> {
     }
 }
 
-/// An offset as a member of an `IdSet`.
+/// Converts an offset to the element type of an `IdSet`.
 fn member(offset: Offset) -> PartitionId {
     PartitionId(offset.0)
 }
 
 impl Pairs {
-    /// Whether an offset is above all that it has.
+    /// Returns whether `offset` is above all offsets in the set, as `push` requires.
     pub(crate) fn accepts(&self, offset: Offset) -> bool {
         self.offsets.bits.max() < Some(offset.0)
     }
 
-    /// Both values must be the highest so far.
+    /// Adds a pair. Its offset and its row key must both be higher than those of all earlier pairs.
     pub(crate) fn push(&mut self, offset: Offset, row: RowKey) {
         self.offsets.insert(member(offset));
         self.rows.insert(row);
@@ -101,7 +104,8 @@ impl Pairs {
         }
     }
 
-    /// Approximate memory. Most of a small one is the first node of each set.
+    /// Estimates the memory use in bytes. The constant covers the first node of each set, which dominates for few
+    /// pairs.
     pub(crate) fn bytes(&self) -> u64 {
         1000 + 4 * self.rows.len()
     }

@@ -1,5 +1,6 @@
-//! The records by which a checkpoint refers to partition tables. They are encoded as attributes of the log, but only
-//! occur in checkpoints and never become a part of the state.
+//! The manifest: the records with which a checkpoint lists its partition tables and summarizes their contents.
+//!
+//! They are encoded as attributes of the log, but occur only in checkpoints and are never applied to the state.
 
 use super::ids::IdSet;
 use super::row::StoredSpan;
@@ -14,10 +15,11 @@ use crate::types::{FileNumber, PartitionId, QueueId};
 
 const PART_BYTES: usize = 256 << 10;
 
-/// A table that a checkpoint needs.
+/// The description of a table file that a checkpoint depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TableFile {
-    /// Random, so that tables of different nodes and restores never share a name.
+    /// The number in the file's name. It is random, so that the tables of different nodes and restores never share a
+    /// name.
     pub(crate) number: u64,
     pub(crate) bytes: u64,
     pub(crate) rows: u64,
@@ -25,7 +27,7 @@ pub(crate) struct TableFile {
 
 attribute!(TableFile = 124, "partitionTable" { number, bytes, rows });
 
-/// A part of the encoded id sets and summaries.
+/// One piece of the encoded `Manifest`, which is split into records of at most `PART_BYTES`.
 #[derive(Debug)]
 pub(crate) struct ManifestPart(Vec<u8>);
 
@@ -42,7 +44,8 @@ impl Attribute for ManifestPart {
     }
 }
 
-/// Spans of the partitions that the checkpoint itself holds. With them, a start need not read the index files.
+/// The spans of partitions that are in the checkpoint instead of a table. With them, startup does not have to read the
+/// index files.
 #[derive(Debug, Default)]
 pub(crate) struct SpanList(pub(crate) Vec<(PartitionId, StoredSpan)>);
 
@@ -70,22 +73,23 @@ impl Attribute for SpanList {
     }
 }
 
-/// The stored partitions at the seq at which a checkpoint began.
+/// Describes the contents of the tables as of the checkpoint's seq.
 #[derive(Debug)]
 pub(crate) struct Manifest {
-    /// Each table with the partitions whose current row it has. The sets are disjoint.
+    /// Each table, with the set of partitions whose current row is in it. The sets are disjoint.
     pub(crate) tables: Vec<(TableFile, IdSet)>,
-    /// The seed of the hashes of names.
+    /// The seed for the hashes of partition names in the tables.
     pub(crate) seed: u64,
     pub(crate) summaries: SortedMap<QueueId, Summary>,
     pub(crate) letters: LetterSummary,
-    /// The stored dead letters of the partitions that the checkpoint itself holds.
+    /// The stored dead letters of the partitions that are in the checkpoint instead of a table.
     pub(crate) origins: SortedMap<PartitionId, Vec<Pairs>>,
-    /// The messages in each sealed segment. A start does not read their spans, so only this shows that one was truncated.
+    /// The number of messages in each sealed segment. Startup does not read the spans of these segments, so only this
+    /// count reveals that one was truncated.
     pub(crate) sealed: SortedMap<FileNumber, u64>,
 }
 
-/// A manifest as the first records of a checkpoint hold it.
+/// A manifest in the encoded form in which the first records of a checkpoint hold it.
 #[derive(Debug, Default)]
 pub(crate) struct EncodedManifest {
     pub(crate) files: Vec<TableFile>,
@@ -99,7 +103,8 @@ impl EncodedManifest {
         summaries: impl Iterator<Item = (&'a QueueId, &'a Summary)> + Clone,
     ) -> EncodedManifest {
         let (mut encoded, tables) = (EncodedManifest::default(), tables.collect::<Vec<_>>());
-        // Growing would copy megabytes on the storage thread. The summaries are usually the smaller part.
+        // Reserve the space at once, because growing the buffer would copy megabytes on the storage thread. Twice the
+        // size of the id sets usually suffices, since the summaries are smaller.
         encoded.bytes.reserve(2 * tables.iter().map(|(_, live)| live.bytes() as usize).sum::<usize>());
         for (file, live) in tables {
             encoded.files.push(file);
@@ -128,7 +133,8 @@ impl EncodedManifest {
         (0..).map_while(|number| self.record(number))
     }
 
-    /// One of `records`: the files come first, and then the parts.
+    /// Returns the manifest's record with this index, or `None` after the last. The table files come first, and then
+    /// the parts.
     pub(crate) fn record(&self, number: usize) -> Option<Record<'static>> {
         let key = |id: usize| Key::new(Owner::Log, id as u128);
         Some(Record::Attribute(match number.checked_sub(self.files.len()) {
@@ -161,7 +167,7 @@ impl EncodedManifest {
     }
 }
 
-/// Decodes the parts of a manifest without tables, and encodes them again.
+/// Decodes a manifest that lists no tables and encodes it again, so that a test can check the round trip.
 #[cfg(feature = "unstable")]
 #[must_use]
 pub fn reencode_manifest(bytes: &[u8]) -> Option<Vec<u8>> {

@@ -1,6 +1,9 @@
-//! Partition tables: immutable files that hold partitions outside the checkpoint (`docs/adr/0069`).
+//! Partition tables: immutable files that hold idle partitions and dead letters, so that they need not be in memory or
+//! in every checkpoint (`docs/adr/0069`). A partition or dead letter that is in a table is called *stored*.
 //!
-//! A file is three sections of sorted entries in checksummed blocks, an index of those blocks, zeros, and a footer.
+//! A file has three sections of sorted key-value entries, an index, zero padding and a footer. The entries are grouped
+//! into checksummed blocks of about 3 KiB. The footer locates the index, and the index has the first key of every
+//! block, so a lookup reads one block. These entries are unrelated to the entries of a run.
 
 pub(crate) mod ids;
 pub(crate) mod letters;
@@ -19,28 +22,29 @@ use crate::types::{BLOCK_BYTES, PartitionId};
 
 /// The format version that introduced partition tables.
 pub(crate) const SINCE_FORMAT: u16 = 4;
-/// The magic, the start and end of the index, and a hash.
+/// The size of the footer: the magic number, the start and end of the index, and a checksum.
 pub(crate) const FOOTER_BYTES: u64 = 32;
-/// The bytes of the Bloom filter in one entry.
+/// The Bloom filter is split into entries of this size.
 pub(crate) const FILTER_PART_BYTES: usize = 4096;
 
 const MAGIC: [u8; 8] = *b"CbTable1";
 const WHAT: &str = "partition table";
-/// A block ends with the key that reaches this size.
+/// A block ends once it has reached this size, but never between two entries with the same key.
 const BLOCK_TARGET_BYTES: usize = 3072;
 
-/// The sections, in the order of the file.
+/// The sections of a table, in file order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Section {
-    /// From a partition's id to its row.
+    /// Maps the id of a partition, or the key of a dead letter, to its row.
     Rows,
-    /// From the hash of a name to an id. Keys can repeat.
+    /// Maps the hash of a partition's name, or of a dead letter's id, to the key of its row. Hashes can repeat.
     Names,
-    /// The Bloom filter of those hashes, in numbered parts.
+    /// Holds a Bloom filter of the hashes in `Names`, in numbered parts.
     Filter,
 }
 
-/// The value of an entry of `Section::Names`: little-endian, without trailing zeros.
+/// Encodes an id as a value of `Section::Names`. Returns its little-endian bytes and their length without trailing
+/// zeros.
 pub(crate) fn id_value(id: PartitionId) -> ([u8; 8], usize) {
     (id.0.to_le_bytes(), 8 - id.0.leading_zeros() as usize / 8)
 }
@@ -49,7 +53,8 @@ pub(crate) fn id_of_value(value: &[u8]) -> PartitionId {
     PartitionId(value.iter().rev().fold(0, |id, byte| id << 8 | u64::from(*byte)))
 }
 
-/// Binds a block to its table and position.
+/// Returns a block's checksum. It depends on the table's number and the block's position, so a misplaced block fails
+/// its check.
 fn block_hash(table: u64, position: u64, contents: &[u8]) -> [u8; 8] {
     xxh3_64_with_seed(contents, xxh3_64_with_seed(&position.to_le_bytes(), table)).to_le_bytes()
 }
@@ -64,10 +69,11 @@ pub(crate) fn open_block(table: u64, position: u64, block: &Bytes) -> Result<Byt
     }
 }
 
-/// The contents and size of the block with which `data` begins, found without the index.
+/// Finds the end of the block at the start of `data` without the index, by testing for a valid checksum after each
+/// entry. Returns the block's contents and its size.
 pub(crate) fn find_block(table: u64, position: u64, data: &Bytes) -> Option<(Bytes, usize)> {
     let mut entries = Entries::new(data.clone());
-    // Every row but the last ends before the target size.
+    // In a block of rows, every entry except the last ends before the target size.
     while entries.at < BLOCK_TARGET_BYTES {
         entries.next_within(0, u64::MAX).ok()??;
         let block = data.slice(..data.len().min(entries.at + size_of::<u64>()));
@@ -78,7 +84,7 @@ pub(crate) fn find_block(table: u64, position: u64, data: &Bytes) -> Option<(Byt
     None
 }
 
-/// Where the index is, given the contents of the footer and its position.
+/// Decodes the byte range of the index from the contents of the footer, which is at `position` in the file.
 pub(crate) fn index_range(footer: &[u8], position: u64) -> Result<Range<u64>, DecodeError> {
     let mut reader = FieldReader::new(WHAT, footer);
     if reader.take()? != MAGIC {
@@ -92,7 +98,7 @@ pub(crate) fn index_range(footer: &[u8], position: u64) -> Result<Range<u64>, De
     }
 }
 
-/// The entries of one block.
+/// Reads the key-value entries of one block in order. Each key is stored as its difference from the previous one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Entries {
     contents: Bytes,
@@ -105,7 +111,7 @@ impl Entries {
         Entries { contents, at: 0, key: 0 }
     }
 
-    /// Skips lower keys, and takes the next entry if its key is at most `last`.
+    /// Returns the next entry with a key from `first` to `last`, inclusive, skipping the entries with lower keys.
     pub(crate) fn next_within(&mut self, first: u64, last: u64) -> Result<Option<(u64, Bytes)>, DecodeError> {
         let mut reader = FieldReader::new(WHAT, self.contents.get(self.at..).unwrap_or_default());
         while !reader.rest().is_empty() {
@@ -124,18 +130,18 @@ impl Entries {
     }
 }
 
-/// The first key and the end of every block.
+/// The index of a table, with the first key and the end position of every block.
 #[derive(Debug, Default)]
 pub(crate) struct BlockIndex {
     blocks: Vec<(u64, u64)>,
-    /// The blocks of each section.
+    /// The number of blocks in each section.
     counts: [usize; 3],
     /// The size of the Bloom filter.
     pub(crate) filter_bytes: u64,
 }
 
 impl BlockIndex {
-    /// `position` is that of the index, where the last block ends.
+    /// Decodes the index. `position` is its position in the file, at which the last block must end.
     pub(crate) fn decode(contents: &[u8], position: u64) -> Result<BlockIndex, DecodeError> {
         let mut reader = FieldReader::new(WHAT, contents);
         let filter_bytes = reader.varint()?;
@@ -162,26 +168,26 @@ impl BlockIndex {
         }
     }
 
-    /// The numbers of a section's blocks.
+    /// Returns the range of block numbers that a section occupies.
     pub(crate) fn blocks(&self, section: Section) -> Range<usize> {
         let before = |sections| self.counts.iter().take(sections).sum();
         before(section as usize)..before(section as usize + 1)
     }
 
-    /// The only block that can have a key.
+    /// Returns the number of the only block of a section that can contain `key`.
     pub(crate) fn find(&self, section: Section, key: u64) -> Option<usize> {
         let numbers = self.blocks(section);
         let after = self.blocks.get(numbers.clone())?.partition_point(|(first, _)| *first <= key);
         Some(numbers.start + after.checked_sub(1)?)
     }
 
-    /// The bytes of a block in the file.
+    /// Returns the byte range of a block in the file.
     pub(crate) fn range(&self, block: usize) -> Range<u64> {
         let end = |block| self.blocks.get(block).map_or(0, |(_, end): &(u64, u64)| *end);
         block.checked_sub(1).map_or(0, end)..end(block)
     }
 
-    /// The block that holds a byte of the file.
+    /// Returns the byte range of the block that contains a file position.
     pub(crate) fn range_at(&self, position: u64) -> Option<Range<u64>> {
         let block = self.blocks.partition_point(|(_, end)| *end <= position);
         (block < self.blocks.len()).then(|| self.range(block))
@@ -192,11 +198,11 @@ impl BlockIndex {
     }
 }
 
-/// Encodes a file from entries in ascending order of section and key.
+/// Encodes a table from entries that are added in ascending order of section and key.
 #[derive(Debug, Default)]
 pub(crate) struct Builder {
     table: u64,
-    /// Finished blocks that were not taken yet.
+    /// The finished blocks that the caller has not taken yet.
     out: Vec<u8>,
     taken: u64,
     block: Vec<u8>,
@@ -254,12 +260,12 @@ impl Builder {
         self.end_block();
     }
 
-    /// Bytes that were not taken yet.
+    /// Returns the size of the finished blocks that the caller has not taken yet.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// The next whole pages of the file, and their position.
+    /// Takes the finished bytes, rounded down to a multiple of 4096, and returns them with their file position.
     pub(crate) fn take(&mut self) -> (u64, Vec<u8>) {
         let rest = self.out.split_off(self.out.len() / BLOCK_BYTES * BLOCK_BYTES);
         let position = self.taken;

@@ -10,10 +10,10 @@ use crate::format::record::Record;
 use crate::format::wire::{FieldReader, put_varint, put_varint_text, unzigzag, zigzag};
 use crate::types::{FileNumber, LogTime, Offset, PartitionId, QueueId, WallTime};
 
-/// Precedes each `Pairs` of a row. No record has this kind.
+/// The byte that precedes each `Pairs` in a row. No record has this kind, so it cannot be mistaken for a record.
 const LETTERS_TAG: u8 = 0;
 
-/// Consecutive messages in one segment.
+/// Consecutive messages of a partition in one segment. `bytes` is their size, if it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StoredSpan {
     pub(crate) segment: FileNumber,
@@ -25,7 +25,7 @@ pub(crate) struct StoredSpan {
 }
 
 impl StoredSpan {
-    /// Times are stored as differences from `near`.
+    /// Appends the span. Its two times are stored as differences from those in `near`, which keeps the varints short.
     pub(super) fn encode(&self, near: (WallTime, LogTime), out: &mut Vec<u8>) {
         let (created, logged) =
             (zigzag(near.0.0, self.first_created.0), zigzag(near.1.0, self.last_logged.0));
@@ -52,18 +52,19 @@ impl StoredSpan {
     }
 }
 
-/// A decoded row. Internal partitions are never in a table.
+/// The decoded row of a partition. Internal partitions are never stored in a table.
 #[derive(Debug)]
 pub(crate) struct PartitionRow<'a> {
     pub(crate) def: PartitionDef<'a>,
     pub(crate) spans: SmallVec<[StoredSpan; 2]>,
-    /// Its stored dead letters when the row was written.
+    /// The partition's dead letters that were in tables when the row was written.
     pub(crate) letters: Vec<Pairs>,
     pub(crate) records: SmallVec<[Record<'a>; 1]>,
 }
 
 impl<'a> PartitionRow<'a> {
-    /// Appends a row up to its records, which the caller appends.
+    /// Appends the first part of a row: the definition and the spans. The caller appends the dead letters and the
+    /// records.
     pub(crate) fn begin(
         def: &PartitionDef<'_>,
         spans: impl ExactSizeIterator<Item = StoredSpan>,
@@ -78,7 +79,7 @@ impl<'a> PartitionRow<'a> {
         spans.for_each(|span| span.encode((def.last_created, def.last_logged), out));
     }
 
-    /// Appends the stored dead letters, between `begin` and the records.
+    /// Appends the references to a partition's stored dead letters. Call this after `begin` and before the records.
     pub(crate) fn put_letters(letters: &[Pairs], out: &mut Vec<u8>) {
         for pairs in letters {
             out.push(LETTERS_TAG);

@@ -1,4 +1,8 @@
-//! What a checkpoint keeps about the stored partitions of a queue, so that counts and sweeps need not read them.
+//! Summaries of the partitions and dead letters that are stored in tables. Checkpoints include them, so that counts and
+//! retention sweeps do not have to read the tables.
+//!
+//! The stored partitions of a queue are divided by id into *zones*, and each zone has totals for its partitions. A
+//! partition is *uncounted* while it is left out of those totals, for example because its size is unknown.
 
 use roaring::RoaringTreemap;
 
@@ -30,96 +34,102 @@ macro_rules! fields {
 }
 
 fields! {
-    /// The messages after some position in each counted partition of a zone.
+    /// Totals of the messages after a position, such as a group's cursor, over the counted partitions of a zone.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     struct Unread {
         messages: u64,
         bytes: u64,
-        /// Partitions that have such messages.
+        /// The number of partitions that have messages after the position.
         partitions: u64,
-        /// Partitions in which the position is a stored cursor, and those in which that cursor is above 0.
+        /// The number of partitions in which the position is a stored cursor. `advanced` counts those whose cursor is
+        /// above 0.
         cursors: u64,
         advanced: u64,
-        /// No partition has more of these messages, and `at_most` partitions have that many.
+        /// An upper bound on the number of these messages in one partition. `at_most` counts the partitions that reach
+        /// it.
         most: u64,
         at_most: u64,
-        /// None of the messages is older.
+        /// A lower bound on the creation time of these messages.
         oldest: Option<WallTime>,
-        /// One of them has exactly that time.
+        /// Whether `oldest` is the actual creation time of one of the messages.
         is_oldest_exact: bool,
     }
 
-    /// Lower bounds of the times from which retention counts.
+    /// Lower bounds on the log times from which retention periods are measured in a zone.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     struct Ages {
+        /// The bound for the append time of any retained message.
         message: Option<LogTime>,
-        /// Of a message that every group has passed.
+        /// The bound for the append time of a message that every consumer group has passed.
         consumed: Option<LogTime>,
-        /// Of the last push to a partition that is now empty.
+        /// The bound for the last push to a partition that is now empty.
         empty: Option<LogTime>,
     }
 
-    /// The stored partitions of a queue in a range of ids.
+    /// The summary of a queue's stored partitions in one range of ids, which ends with `last`.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     struct Zone {
         last: PartitionId,
         members: u64,
-        /// No member was pushed to later.
+        /// An upper bound on the time of the last push to any partition of the zone.
         newest: WallTime,
         ages: Ages,
-        /// The following sums include only so many members; the others are in `Summary::uncounted`.
+        /// The number of partitions that the totals below include. The others are in `Summary::uncounted`.
         counted: u64,
         spans: u64,
-        /// From the first retained message.
+        /// The totals of all retained messages.
         retained: Unread,
-        /// From the lowest position of any reader, or from the end without readers.
+        /// The totals of the messages after the slowest consumer group's position. Without groups, no messages are
+        /// included.
         slowest: Unread,
-        /// In the order of `Summary::readers`.
+        /// The totals for each consumer group, in the order of `Summary::readers`.
         readers: Vec<Unread>,
     }
 
-    /// A consumer group for which the zones have sums.
+    /// A consumer group for which the zones keep totals.
     #[derive(Clone, Debug, PartialEq)]
     struct GroupWork {
-        /// 0 for groups that are only subscribed.
+        /// The id of the group, or 0 for groups that have only subscribed and are not registered yet.
         group: GroupId,
         start: StartPolicy,
-        /// Includes every stored partition in which it has unread messages.
+        /// A superset of the stored partitions in which the group has unread messages.
         partitions: IdSet,
     }
 
-    /// The stored partitions of a queue.
+    /// The summary of all stored partitions of one queue.
     #[derive(Clone, Debug, Default, PartialEq)]
     struct Summary {
         stored: IdSet,
         nonempty: IdSet,
         uncounted: IdSet,
         readers: Vec<GroupWork>,
-        /// By their first id.
+        /// The zones, keyed by their first partition id.
         zones: SortedMap<PartitionId, Zone>,
-        /// Retained messages by segment and by encryption key.
+        /// The number of retained messages in each segment. `keys` has the number for each encryption key.
         segments: SortedMap<FileNumber, u64>,
         keys: SortedMap<KeyId, u64>,
     }
 
-    /// Offsets and the rows of their dead letters. Both ascend together, so the nth offset belongs to the nth row.
+    /// Maps message offsets to the row keys of their dead letters. Both sets ascend together, so the nth offset belongs
+    /// to the nth row key.
     #[derive(Clone, Debug, Default, PartialEq)]
     struct Pairs {
         offsets: IdSet,
         rows: IdSet,
     }
 
-    /// The stored dead letters.
+    /// The summary of all dead letters that are stored in tables.
     #[derive(Clone, Debug, Default, PartialEq)]
     struct LetterSummary {
-        /// How many keys of rows have been used.
+        /// The number of row keys that have been assigned so far.
         numbered: u64,
-        /// None of them failed later.
+        /// An upper bound on the failure time of the stored dead letters.
         newest: WallTime,
         live: IdSet,
-        /// Some of the rows, by their time of failure.
+        /// A sparse index from failure time to row key.
         marks: SortedMap<WallTime, PartitionId>,
-        /// The offsets of their copies.
+        /// For each queue and consumer group, the offsets of the dead letters' copies in the group's internal
+        /// partition.
         copies: SortedMap<QueueId, SortedMap<GroupId, Pairs>>,
     }
 }
@@ -151,7 +161,7 @@ impl Field for IdSet {
         put_varint(out, length as u64);
         let start = out.len();
         self.bits.serialize_into(&mut *out).expect("writing to memory cannot fail");
-        assert_eq!(out.len() - start, length, "a bitmap has the size that it announced");
+        assert_eq!(out.len() - start, length, "the bitmap differs from its `serialized_size`");
     }
 
     fn get(reader: &mut FieldReader<'_>) -> Result<IdSet, DecodeError> {
