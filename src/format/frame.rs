@@ -33,6 +33,9 @@
 //!
 //! Corruption of the newest commits thus looks like a torn write until a later watermark covers them. To keep that
 //! period short, an idle daemon writes a no-op frame.
+//!
+//! Two kinds of frames are written after the response, and can be torn without loss. A message frame that was copied
+//! into its cursor frame is written again from that copy, and a cluster member repeats its commits from the Raft log.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

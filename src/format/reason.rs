@@ -11,7 +11,8 @@ use super::record::Record;
 use super::wire::FieldReader;
 use crate::types::DeadLetterId;
 
-/// A reason of at most this size stays in memory, because its location would take about as much.
+/// A reason of at most this size stays in memory whole, because a prefix and a disk location would take about as much
+/// space.
 const SHORT_BYTES: usize = 256;
 
 /// The number of characters of a long reason that stay in memory.

@@ -64,7 +64,7 @@ pub struct RowRecord<'a> {
     pub value: Option<&'a [u8]>,
     /// The wall time of the write in microseconds, or 0.
     pub version: u64,
-    /// When the row expires or is due.
+    /// When the row expires, on the steady clock (see `attribute::steady_clock`).
     pub deadline: Option<WallTime>,
 }
 

@@ -46,7 +46,7 @@ pub struct Timer<'a> {
     pub(crate) recurrence: Option<Recurrence<'a>>,
 }
 
-/// The row key of a timer. A prefix of a timer's key gives a prefix of its row key.
+/// Builds the row key of a timer. Passing a prefix of timer keys gives the prefix of their row keys, for range scans.
 pub(crate) fn row_key(queue: &str, key: &str) -> Vec<u8> {
     [queue.as_bytes(), &[SEPARATOR], key.as_bytes()].concat()
 }

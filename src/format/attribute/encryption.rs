@@ -31,7 +31,7 @@ impl Attribute for KeyChange {
     }
 }
 
-/// A queue's `encryptionEnabled` has taken effect, so a daemon without a key must not store plaintext in it.
+/// Marks a queue whose `encryptionEnabled` has taken effect. A daemon without a key must then reject pushes to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KeyRequired;
 

@@ -17,7 +17,7 @@ pub(crate) struct Erasure {
     pub(crate) compacted: u64,
     /// The number of segments that the round `compacted` had to skip.
     pub(crate) skipped: u64,
-    /// No segment in use has a message that was deleted before this time.
+    /// All messages that were deleted before this time are gone from the segments in use.
     pub(crate) covers: WallTime,
     /// The last round whose obsolete files a leader has removed. When it changes, the archive takes another snapshot.
     pub(crate) purged: u64,

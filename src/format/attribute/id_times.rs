@@ -35,7 +35,7 @@ const ENDLESS: i64 = 1 << 60;
 pub(crate) struct IdTimes {
     /// The wall time minus the log time. An id's lead is its timestamp minus `origin` minus the log time of its push.
     origin: i64,
-    /// Nothing is known about ids that were stored before this log time.
+    /// Leads are recorded from this log time on. No bound is known for ids that were stored earlier.
     known_from: i64,
     /// For each class of leads, a log time before which all its ids were stored. Classes beyond the list have had no
     /// ids.

@@ -126,7 +126,7 @@ pub(crate) struct LookupPeriod {
     pub(crate) cause: LossCause,
     /// Whether commits were certainly lost. It is false for a copied data directory, which may only have been moved.
     pub(crate) is_certain: bool,
-    /// Work up to this time is in doubt.
+    /// Work that began up to this time may have had effects that the log does not record.
     pub(crate) since: WallTime,
     pub(crate) began: LogTime,
     pub(crate) began_at: WallTime,
@@ -168,7 +168,7 @@ impl Field for Run {
 /// The latest process starts or leader terms of the log, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Runs {
-    /// Runs that served up to this time may be missing from the list.
+    /// The list may lack process starts or terms that served up to this time, because its oldest elements are dropped.
     pub(crate) forgotten: WallTime,
     pub(crate) list: Vec<Run>,
 }

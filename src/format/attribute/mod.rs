@@ -35,8 +35,8 @@ use super::table::{self, manifest};
 use super::wire::{FieldReader, put_varint};
 use crate::types::{GroupId, PartitionId, QueueId};
 
-/// Every kind of attribute, with the format version that introduced it. `docs/internals/FORMAT.md` describes their values.
-/// The encoding of a released kind never changes, because older cluster members must be able to read it.
+/// Every kind of attribute, with the format version that introduced it. `docs/internals/FORMAT.md` describes their
+/// values. The encoding of a released kind never changes, because older cluster members must be able to read it.
 const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<policy::QueuePolicy>(2),
     AttributeKind::of::<policy::Retries>(2),

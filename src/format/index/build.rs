@@ -72,7 +72,7 @@ impl Builder {
         }
     }
 
-    /// Adds placeholders that belong to no partition, until the index has this many messages with payloads.
+    /// Adds placeholder messages under an unused partition id, until the index has `messages` messages with payloads.
     pub(crate) fn fill_to(&mut self, messages: u64) {
         const UNUSED: PartitionId = PartitionId(1 << 62);
         let known: u64 = self.runs.iter().filter(|run| !run.bare).map(|run| u64::from(run.count)).sum();

@@ -18,7 +18,7 @@ use crate::types::{LeaseId, Offset, OperationId, PartitionId, WallTime};
 
 /// A `completed` ack arrived without evidence under this lease. When the lease ends, the outcome becomes unknown.
 pub(crate) const UNPROVEN_ACK: Note<LeaseId> = Note::new("\0unproven_ack");
-/// Digests of the applied requests that allowed another attempt, newest first.
+/// Digests of the decisions that allowed another attempt, newest first. They identify a repeated request.
 pub(crate) const DECISIONS: Note<Vec<u64>> = Note::new("\0decisions");
 /// The contract's rule for repeated failures terminated the operation. The broker moves its messages to the dead
 /// letters or the review queue without waiting for a worker.
@@ -36,7 +36,7 @@ pub(crate) const WORKER: Note<SmolStr> = Note::new("\0worker");
 /// The time of this note is when the first `completed` ack arrived. It is stored if the settlement time does not show
 /// that.
 pub(crate) const ACK_ATTEMPT: Note<()> = Note::new("\0ack_attempt");
-/// The schema version of the first message that had one.
+/// The payload schema version of the first of the operation's messages that stated one.
 pub(crate) const SCHEMA_VERSION: Note<SmolStr> = Note::new("\0schema_version");
 /// The queue and creation time that identify the operation's contract version, after another consumer group has taken
 /// the operation over.
@@ -144,7 +144,7 @@ impl<T: NoteValue> Note<T> {
     }
 }
 
-/// Whether a source is reserved for notes.
+/// Returns whether an evidence source is reserved for notes, because it begins with NUL.
 pub(crate) fn is_reserved(source: &str) -> bool {
     source.starts_with('\0')
 }

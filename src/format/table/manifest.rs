@@ -146,7 +146,7 @@ impl EncodedManifest {
         }))
     }
 
-    /// Adds a record of a checkpoint if it belongs to the manifest, and returns whether it does.
+    /// Takes in a record that was read from a checkpoint, if it is part of the manifest. Returns whether it is.
     pub(crate) fn collect(&mut self, record: &Record<'_>) -> bool {
         let Record::Attribute(record) = record else { return false };
         self.files.extend(record.value::<TableFile>());

@@ -1,4 +1,4 @@
-//! One partition in a table: its definition, its spans, and the records of its cursors and attributes.
+//! The row of one partition in a table: its definition, its spans, and the records of its cursors and attributes.
 
 use smallvec::SmallVec;
 
