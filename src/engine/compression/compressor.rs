@@ -230,7 +230,9 @@ impl<F: Fs> Compressor<F> {
         let (first, since_us) = (file.read_at(0, BLOCK_BYTES)?, self.clock.boot_us());
         let form = match CompressedHeader::decode(&first) {
             Ok(header) => FileState::Compressed { original_bytes: header.original_bytes.into() },
-            Err(_) if self.mode == Mode::Off || !CompressedHeader::is_uncompressed(&first) => FileState::Skipped,
+            Err(_) if self.mode == Mode::Off || !CompressedHeader::is_uncompressed(&first) => {
+                FileState::Skipped
+            }
             Err(_) => FileState::Pending {
                 since_us,
                 due_us: since_us + if self.mode == Mode::Idle { DELAY_US } else { 0 },
