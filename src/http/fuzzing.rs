@@ -10,7 +10,7 @@ use super::codec::binary::transaction::Transaction;
 use super::codec::query::Query;
 use super::routes::ROUTER;
 use super::routing::{ApiError, warnings};
-use super::wire::head::Scan;
+use super::wire::head::HeadScanner;
 use crate::broker::timers::recurring::calendar::Calendar;
 use crate::broker::timers::recurring::cron::split_zone;
 use crate::config::{Config, Limits};
@@ -27,7 +27,7 @@ pub fn take_peak_charge() -> u64 {
 
 /// Scans a connection in reads of `read_size` bytes. For each head, returns the bytes read so far and whether it is ambiguous.
 pub fn scan_heads(connection: &[u8], read_size: usize) -> Vec<(usize, bool)> {
-    let (mut scan, mut heads, mut position) = (Scan::default(), Vec::new(), 0);
+    let (mut scan, mut heads, mut position) = (HeadScanner::default(), Vec::new(), 0);
     for read in connection.chunks(read_size) {
         position += read.len();
         scan.feed(read, |ambiguous| heads.push((position, ambiguous)));

@@ -21,16 +21,16 @@ use crate::types::MessageId;
 
 /// The machine's clocks, or hands that a test moves.
 #[derive(Clone, Debug)]
-pub struct Clock(Source);
+pub struct Clock(ClockSource);
 
 #[derive(Clone, Debug)]
-enum Source {
+enum ClockSource {
     System,
-    Manual(Arc<Hands>),
+    Manual(Arc<ManualTime>),
 }
 
 #[derive(Debug)]
-struct Hands {
+struct ManualTime {
     boot_id: AtomicU64,
     boot_us: AtomicU64,
     wall_us: AtomicU64,
@@ -38,41 +38,41 @@ struct Hands {
 
 /// Moves the hands of a manual `Clock`.
 #[derive(Clone, Debug)]
-pub struct ManualClock(Arc<Hands>);
+pub struct ManualClock(Arc<ManualTime>);
 
 impl Clock {
     /// The machine's clocks.
     #[must_use]
     pub fn system() -> Clock {
-        Clock(Source::System)
+        Clock(ClockSource::System)
     }
 
     /// A clock that stands still until its hands are moved. Both times are in microseconds.
     #[must_use]
     pub fn manual(boot_us: u64, wall_us: u64) -> (Clock, ManualClock) {
-        let hands = Arc::new(Hands {
+        let hands = Arc::new(ManualTime {
             boot_id: AtomicU64::new(boot_us.rotate_left(32) ^ wall_us | 1),
             boot_us: AtomicU64::new(boot_us),
             wall_us: AtomicU64::new(wall_us),
         });
-        (Clock(Source::Manual(Arc::clone(&hands))), ManualClock(hands))
+        (Clock(ClockSource::Manual(Arc::clone(&hands))), ManualClock(hands))
     }
 
     /// Microseconds since the machine started, suspended time included. Never decreases.
     #[must_use]
     pub fn boot_us(&self) -> u64 {
         match &self.0 {
-            Source::System => read_us(ClockId::Boottime),
-            Source::Manual(hands) => hands.boot_us.load(Ordering::Acquire),
+            ClockSource::System => read_us(ClockId::Boottime),
+            ClockSource::Manual(hands) => hands.boot_us.load(Ordering::Acquire),
         }
     }
 
     /// Tells readings of `boot_us` apart that come from another machine or an earlier boot. 0 if it is unknown.
     pub(crate) fn boot_id(&self) -> u64 {
         match &self.0 {
-            Source::System => std::fs::read("/proc/sys/kernel/random/boot_id")
+            ClockSource::System => std::fs::read("/proc/sys/kernel/random/boot_id")
                 .map_or(0, |id| xxhash_rust::xxh3::xxh3_64(&id)),
-            Source::Manual(hands) => hands.boot_id.load(Ordering::Acquire),
+            ClockSource::Manual(hands) => hands.boot_id.load(Ordering::Acquire),
         }
     }
 
@@ -80,8 +80,8 @@ impl Clock {
     #[must_use]
     pub fn wall_us(&self) -> u64 {
         match &self.0 {
-            Source::System => read_us(ClockId::Realtime),
-            Source::Manual(hands) => hands.wall_us.load(Ordering::Acquire),
+            ClockSource::System => read_us(ClockId::Realtime),
+            ClockSource::Manual(hands) => hands.wall_us.load(Ordering::Acquire),
         }
     }
 }
@@ -128,10 +128,10 @@ const MAX_LEAD_TICKS: u64 = 10_000 << 12;
 /// system seeds once, because one system call per message would be felt. They grow strictly within one source,
 /// except when the wall clock is set back by more than ten seconds.
 #[derive(Clone, Debug)]
-pub struct IdSource(Arc<Ids>);
+pub struct IdSource(Arc<IdState>);
 
 #[derive(Debug)]
-struct Ids {
+struct IdState {
     clock: Clock,
     seed: u64,
     seeded: bool,
@@ -153,7 +153,7 @@ impl IdSource {
     }
 
     fn build(clock: Clock, seed: u64, seeded: bool) -> IdSource {
-        IdSource(Arc::new(Ids {
+        IdSource(Arc::new(IdState {
             clock,
             seed,
             seeded,

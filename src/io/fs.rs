@@ -26,7 +26,7 @@ use rustix::fs::{Advice, CWD, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 
 use super::filesystem::{FileSystem, allocate_zeroed, disable_copy_on_write};
-use super::progress::{Progress, Step, Sync};
+use super::progress::{SyncMethod, WriteProgress, WriteStep};
 use super::reclaim::Reclaimer;
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
@@ -112,16 +112,16 @@ pub struct DirectFile {
     path: PathBuf,
     direct: bool,
     /// Bytes that are written at once where nobody waits for them.
-    piece: AtomicUsize,
+    chunk_bytes: AtomicUsize,
 }
 
 /// Where nobody waits for a write it goes in pieces: on a slow disk a commit waits for all of a write that is under way, and behind
 /// pieces of a megabyte the slowest hundredth of single pushes took 7 ms where it takes 2.
-const PIECE_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 
 /// A piece that takes longer than this does not do so for its length. The next one is twice as long, so that what has to be prepared
 /// in time is; behind one that takes less it is shorter again.
-const PIECE_TIME: Duration = Duration::from_millis(4);
+const SLOW_CHUNK: Duration = Duration::from_millis(4);
 
 /// What a blocking write does for durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +132,7 @@ enum Durable {
 
 impl DirectFile {
     fn new(file: File, path: &Path, direct: bool) -> DirectFile {
-        DirectFile { file, path: path.to_owned(), direct, piece: AtomicUsize::new(PIECE_BYTES) }
+        DirectFile { file, path: path.to_owned(), direct, chunk_bytes: AtomicUsize::new(CHUNK_BYTES) }
     }
 
     /// Whether it bypasses the page cache.
@@ -155,30 +155,30 @@ impl DirectFile {
     fn write(&self, position: u64, data: &AlignedBuf, durable: Durable) -> io::Result<()> {
         check_aligned(position, data.len()).map_err(|error| with_path(&error, "writing", &self.path))?;
         let (sync, flags) = match durable {
-            Durable::Not => (Sync::Within, ReadWriteFlags::empty()),
-            Durable::As(SyncMode::WriteDsync) => (Sync::Within, ReadWriteFlags::DSYNC),
-            Durable::As(SyncMode::LinkedFsync) => (Sync::Chained, ReadWriteFlags::empty()),
+            Durable::Not => (SyncMethod::InWrite, ReadWriteFlags::empty()),
+            Durable::As(SyncMode::WriteDsync) => (SyncMethod::InWrite, ReadWriteFlags::DSYNC),
+            Durable::As(SyncMode::LinkedFsync) => (SyncMethod::Linked, ReadWriteFlags::empty()),
         };
         let bytes = data.as_slice();
-        let (mut progress, mut step) = Progress::start(bytes.len(), sync);
+        let (mut progress, mut step) = WriteProgress::start(bytes.len(), sync);
         loop {
             step = match step {
-                Step::Write { from } => {
+                WriteStep::Write { from } => {
                     let rest = bytes.get(from..).unwrap_or_default();
-                    let most = match durable {
-                        Durable::Not => self.piece.load(Ordering::Relaxed),
+                    let limit = match durable {
+                        Durable::Not => self.chunk_bytes.load(Ordering::Relaxed),
                         Durable::As(_) => rest.len(),
                     };
-                    let (rest, began) = (rest.get(..most).unwrap_or(rest), Instant::now());
+                    let (rest, began) = (rest.get(..limit).unwrap_or(rest), Instant::now());
                     let written = self.write_once(position + from as u64, rest, flags);
                     if durable == Durable::Not {
-                        let is_late = began.elapsed() > PIECE_TIME;
+                        let is_late = began.elapsed() > SLOW_CHUNK;
                         let next = if is_late { rest.len() * 2 } else { rest.len() / 2 };
-                        self.piece.store(next.max(PIECE_BYTES), Ordering::Relaxed);
+                        self.chunk_bytes.store(next.max(CHUNK_BYTES), Ordering::Relaxed);
                     }
                     match sync {
-                        Sync::Within => progress.write_ended(written),
-                        Sync::Chained => {
+                        SyncMethod::InWrite => progress.write_ended(written),
+                        SyncMethod::Linked => {
                             // Answers like a linked pair would.
                             let whole = written == Ok(rest.len());
                             progress.write_ended(written);
@@ -186,13 +186,13 @@ impl DirectFile {
                         }
                     }
                 }
-                Step::Sync => progress.sync_ended(self.sync_once()),
-                Step::Done => return Ok(()),
-                Step::Failed(failure) => {
+                WriteStep::Sync => progress.sync_ended(self.sync_once()),
+                WriteStep::Done => return Ok(()),
+                WriteStep::Failed(failure) => {
                     let doing = format!("{} {} bytes at {position} of", failure.doing(), bytes.len());
                     return Err(with_path(&failure.error(), &doing, &self.path));
                 }
-                Step::Wait => unreachable!("every result was reported"),
+                WriteStep::Wait => unreachable!("every result was reported"),
             };
         }
     }
@@ -216,8 +216,8 @@ impl DirectFile {
         while buf.len() < wanted {
             let at = position.saturating_add(buf.len() as u64);
             let missing = wanted - buf.len();
-            let room = buf.spare().get_mut(..missing).expect("the capacity is at least the wanted length");
-            let read = match rustix::io::pread(&self.file, room, at) {
+            let spare = buf.spare().get_mut(..missing).expect("the capacity is at least the wanted length");
+            let read = match rustix::io::pread(&self.file, spare, at) {
                 Ok((read, _)) => read.len(),
                 Err(Errno::INTR) => continue,
                 Err(errno) => return Err(errno),

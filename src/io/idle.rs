@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-type Job = Box<dyn FnOnce() + Send>;
+type IdleJob = Box<dyn FnOnce() + Send>;
 
 /// While it competes with other threads, the thread takes one core divided by a number in this range.
 const DIVISOR_MIN: u32 = 5;
@@ -16,7 +16,7 @@ const DIVISOR_MAX: u32 = 80;
 /// The thread starts with the first job. Nothing joins it, because it can starve; a job must hold no lock or file.
 pub(crate) struct IdleThread {
     name: &'static str,
-    jobs: OnceCell<mpsc::Sender<Job>>,
+    jobs: OnceCell<mpsc::Sender<IdleJob>>,
 }
 
 impl IdleThread {
@@ -33,7 +33,7 @@ impl IdleThread {
         let jobs = match self.jobs.get() {
             Some(jobs) => jobs,
             None => {
-                let (sender, jobs) = mpsc::channel::<Job>();
+                let (sender, jobs) = mpsc::channel::<IdleJob>();
                 super::spawn(self.name, move || {
                     super::schedule::run_when_idle();
                     let mut divisor = DIVISOR_MIN;

@@ -20,20 +20,20 @@ use super::{AlignedBuf, Completion, DirectFile, ReadAt, SyncMode, Waker};
 use crate::sync::Mutex;
 
 /// One blocking operation.
-pub(super) enum Job {
+pub(super) enum IoJob {
     /// Write, sync, report.
     WriteSync { file: Arc<DirectFile>, position: u64, data: Arc<AlignedBuf>, mode: SyncMode, token: u64 },
     /// Read, report.
     Read { file: Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64 },
 }
 
-impl Job {
+impl IoJob {
     fn run(self) -> Completion {
         match self {
-            Job::WriteSync { file, position, data, mode, token } => {
+            IoJob::WriteSync { file, position, data, mode, token } => {
                 Completion { token, result: file.write_sync_at(position, &data, mode).map(|()| None) }
             }
-            Job::Read { file, position, bytes, token } => {
+            IoJob::Read { file, position, bytes, token } => {
                 Completion { token, result: file.read_at(position, bytes).map(Some) }
             }
         }
@@ -41,30 +41,30 @@ impl Job {
 }
 
 /// The threads and what they share with the owner.
-pub(super) struct Pool {
-    shared: Arc<Shared>,
+pub(super) struct IoPool {
+    shared: Arc<PoolState>,
     threads: Vec<JoinHandle<()>>,
 }
 
-struct Shared {
+struct PoolState {
     /// A panic elsewhere leaves these lists valid, since each change of them is one call.
-    todo: Mutex<Todo>,
+    todo: Mutex<JobQueue>,
     work: Condvar,
     done: Mutex<Vec<Completion>>,
     waker: Waker,
 }
 
-struct Todo {
-    jobs: VecDeque<Job>,
+struct JobQueue {
+    jobs: VecDeque<IoJob>,
     closing: bool,
 }
 
-impl Pool {
+impl IoPool {
     /// Starts `threads` threads named `name`. At most `capacity` jobs will be unfinished.
-    pub(super) fn start(name: &str, threads: usize, capacity: usize, waker: Waker) -> io::Result<Pool> {
-        let mut pool = Pool {
-            shared: Arc::new(Shared {
-                todo: Mutex::new(Todo { jobs: VecDeque::with_capacity(capacity), closing: false }),
+    pub(super) fn start(name: &str, threads: usize, capacity: usize, waker: Waker) -> io::Result<IoPool> {
+        let mut pool = IoPool {
+            shared: Arc::new(PoolState {
+                todo: Mutex::new(JobQueue { jobs: VecDeque::with_capacity(capacity), closing: false }),
                 work: Condvar::new(),
                 done: Mutex::new(Vec::with_capacity(capacity)),
                 waker,
@@ -80,7 +80,7 @@ impl Pool {
     }
 
     /// Hands over jobs, leaving `jobs` empty.
-    pub(super) fn hand_over(&self, jobs: &mut Vec<Job>) {
+    pub(super) fn hand_over(&self, jobs: &mut Vec<IoJob>) {
         if jobs.is_empty() {
             return;
         }
@@ -102,7 +102,7 @@ impl Pool {
     }
 }
 
-impl Drop for Pool {
+impl Drop for IoPool {
     fn drop(&mut self) {
         self.shared.todo.lock().closing = true;
         self.shared.work.notify_all();
@@ -113,7 +113,7 @@ impl Drop for Pool {
     }
 }
 
-fn work(shared: &Shared) {
+fn work(shared: &PoolState) {
     loop {
         let job = {
             let mut todo = shared.todo.lock();

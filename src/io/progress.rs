@@ -4,7 +4,7 @@
 //! call, so that both back ends share them and a test can feed them any sequence of results.
 //!
 //! Invariants:
-//! - `Step::Done` only when every byte was written and, with `Sync::Chained`, a sync that started after the last
+//! - `WriteStep::Done` only when every byte was written and, with `SyncMethod::Linked`, a sync that started after the last
 //!   write's end has succeeded.
 //! - A failed write or sync ends the operation; nothing is issued after it. Only EINTR, EAGAIN, short writes and
 //!   a sync that its broken link cancelled go on, and only `MAX_STALLS` times in a row without progress.
@@ -24,19 +24,19 @@ const MAX_STALLS: u16 = 100;
 
 /// What makes the bytes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sync {
+pub(super) enum SyncMethod {
     /// A data sync behind each write: a write is answered by two results, the sync's usually second.
-    Chained,
+    Linked,
     /// The write itself (or nothing at all): a write is answered by one result.
-    Within,
+    InWrite,
 }
 
 /// What to do next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum WriteStep {
     /// Results are outstanding.
     Wait,
-    /// Write the bytes from here to the end; with `Sync::Chained`, with a sync linked behind.
+    /// Write the bytes from here to the end; with `SyncMethod::Linked`, with a sync linked behind.
     Write {
         /// Bytes to leave out at the front; a multiple of `BLOCK_BYTES`.
         from: usize,
@@ -46,12 +46,12 @@ pub(super) enum Step {
     /// Finished.
     Done,
     /// Failed for good.
-    Failed(Failure),
+    Failed(WriteFailure),
 }
 
 /// Why an operation failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum WriteFailure {
     /// What the operating system said to the write.
     Write(Errno),
     /// What the operating system said to the sync.
@@ -63,12 +63,12 @@ pub(super) enum Failure {
     },
 }
 
-impl Failure {
+impl WriteFailure {
     /// The error to report.
     pub(super) fn error(&self) -> io::Error {
         match self {
-            Failure::Write(errno) | Failure::Sync(errno) => io::Error::from(*errno),
-            Failure::Stalled { written } => io::Error::new(
+            WriteFailure::Write(errno) | WriteFailure::Sync(errno) => io::Error::from(*errno),
+            WriteFailure::Stalled { written } => io::Error::new(
                 io::ErrorKind::WriteZero,
                 format!("no progress in {MAX_STALLS} attempts after {written} bytes"),
             ),
@@ -78,18 +78,18 @@ impl Failure {
     /// What was being done, for the error's text.
     pub(super) fn doing(&self) -> &'static str {
         match self {
-            Failure::Write(_) | Failure::Stalled { .. } => "writing",
-            Failure::Sync(_) => "syncing after writing",
+            WriteFailure::Write(_) | WriteFailure::Stalled { .. } => "writing",
+            WriteFailure::Sync(_) => "syncing after writing",
         }
     }
 }
 
 /// One write on its way.
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct WriteProgress {
     length: usize,
     written: usize,
-    sync: Sync,
+    sync: SyncMethod,
     outstanding: u8,
     write_result: Option<Result<usize, Errno>>,
     sync_result: Option<Result<(), Errno>>,
@@ -98,10 +98,10 @@ pub(super) struct Progress {
     stalls: u16,
 }
 
-impl Progress {
+impl WriteProgress {
     /// A write of `length` bytes, a multiple of `BLOCK_BYTES`, and its first step.
-    pub(super) fn start(length: usize, sync: Sync) -> (Progress, Step) {
-        let mut progress = Progress {
+    pub(super) fn start(length: usize, sync: SyncMethod) -> (WriteProgress, WriteStep) {
+        let mut progress = WriteProgress {
             length,
             written: 0,
             sync,
@@ -116,14 +116,14 @@ impl Progress {
     }
 
     /// The result of a write.
-    pub(super) fn write_ended(&mut self, result: Result<usize, Errno>) -> Step {
+    pub(super) fn write_ended(&mut self, result: Result<usize, Errno>) -> WriteStep {
         self.distrust_sync |= self.sync_result.is_some();
         self.write_result = Some(result);
         self.ended()
     }
 
     /// The result of a sync.
-    pub(super) fn sync_ended(&mut self, result: Result<(), Errno>) -> Step {
+    pub(super) fn sync_ended(&mut self, result: Result<(), Errno>) -> WriteStep {
         self.sync_result = Some(result);
         self.ended()
     }
@@ -138,27 +138,27 @@ impl Progress {
         self.outstanding > 0
     }
 
-    fn ended(&mut self) -> Step {
+    fn ended(&mut self) -> WriteStep {
         debug_assert!(self.outstanding > 0, "a result that nobody asked for");
         self.outstanding = self.outstanding.saturating_sub(1);
         if self.outstanding > 0 {
-            return Step::Wait;
+            return WriteStep::Wait;
         }
         let sync = self.sync_result.take();
         if let Some(Err(errno)) = sync
-            && !passing(errno)
+            && !is_transient(errno)
         {
             // The write's own failure is the better explanation of the two.
             return match self.write_result.take() {
-                Some(Err(write)) if !passing(write) => Step::Failed(Failure::Write(write)),
-                _ => Step::Failed(Failure::Sync(errno)),
+                Some(Err(write)) if !is_transient(write) => WriteStep::Failed(WriteFailure::Write(write)),
+                _ => WriteStep::Failed(WriteFailure::Sync(errno)),
             };
         }
         match self.write_result.take() {
-            Some(Err(errno)) if passing(errno) && errno != Errno::CANCELED => {
+            Some(Err(errno)) if is_transient(errno) && errno != Errno::CANCELED => {
                 return if self.stalled() { self.give_up() } else { self.write() };
             }
-            Some(Err(errno)) => return Step::Failed(Failure::Write(errno)),
+            Some(Err(errno)) => return WriteStep::Failed(WriteFailure::Write(errno)),
             Some(Ok(bytes)) => {
                 let total = self.written.saturating_add(bytes);
                 if total < self.length {
@@ -178,10 +178,10 @@ impl Progress {
             None => {}
         }
         match (self.sync, sync) {
-            (Sync::Within, _) => Step::Done,
-            (Sync::Chained, Some(Ok(()))) if !self.distrust_sync => Step::Done,
-            (Sync::Chained, Some(Ok(())) | None) => self.sync(),
-            (Sync::Chained, Some(Err(_))) => {
+            (SyncMethod::InWrite, _) => WriteStep::Done,
+            (SyncMethod::Linked, Some(Ok(()))) if !self.distrust_sync => WriteStep::Done,
+            (SyncMethod::Linked, Some(Ok(())) | None) => self.sync(),
+            (SyncMethod::Linked, Some(Err(_))) => {
                 if self.stalled() {
                     self.give_up()
                 } else {
@@ -191,19 +191,19 @@ impl Progress {
         }
     }
 
-    fn write(&mut self) -> Step {
+    fn write(&mut self) -> WriteStep {
         self.distrust_sync = false;
         self.outstanding = match self.sync {
-            Sync::Chained => 2,
-            Sync::Within => 1,
+            SyncMethod::Linked => 2,
+            SyncMethod::InWrite => 1,
         };
-        Step::Write { from: self.written }
+        WriteStep::Write { from: self.written }
     }
 
-    fn sync(&mut self) -> Step {
+    fn sync(&mut self) -> WriteStep {
         self.distrust_sync = false;
         self.outstanding = 1;
-        Step::Sync
+        WriteStep::Sync
     }
 
     fn stalled(&mut self) -> bool {
@@ -211,14 +211,14 @@ impl Progress {
         self.stalls >= MAX_STALLS
     }
 
-    fn give_up(&self) -> Step {
-        Step::Failed(Failure::Stalled { written: self.written })
+    fn give_up(&self) -> WriteStep {
+        WriteStep::Failed(WriteFailure::Stalled { written: self.written })
     }
 }
 
 /// Whether a result says nothing about the disk: it was interrupted, would have blocked, or was never started
 /// because the write before it in the link fell short.
-fn passing(errno: Errno) -> bool {
+fn is_transient(errno: Errno) -> bool {
     matches!(errno, Errno::INTR | Errno::AGAIN | Errno::CANCELED)
 }
 
@@ -228,115 +228,121 @@ mod tests {
 
     const LENGTH: usize = 4 * BLOCK_BYTES;
 
-    fn chained() -> Progress {
-        let (progress, step) = Progress::start(LENGTH, Sync::Chained);
-        assert_eq!(step, Step::Write { from: 0 });
+    fn chained() -> WriteProgress {
+        let (progress, step) = WriteProgress::start(LENGTH, SyncMethod::Linked);
+        assert_eq!(step, WriteStep::Write { from: 0 });
         progress
     }
 
     #[test]
     fn both_results_are_needed() {
         let mut progress = chained();
-        assert_eq!(progress.write_ended(Ok(LENGTH)), Step::Wait);
+        assert_eq!(progress.write_ended(Ok(LENGTH)), WriteStep::Wait);
         assert!(progress.is_outstanding());
-        assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
         assert!(!progress.is_outstanding());
     }
 
     #[test]
     fn a_short_write_is_finished_from_a_block_boundary_and_then_synced() {
         let mut progress = chained();
-        assert_eq!(progress.write_ended(Ok(BLOCK_BYTES + 700)), Step::Wait);
-        assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), Step::Write { from: BLOCK_BYTES });
-        assert_eq!(progress.write_ended(Ok(3 * BLOCK_BYTES)), Step::Wait);
-        assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+        assert_eq!(progress.write_ended(Ok(BLOCK_BYTES + 700)), WriteStep::Wait);
+        assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), WriteStep::Write { from: BLOCK_BYTES });
+        assert_eq!(progress.write_ended(Ok(3 * BLOCK_BYTES)), WriteStep::Wait);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
     }
 
     #[test]
     fn a_sync_that_succeeded_beside_a_short_write_counts_for_nothing() {
         let mut progress = chained();
-        assert_eq!(progress.write_ended(Ok(BLOCK_BYTES)), Step::Wait);
-        assert_eq!(progress.sync_ended(Ok(())), Step::Write { from: BLOCK_BYTES });
-        assert_eq!(progress.write_ended(Ok(3 * BLOCK_BYTES)), Step::Wait);
+        assert_eq!(progress.write_ended(Ok(BLOCK_BYTES)), WriteStep::Wait);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Write { from: BLOCK_BYTES });
+        assert_eq!(progress.write_ended(Ok(3 * BLOCK_BYTES)), WriteStep::Wait);
         assert_eq!(
             progress.sync_ended(Err(Errno::CANCELED)),
-            Step::Sync,
+            WriteStep::Sync,
             "the rest is there, its sync is not"
         );
-        assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
     }
 
     #[test]
     fn a_sync_ahead_of_its_write_is_repeated() {
         let mut progress = chained();
-        assert_eq!(progress.sync_ended(Ok(())), Step::Wait);
-        assert_eq!(progress.write_ended(Ok(LENGTH)), Step::Sync);
-        assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Wait);
+        assert_eq!(progress.write_ended(Ok(LENGTH)), WriteStep::Sync);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
     }
 
     #[test]
     fn a_link_in_doubt_is_synced_again() {
         let mut progress = chained();
         progress.link_in_doubt();
-        assert_eq!(progress.write_ended(Ok(LENGTH)), Step::Wait);
-        assert_eq!(progress.sync_ended(Ok(())), Step::Sync);
-        assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+        assert_eq!(progress.write_ended(Ok(LENGTH)), WriteStep::Wait);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Sync);
+        assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
     }
 
     #[test]
     fn interruptions_go_on() {
         for errno in [Errno::INTR, Errno::AGAIN] {
             let mut progress = chained();
-            assert_eq!(progress.write_ended(Err(errno)), Step::Wait);
-            assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), Step::Write { from: 0 });
-            assert_eq!(progress.write_ended(Ok(LENGTH)), Step::Wait);
-            assert_eq!(progress.sync_ended(Err(errno)), Step::Sync);
-            assert_eq!(progress.sync_ended(Ok(())), Step::Done);
+            assert_eq!(progress.write_ended(Err(errno)), WriteStep::Wait);
+            assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), WriteStep::Write { from: 0 });
+            assert_eq!(progress.write_ended(Ok(LENGTH)), WriteStep::Wait);
+            assert_eq!(progress.sync_ended(Err(errno)), WriteStep::Sync);
+            assert_eq!(progress.sync_ended(Ok(())), WriteStep::Done);
         }
     }
 
     #[test]
     fn a_failed_write_is_final_and_waits_for_its_sync_first() {
         let mut progress = chained();
-        assert_eq!(progress.write_ended(Err(Errno::NOSPC)), Step::Wait);
-        assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), Step::Failed(Failure::Write(Errno::NOSPC)));
+        assert_eq!(progress.write_ended(Err(Errno::NOSPC)), WriteStep::Wait);
+        assert_eq!(
+            progress.sync_ended(Err(Errno::CANCELED)),
+            WriteStep::Failed(WriteFailure::Write(Errno::NOSPC))
+        );
     }
 
     #[test]
     fn a_failed_sync_is_final_even_beside_a_short_write() {
         for written in [LENGTH, BLOCK_BYTES] {
             let mut progress = chained();
-            assert_eq!(progress.write_ended(Ok(written)), Step::Wait);
-            assert_eq!(progress.sync_ended(Err(Errno::IO)), Step::Failed(Failure::Sync(Errno::IO)));
+            assert_eq!(progress.write_ended(Ok(written)), WriteStep::Wait);
+            assert_eq!(progress.sync_ended(Err(Errno::IO)), WriteStep::Failed(WriteFailure::Sync(Errno::IO)));
         }
     }
 
     #[test]
     fn a_cancelled_write_is_a_failure() {
         let mut progress = chained();
-        assert_eq!(progress.write_ended(Err(Errno::CANCELED)), Step::Wait);
-        assert_eq!(progress.sync_ended(Err(Errno::CANCELED)), Step::Failed(Failure::Write(Errno::CANCELED)));
+        assert_eq!(progress.write_ended(Err(Errno::CANCELED)), WriteStep::Wait);
+        assert_eq!(
+            progress.sync_ended(Err(Errno::CANCELED)),
+            WriteStep::Failed(WriteFailure::Write(Errno::CANCELED))
+        );
     }
 
     #[test]
     fn no_progress_ends() {
         for result in [Ok(0), Ok(BLOCK_BYTES - 1), Err(Errno::AGAIN)] {
-            let (mut progress, mut step) = Progress::start(LENGTH, Sync::Within);
+            let (mut progress, mut step) = WriteProgress::start(LENGTH, SyncMethod::InWrite);
             let mut writes = 0;
-            while step == (Step::Write { from: 0 }) {
+            while step == (WriteStep::Write { from: 0 }) {
                 writes += 1;
                 assert!(writes <= MAX_STALLS);
                 step = progress.write_ended(result);
             }
-            assert_eq!(step, Step::Failed(Failure::Stalled { written: 0 }));
+            assert_eq!(step, WriteStep::Failed(WriteFailure::Stalled { written: 0 }));
         }
     }
 
     #[test]
     fn a_write_that_syncs_itself_ends_with_its_last_byte() {
-        let (mut progress, step) = Progress::start(LENGTH, Sync::Within);
-        assert_eq!(step, Step::Write { from: 0 });
-        assert_eq!(progress.write_ended(Ok(2 * BLOCK_BYTES)), Step::Write { from: 2 * BLOCK_BYTES });
-        assert_eq!(progress.write_ended(Ok(2 * BLOCK_BYTES)), Step::Done);
+        let (mut progress, step) = WriteProgress::start(LENGTH, SyncMethod::InWrite);
+        assert_eq!(step, WriteStep::Write { from: 0 });
+        assert_eq!(progress.write_ended(Ok(2 * BLOCK_BYTES)), WriteStep::Write { from: 2 * BLOCK_BYTES });
+        assert_eq!(progress.write_ended(Ok(2 * BLOCK_BYTES)), WriteStep::Done);
     }
 }

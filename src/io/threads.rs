@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::fs::check_aligned;
-use super::pool::{Job, Pool};
+use super::pool::{IoJob, IoPool};
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, Ring, SyncMode, Waker, ring_is_full, with_path};
 
 /// Fewest worker threads: two group commits of two files each.
@@ -25,14 +25,14 @@ const MAX_WORKERS: usize = 16;
 
 /// A `Ring` on worker threads.
 pub struct ThreadsRing {
-    pool: Pool,
+    pool: IoPool,
     waker: Waker,
     mode: SyncMode,
     capacity: usize,
     unfinished: usize,
-    queued: Vec<Job>,
+    queued: Vec<IoJob>,
     /// Refused before they were queued.
-    refused: Vec<Completion>,
+    undelivered: Vec<Completion>,
 }
 
 impl ThreadsRing {
@@ -46,19 +46,19 @@ impl ThreadsRing {
         let waker = Waker::new()?;
         let workers = capacity.clamp(MIN_WORKERS, MAX_WORKERS);
         Ok(ThreadsRing {
-            pool: Pool::start("comb-io", workers, capacity, waker.clone())?,
+            pool: IoPool::start("comb-io", workers, capacity, waker.clone())?,
             waker,
             mode,
             capacity,
             unfinished: 0,
             queued: Vec::with_capacity(capacity),
-            refused: Vec::new(),
+            undelivered: Vec::new(),
         })
     }
 
-    fn queue(&mut self, job: Job, token: u64) {
+    fn queue(&mut self, job: IoJob, token: u64) {
         if self.unfinished >= self.capacity {
-            self.refused.push(Completion { token, result: Err(ring_is_full(self.capacity)) });
+            self.undelivered.push(Completion { token, result: Err(ring_is_full(self.capacity)) });
             return;
         }
         self.unfinished += 1;
@@ -66,7 +66,7 @@ impl ThreadsRing {
     }
 
     fn take_done(&mut self, out: &mut Vec<Completion>) {
-        out.append(&mut self.refused);
+        out.append(&mut self.undelivered);
         self.unfinished -= self.pool.take_done(out);
     }
 
@@ -91,14 +91,17 @@ impl Ring for ThreadsRing {
     fn write_sync(&mut self, file: &Arc<DirectFile>, position: u64, data: Arc<AlignedBuf>, token: u64) {
         if let Err(error) = check_aligned(position, data.len()) {
             let error = with_path(&error, "writing", file.path());
-            self.refused.push(Completion { token, result: Err(error) });
+            self.undelivered.push(Completion { token, result: Err(error) });
             return;
         }
-        self.queue(Job::WriteSync { file: Arc::clone(file), position, data, mode: self.mode, token }, token);
+        self.queue(
+            IoJob::WriteSync { file: Arc::clone(file), position, data, mode: self.mode, token },
+            token,
+        );
     }
 
     fn read(&mut self, file: &Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64) {
-        self.queue(Job::Read { file: Arc::clone(file), position, bytes, token }, token);
+        self.queue(IoJob::Read { file: Arc::clone(file), position, bytes, token }, token);
     }
 
     fn submit(&mut self) -> io::Result<()> {

@@ -25,8 +25,8 @@ use io_uring::{IoUring, Probe, opcode, squeue};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::fs::check_aligned;
-use super::pool::{Job, Pool};
-use super::progress::{Progress, Step, Sync};
+use super::pool::{IoJob, IoPool};
+use super::progress::{SyncMethod, WriteProgress, WriteStep};
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, Ring, SyncMode, Waker, ring_is_full, with_path};
 
 /// Most bytes of one write entry; the kernel's own limit is just below 2 GiB.
@@ -53,24 +53,24 @@ pub struct UringRing {
     /// Where the kernel puts the eventfd's counter.
     wake_counter: Box<[u8; 8]>,
     wake_read_pending: bool,
-    slots: Vec<Option<Operation>>,
+    slots: Vec<Option<UringWrite>>,
     free: Vec<usize>,
     /// Writes and reads.
     unfinished: usize,
     /// Refused before they were queued, or ended while handing over.
-    refused: Vec<Completion>,
+    undelivered: Vec<Completion>,
     /// One thread for reads, started by the first.
-    reader: Option<Pool>,
-    reads: Vec<Job>,
+    reader: Option<IoPool>,
+    reads: Vec<IoJob>,
     _one_thread: PhantomData<*const ()>,
 }
 
-struct Operation {
+struct UringWrite {
     file: Arc<DirectFile>,
     data: Arc<AlignedBuf>,
     position: u64,
     token: u64,
-    progress: Progress,
+    progress: WriteProgress,
 }
 
 impl UringRing {
@@ -92,18 +92,18 @@ impl UringRing {
             slots: (0..capacity).map(|_| None).collect(),
             free: (0..capacity).rev().collect(),
             unfinished: 0,
-            refused: Vec::new(),
+            undelivered: Vec::new(),
             reader: None,
             reads: Vec::new(),
             _one_thread: PhantomData,
         };
-        ring.try_out()?;
+        ring.self_test()?;
         Ok(ring)
     }
 
     /// Asks for what is needed and lets one empty operation pass, since setting up may be allowed where using is
     /// not.
-    fn try_out(&mut self) -> io::Result<()> {
+    fn self_test(&mut self) -> io::Result<()> {
         let unsupported = |what: &str| {
             io::Error::new(io::ErrorKind::Unsupported, format!("this kernel's io_uring has no {what}"))
         };
@@ -141,7 +141,7 @@ impl UringRing {
     }
 
     /// Queues what an operation has to do next, or ends it.
-    fn follow(&mut self, index: usize, step: Step, out: &mut Vec<Completion>) {
+    fn issue_step(&mut self, index: usize, step: WriteStep, out: &mut Vec<Completion>) {
         let Some(Some(operation)) = self.slots.get(index) else {
             debug_assert!(false, "a step of an operation that is not there");
             return;
@@ -150,9 +150,9 @@ impl UringRing {
         let data = |kind: u64| ((index as u64) << KIND_BITS) | kind;
         let sync = opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build().user_data(data(KIND_SYNC));
         let result = match step {
-            Step::Wait => return,
-            Step::Sync => return self.push(&[sync]),
-            Step::Write { from } => {
+            WriteStep::Wait => return,
+            WriteStep::Sync => return self.push(&[sync]),
+            WriteStep::Write { from } => {
                 let rest = operation.data.as_slice().get(from..).unwrap_or_default();
                 let bytes =
                     u32::try_from(rest.len().min(MAX_WRITE_BYTES)).expect("bounded by MAX_WRITE_BYTES");
@@ -171,8 +171,8 @@ impl UringRing {
                     SyncMode::WriteDsync => self.push(&[write]),
                 };
             }
-            Step::Done => Ok(None),
-            Step::Failed(failure) => {
+            WriteStep::Done => Ok(None),
+            WriteStep::Failed(failure) => {
                 let bytes = operation.data.len();
                 let doing = format!("{} {bytes} bytes at {} of", failure.doing(), operation.position);
                 Err(with_path(&failure.error(), &doing, operation.file.path()))
@@ -189,7 +189,7 @@ impl UringRing {
 
     /// Takes every result that is there, without a system call.
     fn reap(&mut self, out: &mut Vec<Completion>) {
-        out.append(&mut self.refused);
+        out.append(&mut self.undelivered);
         loop {
             let Some(entry) = self.ring.completion().next() else { break };
             let result = match usize::try_from(entry.result()) {
@@ -210,7 +210,7 @@ impl UringRing {
                 KIND_WRITE => operation.progress.write_ended(result),
                 _ => operation.progress.sync_ended(result.map(|_| ())),
             };
-            self.follow(index, step, out);
+            self.issue_step(index, step, out);
         }
         if let Some(reader) = &self.reader {
             self.unfinished -= reader.take_done(out);
@@ -258,7 +258,7 @@ impl UringRing {
             // What keeps the kernel from taking more may be results that nobody took.
             let mut ended = Vec::new();
             self.reap(&mut ended);
-            self.refused.append(&mut ended);
+            self.undelivered.append(&mut ended);
             wait = None;
         }
     }
@@ -281,7 +281,7 @@ impl UringRing {
     }
 
     /// Whether there are results that only a system call makes visible.
-    fn holds_results_back(&mut self) -> bool {
+    fn has_deferred_completions(&mut self) -> bool {
         let queue = self.ring.submission();
         queue.taskrun() || queue.cq_overflow()
     }
@@ -293,43 +293,43 @@ impl Ring for UringRing {
     fn write_sync(&mut self, file: &Arc<DirectFile>, position: u64, data: Arc<AlignedBuf>, token: u64) {
         if let Err(error) = check_aligned(position, data.len()) {
             let error = with_path(&error, "writing", file.path());
-            self.refused.push(Completion { token, result: Err(error) });
+            self.undelivered.push(Completion { token, result: Err(error) });
             return;
         }
         let free = if self.unfinished < self.slots.len() { self.free.pop() } else { None };
         let Some((index, slot)) = free.and_then(|index| Some((index, self.slots.get_mut(index)?))) else {
             let error = ring_is_full(self.slots.len());
-            self.refused.push(Completion { token, result: Err(error) });
+            self.undelivered.push(Completion { token, result: Err(error) });
             return;
         };
         let sync = match self.mode {
-            SyncMode::LinkedFsync => Sync::Chained,
-            SyncMode::WriteDsync => Sync::Within,
+            SyncMode::LinkedFsync => SyncMethod::Linked,
+            SyncMode::WriteDsync => SyncMethod::InWrite,
         };
-        let (progress, step) = Progress::start(data.len(), sync);
-        *slot = Some(Operation { file: Arc::clone(file), data, position, token, progress });
+        let (progress, step) = WriteProgress::start(data.len(), sync);
+        *slot = Some(UringWrite { file: Arc::clone(file), data, position, token, progress });
         self.unfinished += 1;
-        self.follow(index, step, &mut Vec::new());
+        self.issue_step(index, step, &mut Vec::new());
     }
 
     fn read(&mut self, file: &Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64) {
         let capacity = self.slots.len();
         if self.unfinished >= capacity {
-            self.refused.push(Completion { token, result: Err(ring_is_full(capacity)) });
+            self.undelivered.push(Completion { token, result: Err(ring_is_full(capacity)) });
             return;
         }
         if self.reader.is_none() {
-            match Pool::start("comb-read", 1, capacity, self.waker.clone()) {
+            match IoPool::start("comb-read", 1, capacity, self.waker.clone()) {
                 Ok(reader) => self.reader = Some(reader),
                 Err(error) => {
                     let error = with_path(&error, "starting a thread to read", file.path());
-                    self.refused.push(Completion { token, result: Err(error) });
+                    self.undelivered.push(Completion { token, result: Err(error) });
                     return;
                 }
             }
         }
         self.unfinished += 1;
-        self.reads.push(Job::Read { file: Arc::clone(file), position, bytes, token });
+        self.reads.push(IoJob::Read { file: Arc::clone(file), position, bytes, token });
     }
 
     fn submit(&mut self) -> io::Result<()> {
@@ -352,14 +352,14 @@ impl Ring for UringRing {
             if woken || out.len() > had || left == Some(Duration::ZERO) {
                 // Follow-ups of what was reaped, a rest to write for instance, must not wait for the next call.
                 // A call that found nothing asks the kernel to report what it has held back.
-                if !self.queue_is_empty() || (out.len() == had && self.holds_results_back()) {
+                if !self.queue_is_empty() || (out.len() == had && self.has_deferred_completions()) {
                     self.enter(None)?;
                     self.reap(out);
                 }
                 return Ok(());
             }
             if waited < self.waker.spin(self.unfinished > 0) {
-                if self.holds_results_back() || !self.queue_is_empty() {
+                if self.has_deferred_completions() || !self.queue_is_empty() {
                     self.enter(Some(Some(Duration::ZERO)))?;
                 } else {
                     // The kernel worker that completes the fsync may need this core.

@@ -42,13 +42,13 @@ const ASLEEP: u32 = 2;
 
 /// Wakes the thread that waits on a `Ring`. Clones wake the same thread.
 #[derive(Clone, Debug)]
-pub struct Waker(Arc<Inner>);
+pub struct Waker(Arc<WakerState>);
 
 #[derive(Debug)]
-struct Inner {
+struct WakerState {
     state: AtomicU32,
     /// What `arm` adds to `ASLEEP`; the sleeper's own.
-    patience: AtomicU32,
+    threshold: AtomicU32,
     spin_us: AtomicU32,
     eventfd: OwnedFd,
 }
@@ -62,9 +62,9 @@ impl Waker {
         // Blocking on purpose: io_uring would answer EAGAIN at once to a read of a non-blocking one, and the
         // sleeper reads only when it is readable.
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC)?;
-        Ok(Waker(Arc::new(Inner {
+        Ok(Waker(Arc::new(WakerState {
             state: AtomicU32::new(AWAKE),
-            patience: AtomicU32::new(0),
+            threshold: AtomicU32::new(0),
             spin_us: AtomicU32::new(0),
             eventfd,
         })))
@@ -80,7 +80,7 @@ impl Waker {
     /// Wakes, unless the sleeper dozes and lets this much work (1 at least) wait with what came before.
     pub fn nudge(&self, work: u32) {
         let doze = |state: u32| match state.checked_sub(ASLEEP) {
-            Some(patience) if patience > work => Some(ASLEEP + patience - work),
+            Some(threshold) if threshold > work => Some(ASLEEP + threshold - work),
             _ => None,
         };
         if self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, doze).is_err() {
@@ -91,7 +91,7 @@ impl Waker {
     /// For the sleeper: how much work may come to each of its next waits without ending it. More than 0 only while something
     /// else is sure to end the wait.
     pub fn set_patience(&self, work: u32) {
-        self.0.patience.store(work, Ordering::Relaxed);
+        self.0.threshold.store(work, Ordering::Relaxed);
     }
 
     /// Sets how long each wait polls before it sleeps. The first wait that has to sleep resets it.
@@ -111,7 +111,7 @@ impl Waker {
 
     /// The sleeper announces that it will block on `eventfd`. False: it was woken already and must not block.
     pub(super) fn arm(&self) -> bool {
-        let asleep = ASLEEP + self.0.patience.load(Ordering::Relaxed);
+        let asleep = ASLEEP + self.0.threshold.load(Ordering::Relaxed);
         self.0.state.compare_exchange(AWAKE, asleep, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 

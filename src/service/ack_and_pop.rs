@@ -9,7 +9,7 @@ use super::{Error, Service};
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Pop;
-use crate::broker::runtime::handle::ack_and_pop::{ReleaseLease, Report, Reported};
+use crate::broker::runtime::handle::ack_and_pop::{ReleaseLease, ReportResults, WorkerReport};
 use crate::types::LeaseId;
 
 /// How long durable results wait for a slow pop. After that, its claims are returned.
@@ -36,7 +36,7 @@ impl Service {
             impl AckSource,
         >,
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
-    ) -> Result<(Reported, Result<Popped<T>, Error>), Error> {
+    ) -> Result<(ReportResults, Result<Popped<T>, Error>), Error> {
         let handle = self.handle()?;
         let (call, delays) = self.ack_call(&pop.group, acks)?;
         self.check_decisions(&mut steps).await?;
@@ -47,8 +47,10 @@ impl Service {
             group: pop.group.as_str().into(),
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
-        let (reporting, claiming) = handle
-            .report_and_pop(Report { steps, acks: call, delays, release, counts_per_message }, command)?;
+        let (reporting, claiming) = handle.report_and_pop(
+            WorkerReport { steps, acks: call, delays, release, counts_per_message },
+            command,
+        )?;
         let reporting = pin!(reporting);
         let mut reporting = pin!(self.timed(&self.meters().requests.ack_us, reporting));
         let mut popping = pin!(async {

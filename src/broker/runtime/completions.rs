@@ -11,7 +11,7 @@ const KEPT_MAX: usize = 256;
 
 /// What a result waits for. A later commit stands in for a confirmation, so the order of the fields matters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Barrier {
+pub(super) struct ReleaseBarrier {
     pub(super) commit: Seq,
     /// The number of a confirmation of the leadership (see `reads`); 0 for none.
     pub(super) confirmation: u64,
@@ -20,7 +20,7 @@ pub(super) struct Barrier {
 /// Ordered by barrier. The assertions hold in release builds: the process must stop rather than confirm what it can lose.
 #[derive(Default)]
 pub(super) struct Completions {
-    waiting: VecDeque<(Barrier, AnyTask)>,
+    waiting: VecDeque<(ReleaseBarrier, AnyTask)>,
     /// The newest commit that a result has waited for, or whose results were released.
     newest: Seq,
 }
@@ -31,12 +31,12 @@ impl Completions {
     }
 
     /// What the newest result waits for.
-    pub(super) fn last(&self) -> Option<Barrier> {
+    pub(super) fn last(&self) -> Option<ReleaseBarrier> {
         self.waiting.back().map(|(barrier, _)| *barrier)
     }
 
     /// Adds a result that depends on everything up to `barrier`.
-    pub(super) fn push(&mut self, barrier: Barrier, mut task: AnyTask) {
+    pub(super) fn push(&mut self, barrier: ReleaseBarrier, mut task: AnyTask) {
         let commit = barrier.commit;
         assert!(
             commit >= self.newest,
@@ -49,7 +49,11 @@ impl Completions {
     }
 
     /// Takes the results up to `reached`. `submitted` is the last commit that went to the disk or the cluster.
-    pub(super) fn release(&mut self, reached: Barrier, submitted: Seq) -> impl Iterator<Item = AnyTask> {
+    pub(super) fn release(
+        &mut self,
+        reached: ReleaseBarrier,
+        submitted: Seq,
+    ) -> impl Iterator<Item = AnyTask> {
         let durable = reached.commit;
         assert!(
             durable <= submitted,

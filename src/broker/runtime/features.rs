@@ -29,13 +29,13 @@ macro_rules! features {
         }
 
         #[expect(non_camel_case_types, reason = "numbers the fields of `Features`")]
-        enum Slot {
+        enum FeatureSlot {
             $($name,)*
             Count,
         }
 
         $(impl Registered for $feature {
-            const SLOT: usize = Slot::$name as usize;
+            const SLOT: usize = FeatureSlot::$name as usize;
         })*
 
         impl Features {
@@ -44,7 +44,7 @@ macro_rules! features {
             }
 
             #[inline(always)]
-            pub(super) fn slots(&mut self) -> [Option<&mut dyn Any>; Slot::Count as usize] {
+            pub(super) fn slots(&mut self) -> [Option<&mut dyn Any>; FeatureSlot::Count as usize] {
                 [$(Some(&mut self.$name),)*]
             }
 

@@ -13,17 +13,17 @@ const HOLD_US: u64 = 1000;
 const OWN_RESULTS: usize = 2;
 
 #[derive(Debug, Default)]
-pub(super) struct Hold {
+pub(super) struct CommitHold {
     /// The last commit that was held. None is held twice.
     commit: Seq,
     until: LogTime,
 }
 
-impl Hold {
+impl CommitHold {
     /// Holds the open commit, unless another is in flight or more results wait than one request has.
     pub(super) fn begin(&mut self, open: Seq, durable: Seq, waiting: usize, now: LogTime) {
         if open == durable.next() && open != self.commit && waiting <= OWN_RESULTS {
-            *self = Hold { commit: open, until: now.plus_us(HOLD_US) };
+            *self = CommitHold { commit: open, until: now.plus_us(HOLD_US) };
         }
     }
 
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn a_commit_is_held_once_for_a_limited_time_and_not_under_load() {
-        let (mut hold, now) = (Hold::default(), LogTime(10));
+        let (mut hold, now) = (CommitHold::default(), LogTime(10));
         hold.begin(Seq(5), Seq(3), 0, now);
         hold.begin(Seq(5), Seq(4), OWN_RESULTS + 1, now);
         assert_eq!(hold.remaining(now), None);

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use super::debts::Debts;
 use super::handle::{Answers, Handle};
 use super::memory::Accountant;
-use super::paging::{Pager, Pins};
-use super::start::{BrokerOptions, BrokerSettings, Opened, Seams, StartError, Workers, open};
+use super::paging::{Pager, PinnedPartitions};
+use super::start::{BrokerOptions, BrokerSettings, OpenedStorage, Seams, StartError, Workers, open};
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
 use super::upkeep;
@@ -69,7 +69,7 @@ fn removed_letters(commit: &Commit) -> impl Iterator<Item = DeadLetterId> {
 
 /// A member that applies committed groups.
 pub(crate) struct Follower<R: Ring> {
-    opened: Opened<R>,
+    opened: OpenedStorage<R>,
     status: Arc<Status>,
     waker: Waker,
     /// Bounded by the sender's window.
@@ -80,7 +80,7 @@ pub(crate) struct Follower<R: Ring> {
     pager: Pager,
     debts: Debts,
     /// The partitions that were loaded for the next group.
-    pins: Pins,
+    pins: PinnedPartitions,
 }
 
 impl<R: Ring> Follower<R> {
@@ -152,7 +152,7 @@ impl<R: Ring> Follower<R> {
 
     /// Applies as many groups as the pipeline takes.
     pub(crate) fn work(&mut self) -> Result<(), NotApplied> {
-        let Opened { state, engine, .. } = &mut self.opened;
+        let OpenedStorage { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
         upkeep::tend_reasons(state, engine);
         let now = engine.log_time();
@@ -201,10 +201,7 @@ impl<R: Ring> Follower<R> {
         self.status.set_epoch(engine.epoch().0);
         self.status.set_positions(engine.watermark().0, engine.staged().0);
         self.status.set_oldest_commit(engine.oldest_commit_us());
-        match engine.is_full() {
-            true => self.status.turn(Phase::Ready, Phase::Full),
-            false => self.status.turn(Phase::Full, Phase::Ready),
-        }
+        self.status.set_full(engine.is_full());
     }
 
     /// The first storage failure.
@@ -298,12 +295,12 @@ impl<R: Ring> Leader<R> {
 
     /// The number of a confirmation of the leadership that responses now wait for. Each is returned once.
     pub(crate) fn request_confirmation(&mut self) -> Option<u64> {
-        self.storage.reads.request(self.storage.completions.last()?, &self.storage.core.journal)
+        self.storage.confirmations.request(self.storage.completions.last()?, &self.storage.core.journal)
     }
 
     /// A majority has confirmed the leadership since the request with this number.
     pub(crate) fn confirm(&mut self, number: u64) {
-        self.storage.reads.confirm(number);
+        self.storage.confirmations.confirm(number);
     }
 
     /// One turn of the broker. Returns the groups to propose, and how it ended if it has.

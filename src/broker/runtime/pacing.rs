@@ -14,13 +14,13 @@ const DELAY_US_MAX: u64 = 400_000;
 /// A line may make up this much unused time, because pauses can be shorter than a step.
 const CREDIT_US: u64 = 1000;
 
-struct Line<T> {
+struct PushLine<T> {
     /// Each push with its cost and its time of arrival.
     held: VecDeque<(T, u64, LogTime)>,
     next: LogTime,
 }
 
-impl<T> Line<T> {
+impl<T> PushLine<T> {
     fn due(&self) -> Option<LogTime> {
         self.held.front().map(|(_, _, arrived)| self.next.min(arrived.plus_us(DELAY_US_MAX)))
     }
@@ -28,13 +28,13 @@ impl<T> Line<T> {
 
 pub(super) struct Pacer<T> {
     /// Single pushes, then the others.
-    lines: [Line<T>; 2],
+    lines: [PushLine<T>; 2],
     pressure: u64,
 }
 
 impl<T> Pacer<T> {
     pub(super) fn new() -> Pacer<T> {
-        Pacer { lines: [(); 2].map(|()| Line { held: VecDeque::new(), next: LogTime(0) }), pressure: 0 }
+        Pacer { lines: [(); 2].map(|()| PushLine { held: VecDeque::new(), next: LogTime(0) }), pressure: 0 }
     }
 
     pub(super) fn set_pressure(&mut self, pressure: u64) {
@@ -55,7 +55,7 @@ impl<T> Pacer<T> {
     }
 
     pub(super) fn due(&self) -> Option<LogTime> {
-        self.lines.iter().filter_map(Line::due).min()
+        self.lines.iter().filter_map(PushLine::due).min()
     }
 
     pub(super) fn hold(&mut self, push: T, cost: u64, is_single: bool, now: LogTime) {

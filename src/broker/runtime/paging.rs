@@ -30,19 +30,19 @@ const UNUSED_BYTES_PER_US: u64 = 2;
 const SEAL_BURST_SECONDS: u64 = 16;
 
 /// The partitions that a task keeps in memory.
-pub(super) type Pins = Option<Box<Wanted>>;
+pub(super) type PinnedPartitions = Option<Box<Wanted>>;
 
-struct Waiter {
+struct LoadWaiter {
     key: u64,
-    pins: Pins,
+    pins: PinnedPartitions,
     wanted: Wanted,
 }
 
 /// One batch is read at a time, and the requests that arrive meanwhile form the next.
 pub(super) struct Pager {
     status: Arc<Status>,
-    queued: VecDeque<Waiter>,
-    reading: Option<Batch>,
+    queued: VecDeque<LoadWaiter>,
+    reading: Option<LoadBatch>,
     tended: Option<LogTime>,
     is_tending_due: bool,
     /// The last segment that was sealed early, and the time by which the unused space so far is within the rate.
@@ -53,9 +53,9 @@ pub(super) struct Pager {
     pub(super) has_more: bool,
 }
 
-struct Batch {
+struct LoadBatch {
     wanted: Wanted,
-    waiters: Vec<Waiter>,
+    waiters: Vec<LoadWaiter>,
     fetched: Fetched,
 }
 
@@ -77,8 +77,8 @@ impl Pager {
         !self.queued.is_empty() || self.reading.as_ref().is_some_and(|batch| !batch.waiters.is_empty())
     }
 
-    pub(super) fn wait(&mut self, key: u64, pins: Pins, wanted: Wanted) {
-        self.queued.push_back(Waiter { key, pins, wanted });
+    pub(super) fn wait(&mut self, key: u64, pins: PinnedPartitions, wanted: Wanted) {
+        self.queued.push_back(LoadWaiter { key, pins, wanted });
     }
 
     pub(super) fn due(&self, state: &State) -> Option<LogTime> {
@@ -96,11 +96,11 @@ impl Pager {
         &mut self,
         state: &mut State,
         now: LogTime,
-    ) -> Vec<(u64, Pins, Option<String>)> {
+    ) -> Vec<(u64, PinnedPartitions, Option<String>)> {
         let Some(hits) = self.reading.as_ref().and_then(|batch| batch.fetched.take()) else {
             return Vec::new();
         };
-        let Some(Batch { wanted, waiters, .. }) = self.reading.take() else { return Vec::new() };
+        let Some(LoadBatch { wanted, waiters, .. }) = self.reading.take() else { return Vec::new() };
         let failures = hits.map_or_else(Failures::default, |hits| state.finish_load(&wanted, hits, now));
         state.store.set_loading(false, false);
         waiters.into_iter().map(|it| (it.key, it.pins, failures.of(&it.wanted).cloned())).collect()
@@ -221,7 +221,7 @@ impl Pager {
         wanted.add(&std::mem::take(state.store.prefetched()));
         wanted.dedup();
         let fetched = engine.fetch_partitions(state.queries(&wanted));
-        self.reading = Some(Batch { wanted, waiters, fetched });
+        self.reading = Some(LoadBatch { wanted, waiters, fetched });
     }
 }
 
@@ -229,11 +229,11 @@ impl<R: Ring> Storage<R> {
     /// Resumes the tasks whose partitions have been read.
     pub(super) fn finish_partition_loads(&mut self) {
         for (key, pins, failure) in self.pager.finish_batch(&mut self.core.state, self.core.now) {
-            let Some(mut job) = self.pending.remove(key) else { continue };
-            job.pins = pins;
+            let Some(mut active) = self.pending.remove(key) else { continue };
+            active.pins = pins;
             match failure {
-                None => self.resumed.push_back(job),
-                Some(error) => self.fail_job(job, BrokerError::IndexUnreadable(error).into()),
+                None => self.resumed.push_back(active),
+                Some(error) => self.fail_task(active, BrokerError::IndexUnreadable(error).into()),
             }
         }
     }
@@ -259,7 +259,7 @@ impl<R: Ring> Storage<R> {
             !retention.is_examining(partition.id) && dispatcher.release_partition(state, partition, now)
         });
         if self.core.state.resident_count() < before {
-            self.looks.note(now);
+            self.shrinking.note(now);
         }
     }
 }

@@ -5,14 +5,18 @@
 
 use std::collections::BTreeMap;
 
-use super::storage::Job;
+use super::paging::PinnedPartitions;
+use super::task_queue::QueuedTask;
+use crate::broker::protocol::step::Caller;
+use crate::engine::tier::HeldChunks;
 use crate::index::Lookup;
+use crate::types::{FileNumber, Offset, PartitionId};
 
 /// Reads for blocked tasks that may be under way at once.
-pub(super) const LOADS_MAX: usize = 64;
+pub(super) const READS_MAX: usize = 64;
 
 /// Of those, so many may be under way when one is begun for a read-only task.
-pub(super) const LOOKS_MAX: usize = LOADS_MAX / 2;
+pub(super) const MINOR_READS_MAX: usize = READS_MAX / 2;
 
 /// Bytes of runs that may be held for blocked tasks; one run is loaded whatever its size.
 pub(super) const LOAD_BYTES_MAX: u64 = 64 << 20;
@@ -20,8 +24,47 @@ pub(super) const LOAD_BYTES_MAX: u64 = 64 << 20;
 /// Lookups that are asked for at once; who needs more asks again.
 pub(super) const LOOKUPS_MAX: usize = 4096;
 
+/// A task that has started, and the data that was read for it. `Storage::release_resources` frees that data when the
+/// task finishes or parks.
+pub(super) struct ActiveTask {
+    pub(super) caller: Caller,
+    pub(super) entry: QueuedTask,
+    /// The task's keys in `Core::loaded`, which holds the messages that were read for it.
+    pub(super) loaded: Vec<(PartitionId, Offset)>,
+    /// The size of those reads, which counts against `LOAD_BYTES_MAX`.
+    pub(super) bytes: u64,
+    /// The task's keys in `Core::finds`, which holds the results of its index lookups.
+    pub(super) finds: Vec<Lookup>,
+    /// The segments that its latest index lookups search.
+    pub(super) searched: Vec<FileNumber>,
+    pub(super) pins: PinnedPartitions,
+    /// Keeps offloaded messages in the local cache while they are read for the task.
+    pub(super) held: HeldChunks,
+    /// The value of `AwaitingFetch::fetches` when its index lookups were sent.
+    pub(super) fetches: u64,
+    /// Whether a fetch from the archive has already failed for this task.
+    pub(super) has_met_outage: bool,
+}
+
+impl ActiveTask {
+    pub(super) fn new(caller: Caller, entry: QueuedTask) -> ActiveTask {
+        ActiveTask {
+            caller,
+            entry,
+            loaded: Vec::new(),
+            bytes: 0,
+            finds: Vec::new(),
+            searched: Vec::new(),
+            held: HeldChunks::default(),
+            fetches: 0,
+            has_met_outage: false,
+            pins: None,
+        }
+    }
+}
+
 /// Where a task's data comes from.
-pub(super) enum Source {
+pub(super) enum ReadSource {
     /// A segment, an index file or a file with reasons. Only these reads count against the scheduler's limits.
     File,
     /// The pager's current or next batch.
@@ -32,7 +75,7 @@ pub(super) enum Source {
 
 #[derive(Default)]
 pub(super) struct PendingReads {
-    jobs: BTreeMap<u64, (Job, Source)>,
+    suspended: BTreeMap<u64, (ActiveTask, ReadSource)>,
     last_key: u64,
     files: usize,
     fetches: usize,
@@ -40,7 +83,7 @@ pub(super) struct PendingReads {
 
 impl PendingReads {
     pub(super) fn len(&self) -> usize {
-        self.jobs.len()
+        self.suspended.len()
     }
 
     pub(super) fn file_reads(&self) -> usize {
@@ -56,32 +99,32 @@ impl PendingReads {
         self.last_key
     }
 
-    pub(super) fn insert(&mut self, job: Job, source: Source) -> u64 {
-        self.files += usize::from(matches!(source, Source::File));
-        self.fetches += usize::from(matches!(source, Source::Archive(_)));
+    pub(super) fn insert(&mut self, active: ActiveTask, source: ReadSource) -> u64 {
+        self.files += usize::from(matches!(source, ReadSource::File));
+        self.fetches += usize::from(matches!(source, ReadSource::Archive(_)));
         let key = self.new_key();
-        self.jobs.insert(key, (job, source));
+        self.suspended.insert(key, (active, source));
         key
     }
 
-    pub(super) fn remove(&mut self, key: u64) -> Option<Job> {
-        let (job, source) = self.jobs.remove(&key)?;
-        self.files -= usize::from(matches!(source, Source::File));
-        self.fetches -= usize::from(matches!(source, Source::Archive(_)));
-        Some(job)
+    pub(super) fn remove(&mut self, key: u64) -> Option<ActiveTask> {
+        let (active, source) = self.suspended.remove(&key)?;
+        self.files -= usize::from(matches!(source, ReadSource::File));
+        self.fetches -= usize::from(matches!(source, ReadSource::Archive(_)));
+        Some(active)
     }
 
     /// Removes the tasks that wait for the archive, oldest first.
-    pub(super) fn take_archived(&mut self) -> Vec<(Job, Vec<Lookup>)> {
-        let waiting = self.jobs.iter_mut().filter_map(|(key, (_, source))| match source {
-            Source::Archive(lookups) => Some((*key, std::mem::take(lookups))),
-            Source::File | Source::Tables => None,
+    pub(super) fn take_archived(&mut self) -> Vec<(ActiveTask, Vec<Lookup>)> {
+        let waiting = self.suspended.iter_mut().filter_map(|(key, (_, source))| match source {
+            ReadSource::Archive(lookups) => Some((*key, std::mem::take(lookups))),
+            ReadSource::File | ReadSource::Tables => None,
         });
         let waiting: Vec<_> = waiting.collect();
         waiting.into_iter().filter_map(|(key, lookups)| Some((self.remove(key)?, lookups))).collect()
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Job> {
-        std::iter::from_fn(|| self.remove(*self.jobs.keys().next()?))
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = ActiveTask> {
+        std::iter::from_fn(|| self.remove(*self.suspended.keys().next()?))
     }
 }

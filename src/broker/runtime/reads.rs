@@ -4,7 +4,7 @@
 //! - After the response was decided, a majority commits a group of this leader or confirms its leadership.
 //! - A deadline that the response may show as passed is not after the committed log time.
 
-use super::completions::Barrier;
+use super::completions::ReleaseBarrier;
 use super::core::Core;
 use crate::engine::commit::Engine;
 use crate::format::row::Space;
@@ -12,16 +12,16 @@ use crate::io::Ring;
 
 /// Numbers the confirmations of one leadership. One is in progress at a time, and serves all earlier responses.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(super) struct LeaderConfirmations {
     requested: u64,
     confirmed: u64,
 }
 
-impl Reads {
+impl LeaderConfirmations {
     /// What a response that is decided now must wait for.
-    pub(super) fn barrier<R: Ring>(&self, core: &mut Core<Engine<R>>) -> Barrier {
+    pub(super) fn barrier<R: Ring>(&self, core: &mut Core<Engine<R>>) -> ReleaseBarrier {
         if !core.journal.leads() {
-            return Barrier { commit: core.journal.staged(), confirmation: 0 };
+            return ReleaseBarrier { commit: core.journal.staged(), confirmation: 0 };
         }
         // Keys follow a clock that the next leader can only estimate, so their removal joins the commit.
         let has_expired_key = core.view().next_row_deadline(Space::KeyValue) == Some(core.now);
@@ -29,18 +29,18 @@ impl Reads {
             core.features.key_expiry.resume();
         }
         if core.journal.has_open() || has_expired_key || needs_time(core) {
-            return Barrier { commit: core.journal.barrier(), confirmation: 0 };
+            return ReleaseBarrier { commit: core.journal.barrier(), confirmation: 0 };
         }
-        Barrier { commit: core.journal.staged(), confirmation: self.requested + 1 }
+        ReleaseBarrier { commit: core.journal.staged(), confirmation: self.requested + 1 }
     }
 
     /// The highest barrier that has been passed.
-    pub(super) fn reached(&self, engine: &Engine<impl Ring>) -> Barrier {
-        Barrier { commit: engine.released(), confirmation: self.confirmed }
+    pub(super) fn reached(&self, engine: &Engine<impl Ring>) -> ReleaseBarrier {
+        ReleaseBarrier { commit: engine.released(), confirmation: self.confirmed }
     }
 
     /// The confirmation to ask for, if nothing that is in progress will pass the barrier `last`.
-    pub(super) fn request(&mut self, last: Barrier, engine: &Engine<impl Ring>) -> Option<u64> {
+    pub(super) fn request(&mut self, last: ReleaseBarrier, engine: &Engine<impl Ring>) -> Option<u64> {
         let is_idle = self.confirmed == self.requested && engine.released() == engine.staged();
         (is_idle && last > self.reached(engine)).then(|| {
             self.requested += 1;

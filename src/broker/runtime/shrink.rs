@@ -8,20 +8,20 @@ use crate::io::{Ring, free_kept_blocks, release_thread_memory};
 use crate::types::LogTime;
 
 /// Time between two looks, in microseconds.
-const LOOK_US: u64 = 5_000_000;
+const CHECK_US: u64 = 5_000_000;
 
 /// When tables are looked at.
 #[derive(Debug, Default)]
-pub(super) struct Looks {
+pub(super) struct ShrinkSchedule {
     due: Option<LogTime>,
     /// Tables became smaller since the last look that found nothing.
     shrunk: bool,
 }
 
-impl Looks {
+impl ShrinkSchedule {
     /// Something happens: tables may be larger than they need to be, a few seconds from now.
     pub(super) fn note(&mut self, now: LogTime) {
-        self.due.get_or_insert(now.plus_us(LOOK_US));
+        self.due.get_or_insert(now.plus_us(CHECK_US));
     }
 
     /// When the next look is due.
@@ -38,7 +38,7 @@ impl<R: Ring> Storage<R> {
             release_thread_memory();
         }
         let core = &mut self.core;
-        if self.looks.due.is_none_or(|due| due > core.now) {
+        if self.shrinking.due.is_none_or(|due| due > core.now) {
             return;
         }
         let gave = core.give_back()
@@ -46,15 +46,15 @@ impl<R: Ring> Storage<R> {
             || self.resumed.give_back()
             || self.completions.give_back()
             || self.ready.give_back();
-        if !gave && std::mem::take(&mut self.looks.shrunk) {
+        if !gave && std::mem::take(&mut self.shrinking.shrunk) {
             free_kept_blocks();
         }
-        self.looks.shrunk |= gave;
+        self.shrinking.shrunk |= gave;
         // These shrink without a command.
         let moves = core.state.has_remains() || core.features.dispatcher.has_parked();
-        self.looks.due = match (gave, moves) {
+        self.shrinking.due = match (gave, moves) {
             (true, _) => Some(core.now),
-            (false, true) => Some(core.now.plus_us(LOOK_US)),
+            (false, true) => Some(core.now.plus_us(CHECK_US)),
             (false, false) => None,
         };
     }

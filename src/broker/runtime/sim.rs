@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::handle::ack_and_pop::Report;
+use super::handle::ack_and_pop::WorkerReport;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
 use super::status::Status;
@@ -68,8 +68,13 @@ pub fn ack_and_pop(
     acks: AckCall,
     pop: Pop,
 ) -> Result<(impl Outcome<Vec<AckVerdict>>, impl Outcome<Delivery>), BrokerError> {
-    let report =
-        Report { steps: Vec::new(), acks, delays: Vec::new(), release: None, counts_per_message: false };
+    let report = WorkerReport {
+        steps: Vec::new(),
+        acks,
+        delays: Vec::new(),
+        release: None,
+        counts_per_message: false,
+    };
     let (reported, popped) = handle.report_and_pop(report, Some(pop))?;
     let acked = async { Ok(reported.await.map_err(RequestError::released)?.acks) };
     Ok((acked, async { popped.expect("a pop was queued").await.map_err(RequestError::released) }))

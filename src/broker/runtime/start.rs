@@ -160,7 +160,8 @@ pub fn start_with(
     let (requests, receiver) = mpsc::channel(settings.queue_commands);
     let (answers, answers_receiver) = mpsc::unbounded_channel();
     let (ready, is_ready) = std_mpsc::sync_channel(1);
-    let parts = Start { settings, options, status: Arc::clone(&status), clock, ids: ids.clone(), ready };
+    let parts =
+        StartupArguments { settings, options, status: Arc::clone(&status), clock, ids: ids.clone(), ready };
     let thread = seam::spawn("storage", move || parts.run(receiver, answers))?;
     match is_ready.recv() {
         Ok((waker, log)) => {
@@ -277,7 +278,7 @@ impl<F: Fs> Workers<F> {
 }
 
 /// A recovered data directory that does not serve yet.
-pub(super) struct Opened<R: Ring> {
+pub(super) struct OpenedStorage<R: Ring> {
     pub(super) state: State,
     pub(super) engine: Engine<R>,
     pub(super) clock: Clock,
@@ -290,7 +291,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     options: &BrokerOptions,
     status: &Status,
     version: &WrittenVersion,
-) -> Result<(Opened<R>, Workers<F>), StartError> {
+) -> Result<(OpenedStorage<R>, Workers<F>), StartError> {
     tracing::debug!(?options, "opening storage");
     let Seams { fs, ring, clock, ids } = seams;
     let layout = Layout::new(&settings.data);
@@ -402,10 +403,10 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         asks: asks_receiver,
         looked_up,
     };
-    Ok((Opened { state, engine, clock, ids }, workers))
+    Ok((OpenedStorage { state, engine, clock, ids }, workers))
 }
 
-impl<R: Ring> Opened<R> {
+impl<R: Ring> OpenedStorage<R> {
     /// Builds the core. `epoch` must be above that of every earlier core of this log.
     pub(super) fn serve(
         self,
@@ -415,7 +416,7 @@ impl<R: Ring> Opened<R> {
         (requests, answers): (mpsc::Receiver<Request>, mpsc::UnboundedSender<Answers>),
         status: Arc<Status>,
     ) -> io::Result<Storage<R>> {
-        let Opened { state, engine, clock, ids } = self;
+        let OpenedStorage { state, engine, clock, ids } = self;
         let now = engine.log_time();
         status.recovered_ephemeral.get_or_init(|| ephemeral::declarations(&state));
         let run = Run { started: WallTime(clock.wall_us()), first_seq: engine.staged() };
@@ -470,7 +471,7 @@ pub(crate) fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()>
     )))
 }
 
-struct Start {
+struct StartupArguments {
     settings: BrokerSettings,
     options: BrokerOptions,
     status: Arc<Status>,
@@ -479,13 +480,13 @@ struct Start {
     ready: std_mpsc::SyncSender<(Waker, LogId)>,
 }
 
-impl Start {
+impl StartupArguments {
     fn run(
         self,
         requests: mpsc::Receiver<Request>,
         answers: mpsc::UnboundedSender<Answers>,
     ) -> Result<Ended, StartError> {
-        let Start { settings, options, status, clock, ids, ready } = self;
+        let StartupArguments { settings, options, status, clock, ids, ready } = self;
         let root = &settings.data;
         Layout::new(root).check_location()?;
         seam::create_data_dir(root)?;

@@ -34,7 +34,7 @@ pub(super) fn recover<F: Fs>(
     budget: &Budget,
     cluster: (u16, std::ops::Range<crate::types::Seq>),
 ) -> Result<Recovered<State, F::File>, StartError> {
-    let mut guard = Guard::new(fs, layout, budget, new_log, cluster.0)?;
+    let mut guard = RecoveryGuard::new(fs, layout, budget, new_log, cluster.0)?;
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
     if recovered.is_err() {
         let kept: Vec<u64> = guard.copies.iter().map(|(number, _)| *number).collect();
@@ -45,7 +45,7 @@ pub(super) fn recover<F: Fs>(
             .filter(|(number, _)| !kept.contains(number));
         written.for_each(|(number, _)| guard.directory.remove(number, &kept));
     }
-    let (Some(reached), Some(limit)) = (guard.refused, budget.limit()) else {
+    let (Some(reached), Some(limit)) = (guard.rejected_bytes, budget.limit()) else {
         let mut recovered = recovered?;
         let store = &mut recovered.machine.store;
         guard.copies.dedup_by_key(|(number, _)| *number);
@@ -77,7 +77,7 @@ pub fn recover_paged<F: Fs>(
     version: u16,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let budget = Budget::default();
-    let mut guard = Guard::offline(fs, layout, &budget, new_log, version, Scope::Unlimited)?;
+    let mut guard = RecoveryGuard::offline(fs, layout, &budget, new_log, version, Scope::Unlimited)?;
     recover_within(fs, layout, settings, new_log, progress, &mut guard, (version, Default::default()))
 }
 
@@ -113,7 +113,7 @@ pub fn recover_scoped<F: Fs>(
     scope: Scope<'_>,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
     let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
-    let mut guard = Guard::offline(fs, layout, &budget, salt, version, scope)?;
+    let mut guard = RecoveryGuard::offline(fs, layout, &budget, salt, version, scope)?;
     recover_within(fs, layout, settings, salt, progress, &mut guard, (version, Default::default()))
 }
 
@@ -128,7 +128,7 @@ pub fn replay_unchecked(
     settings: &EngineSettings,
 ) -> Result<State, RecoveryError> {
     let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
-    let mut guard = Guard::offline(fs, layout, &budget, LogId(0), version, Scope::Unlimited)?;
+    let mut guard = RecoveryGuard::offline(fs, layout, &budget, LogId(0), version, Scope::Unlimited)?;
     read_only(fs, layout, settings, &mut guard)
 }
 
@@ -145,11 +145,11 @@ pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit)
     io::Error::new(io::ErrorKind::OutOfMemory, text).into()
 }
 
-struct Guard<'a> {
+struct RecoveryGuard<'a> {
     budget: &'a Budget,
     meter: Meter,
     /// The bytes at which recovery was stopped.
-    refused: Option<u64>,
+    rejected_bytes: Option<u64>,
     directory: Directory,
     salt: u64,
     version: u16,
@@ -165,19 +165,19 @@ struct Guard<'a> {
     has_spilled: bool,
 }
 
-impl<'a> Guard<'a> {
+impl<'a> RecoveryGuard<'a> {
     fn new(
         fs: &'a impl Fs,
         layout: &'a Layout,
         budget: &'a Budget,
         new_log: LogId,
         version: u16,
-    ) -> io::Result<Guard<'a>> {
+    ) -> io::Result<RecoveryGuard<'a>> {
         layout.create(fs)?;
-        Ok(Guard {
+        Ok(RecoveryGuard {
             budget,
             meter: Meter::default(),
-            refused: None,
+            rejected_bytes: None,
             directory: Directory::new(fs, layout),
             salt: new_log.0 as u64,
             version,
@@ -198,9 +198,9 @@ impl<'a> Guard<'a> {
         new_log: LogId,
         version: u16,
         scope: Scope<'a>,
-    ) -> io::Result<Guard<'a>> {
-        let guard = Guard::new(fs, layout, budget, new_log, version)?;
-        Ok(Guard { reasons: LongReasons::InMemory, scope: Some(scope), ..guard })
+    ) -> io::Result<RecoveryGuard<'a>> {
+        let guard = RecoveryGuard::new(fs, layout, budget, new_log, version)?;
+        Ok(RecoveryGuard { reasons: LongReasons::InMemory, scope: Some(scope), ..guard })
     }
 
     /// Keeps the partitions of an offline command within its scope.
@@ -208,7 +208,7 @@ impl<'a> Guard<'a> {
         let Some(Scope::Within { bytes, partitions }) = self.scope else { return };
         let added = state.resident_count().saturating_sub(self.spilled_at);
         if added as u64 * self.meter.measure(state, true).partition_bytes > bytes
-            || partitions.is_some_and(|most| added > most)
+            || partitions.is_some_and(|maximum| added > maximum)
             // The command needs memory of its own next.
             || (is_complete && self.has_spilled)
         {
@@ -258,7 +258,7 @@ impl<'a> Guard<'a> {
     }
 }
 
-impl MemoryGuard<State> for Guard<'_> {
+impl MemoryGuard<State> for RecoveryGuard<'_> {
     fn prepare(&mut self, state: &mut State) -> bool {
         self.salt = self.salt.wrapping_add(1 << 32);
         state.store.attach(&self.directory, self.salt);
@@ -267,7 +267,7 @@ impl MemoryGuard<State> for Guard<'_> {
             Some(Scope::Partition(queue, name)) => state.store.focus = Some(Focus::new((queue, name))),
             Some(Scope::Within { partitions, .. }) => {
                 state.store.stores_unindexed = true;
-                partitions.inspect(|most| state.store.limits.fix(*most));
+                partitions.inspect(|maximum| state.store.limits.fix(*maximum));
             }
             Some(Scope::Unlimited) | None => {}
         }
@@ -331,14 +331,14 @@ impl MemoryGuard<State> for Guard<'_> {
         }
         let base = self.budget.shares().map_or(0, |shares| shares.sizes.get(Part::Base));
         let needed = self.in_use(footprint.sizes.total() + base, extra, limit) + extra;
-        self.refused = (!limit.starts_with(needed)).then_some(needed);
+        self.rejected_bytes = (!limit.starts_with(needed)).then_some(needed);
         if is_complete
-            && self.refused.is_none()
+            && self.rejected_bytes.is_none()
             && let Some(shares) = self.budget.shares().filter(|shares| shares.headroom(Priority::Finish) == 0)
         {
             tracing::warn!("the stored state is too large for the memory limit: {}", shares.summary());
         }
-        self.refused.is_none()
+        self.rejected_bytes.is_none()
     }
 
     fn long_reasons(&self) -> LongReasons {

@@ -143,6 +143,14 @@ impl Status {
         let _ = self.phase.compare_exchange(from as u8, to as u8, Ordering::AcqRel, Ordering::Acquire);
     }
 
+    /// Switches between `Ready` and `Full`, and leaves any other phase unchanged.
+    pub(super) fn set_full(&self, is_full: bool) {
+        let (from, to) = if is_full { (Phase::Ready, Phase::Full) } else { (Phase::Full, Phase::Ready) };
+        if self.phase() == from {
+            self.turn(from, to);
+        }
+    }
+
     /// Recovery is through; a stop that came meanwhile stands.
     pub fn recovered(&self) {
         self.turn(Phase::Recovering, Phase::Ready);

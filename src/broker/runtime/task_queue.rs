@@ -17,48 +17,48 @@ use crate::broker::staging::task::AnyTask;
 use crate::sync::Mutex;
 
 /// An entry of the task queue.
-pub(super) struct Queued {
+pub(super) struct QueuedTask {
     pub(super) task: AnyTask,
     pub(super) identity: Option<Arc<Identity>>,
     /// Starts as soon as this task is staged, so they share a commit unless one has to wait. Dropped if this task fails.
-    pub(super) next: Option<Box<Queued>>,
+    pub(super) next: Option<Box<QueuedTask>>,
 }
 
-impl From<AnyTask> for Queued {
-    fn from(task: AnyTask) -> Queued {
-        Queued { task, identity: None, next: None }
+impl From<AnyTask> for QueuedTask {
+    fn from(task: AnyTask) -> QueuedTask {
+        QueuedTask { task, identity: None, next: None }
     }
 }
 
 /// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
 #[derive(Debug, Default)]
 pub(super) struct TaskQueue {
-    senders: Mutex<Option<Senders>>,
+    senders: Mutex<Option<TaskSenders>>,
     pub(super) relay: Relay,
     /// Asks the storage thread to release its free memory.
     pub(super) release_memory: AtomicBool,
 }
 
 impl TaskQueue {
-    pub(super) fn open(&self, capacity: usize) -> Arrivals {
+    pub(super) fn open(&self, capacity: usize) -> TaskReceivers {
         let (main, quick) = (mpsc::channel(capacity), mpsc::channel(capacity));
-        *self.senders.lock() = Some(Senders { main: main.0, quick: quick.0 });
-        Arrivals { main: main.1, quick: quick.1, counted: 0, was_quick: false }
+        *self.senders.lock() = Some(TaskSenders { main: main.0, quick: quick.0 });
+        TaskReceivers { main: main.1, quick: quick.1, counted: 0, was_quick: false }
     }
 
-    pub(super) fn senders(&self) -> Option<Senders> {
+    pub(super) fn senders(&self) -> Option<TaskSenders> {
         self.senders.lock().clone()
     }
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Senders {
-    pub(super) main: mpsc::Sender<Queued>,
-    pub(super) quick: mpsc::Sender<Queued>,
+pub(super) struct TaskSenders {
+    pub(super) main: mpsc::Sender<QueuedTask>,
+    pub(super) quick: mpsc::Sender<QueuedTask>,
 }
 
 /// The receiving ends.
-pub(super) struct Arrivals<T = Queued> {
+pub(super) struct TaskReceivers<T = QueuedTask> {
     main: mpsc::Receiver<T>,
     quick: mpsc::Receiver<T>,
     /// The entries of `main` that may be taken.
@@ -66,7 +66,7 @@ pub(super) struct Arrivals<T = Queued> {
     was_quick: bool,
 }
 
-impl<T> Arrivals<T> {
+impl<T> TaskReceivers<T> {
     /// Makes the entries that have arrived so far available.
     pub(super) fn count(&mut self) {
         self.counted = self.main.len();
@@ -123,7 +123,7 @@ mod tests {
             assert!(tasks.all(|task| enqueue(&sender, task).is_ok()));
             receiver
         });
-        let mut arrivals = Arrivals { main, quick, counted: 0, was_quick: false };
+        let mut arrivals = TaskReceivers { main, quick, counted: 0, was_quick: false };
         arrivals.count();
         assert_eq!(arrivals.take_quick(), Some(11));
         assert_eq!(std::iter::from_fn(|| arrivals.take()).collect::<Vec<_>>(), [1, 12, 2, 13, 3, 4]);

@@ -17,7 +17,7 @@ const STEP_US: u64 = 1000;
 
 /// The kinds of bulk work, in the order of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Work {
+pub(super) enum BulkWork {
     Loads,
     NewTasks,
     Yielded,
@@ -28,7 +28,7 @@ pub(super) enum Work {
 #[derive(Debug)]
 pub(super) struct Turns {
     /// Where an interrupted round continues.
-    next: Option<Work>,
+    next: Option<BulkWork>,
     step_us: u64,
 }
 
@@ -49,7 +49,7 @@ impl Turns {
 
     /// Whether this step does the work. Every step asks for every kind, in order. Without a time, no round is interrupted.
     #[inline]
-    pub(super) fn allows(&mut self, work: Work, elapsed_us: Option<u64>) -> bool {
+    pub(super) fn allows(&mut self, work: BulkWork, elapsed_us: Option<u64>) -> bool {
         if self.is_interrupted() {
             return self.next.take_if(|next| *next == work).is_some();
         }
@@ -60,14 +60,14 @@ impl Turns {
 
 #[cfg(test)]
 mod tests {
-    use super::Work::{Loads, NewTasks, Resumed, Tables, Yielded};
+    use super::BulkWork::{Loads, NewTasks, Resumed, Tables, Yielded};
     use super::*;
 
-    const ROUND: [Work; 5] = [Loads, NewTasks, Yielded, Resumed, Tables];
+    const ROUND: [BulkWork; 5] = [Loads, NewTasks, Yielded, Resumed, Tables];
 
     /// The work of one step that is `elapsed` old when it reaches the first kind.
-    fn step(turns: &mut Turns, mut elapsed: u64, cost: u64) -> Vec<Work> {
-        let runs = |work: &Work| turns.allows(*work, Some(elapsed)).then(|| elapsed += cost).is_some();
+    fn step(turns: &mut Turns, mut elapsed: u64, cost: u64) -> Vec<BulkWork> {
+        let runs = |work: &BulkWork| turns.allows(*work, Some(elapsed)).then(|| elapsed += cost).is_some();
         ROUND.into_iter().filter(runs).collect()
     }
 

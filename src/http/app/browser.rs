@@ -12,7 +12,7 @@ use hyper::{HeaderMap, Method, Response, header};
 use crate::config::{Settings, host_and_port};
 use crate::http::codec::response::no_content;
 use crate::http::wire::ApiError;
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::error::clip;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -131,7 +131,7 @@ pub(crate) struct Cors(HeaderValue);
 
 impl Cors {
     /// The response to a preflight request, if this is one.
-    pub(crate) fn preflight(request: &Parts) -> Option<Response<Answer>> {
+    pub(crate) fn preflight(request: &Parts) -> Option<Response<ResponseBody>> {
         let method = request
             .headers
             .get(header::ACCESS_CONTROL_REQUEST_METHOD)

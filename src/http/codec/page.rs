@@ -11,7 +11,7 @@ use crate::broker::protocol::pop::Piece;
 use crate::encryption::{EncryptionError, KeyId, Keyring};
 use crate::format::entry::Entry;
 use crate::http::wire::ApiError;
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::Service;
 use crate::service::headers::put_headers;
 use crate::service::inflight::Charge;
@@ -157,8 +157,8 @@ pub(crate) fn put_end(out: &mut Vec<u8>, fields: &impl Serialize) {
 }
 
 /// The answer with a page.
-pub(crate) fn respond(body: Vec<u8>, room: Charge) -> Response<Answer> {
+pub(crate) fn respond(body: Vec<u8>, room: Charge) -> Response<ResponseBody> {
     let mut response = json_response(StatusCode::OK, Vec::new());
-    *response.body_mut() = Answer::in_room(body, room);
+    *response.body_mut() = ResponseBody::precharged(body, room);
     response
 }

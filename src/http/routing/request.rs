@@ -15,7 +15,7 @@ use crate::http::App;
 use crate::http::codec::binary::{Kind, is_binary};
 use crate::http::codec::query::{Query, decode, split_at_byte};
 use crate::http::routing::audit::AuditState;
-use crate::http::wire::body::{Received, receive};
+use crate::http::wire::body::{ReceivedBody, receive};
 use crate::service::inflight::Priority;
 use crate::service::inflight::account::Account;
 
@@ -30,9 +30,9 @@ pub(crate) struct Request {
     /// The memory of the request, except while a handler runs inside it.
     pub(crate) account: Option<Account>,
     body: Option<Incoming>,
-    peeked: Option<Received>,
+    peeked: Option<ReceivedBody>,
     /// The body as it arrived, if it was read for forwarding.
-    held: Option<Box<Received>>,
+    held: Option<Box<ReceivedBody>>,
 }
 
 impl Request {
@@ -52,7 +52,7 @@ impl Request {
     }
 
     /// A copy for a handler that runs on another thread, with the body if it has been read.
-    pub(super) fn detach(&self, body: Option<Received>) -> Request {
+    pub(super) fn detach(&self, body: Option<ReceivedBody>) -> Request {
         Request {
             app: Arc::clone(&self.app),
             router: self.router,
@@ -95,12 +95,12 @@ impl Request {
     }
 
     /// Reads a body that must be JSON.
-    pub(crate) async fn json_body(&mut self) -> Result<Received, ApiError> {
+    pub(crate) async fn json_body(&mut self) -> Result<ReceivedBody, ApiError> {
         Ok(self.body(None).await?.1)
     }
 
     /// A body, and whether it is the binary form that the route takes.
-    pub(crate) async fn body(&mut self, kind: Option<Kind>) -> Result<(bool, Received), ApiError> {
+    pub(crate) async fn body(&mut self, kind: Option<Kind>) -> Result<(bool, ReceivedBody), ApiError> {
         // Refused before the body is asked for when there is no broker yet.
         self.app.handle()?;
         let received = self.receive().await?;
@@ -165,7 +165,7 @@ impl Request {
     ///
     /// # Errors
     /// See `body::receive`.
-    pub(crate) async fn receive(&mut self) -> Result<Received, ApiError> {
+    pub(crate) async fn receive(&mut self) -> Result<ReceivedBody, ApiError> {
         if let Some(received) = self.peeked.take() {
             return Ok(received);
         }

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use super::{Audit, Level, Limit, Request, Scope, Strictness};
 use crate::http::codec::response::Reply;
-use crate::http::wire::conn::Closed;
+use crate::http::wire::conn::HalfClosePolicy;
 use crate::service::inflight::Priority;
 
 /// Which node of a cluster runs a route.
@@ -54,7 +54,7 @@ pub(crate) struct Route {
     pub(super) ignored_parameters: &'static [&'static str],
     pub(super) checks_own_query: bool,
     pub(super) strictness: Strictness,
-    pub(crate) when_closed: Closed,
+    pub(crate) when_closed: HalfClosePolicy,
     pub(crate) placement: Placement,
 }
 
@@ -89,9 +89,9 @@ impl Endpoint {
             checks_own_query: false,
             strictness: if method == "GET" { Strictness::Lenient } else { Strictness::QueryAndBody },
             when_closed: match limit {
-                Limit::Normal | Limit::Drain => Closed::Answered,
-                Limit::Listing => Closed::Soon,
-                Limit::Claim => Closed::Ended,
+                Limit::Normal | Limit::Drain => HalfClosePolicy::Respond,
+                Limit::Listing => HalfClosePolicy::RespondSoon,
+                Limit::Claim => HalfClosePolicy::Cancel,
             },
             placement: Placement::Leader,
         }
@@ -141,7 +141,7 @@ impl Route {
     }
 
     /// What happens if the client closes its side of the connection before the response.
-    pub(crate) fn when_closed(self, when_closed: Closed) -> Route {
+    pub(crate) fn when_closed(self, when_closed: HalfClosePolicy) -> Route {
         Route { when_closed, ..self }
     }
 

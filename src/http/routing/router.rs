@@ -10,7 +10,7 @@ use hyper::header::{ALLOW, HeaderValue};
 use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, shard, strict, warnings};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
-use crate::http::wire::conn::Conn;
+use crate::http::wire::conn::ConnState;
 use crate::sorted::SortedSet;
 
 /// The routes of one path.
@@ -76,7 +76,7 @@ enum Found<'a> {
 /// Finds the route of a request, checks the request against it and calls its handler.
 ///
 /// Every connection holds this future, so whatever it awaits is boxed.
-pub(crate) async fn dispatch(request: &mut Request, conn: &Conn) -> Reply {
+pub(crate) async fn dispatch(request: &mut Request, conn: &ConnState) -> Reply {
     let found = request.router.find(&request.parts.method, request.parts.uri.path());
     if let Ok(Found::Route(route)) = found {
         request.route = Some(route);

@@ -39,8 +39,8 @@ use crate::http::app::security::Security;
 use crate::http::app::tls::Tls;
 use crate::http::routes::ROUTER;
 use crate::http::routes::observe::metrics;
-use crate::http::wire::body::{Answer, discard};
-use crate::http::wire::conn::{Conn, Watched};
+use crate::http::wire::body::{ResponseBody, discard};
+use crate::http::wire::conn::{ConnState, WatchedSocket};
 use crate::http::wire::waker;
 use crate::io::Clock;
 use crate::tasks;
@@ -51,14 +51,14 @@ const BUFFER_BYTES: usize = 128 * 1024;
 /// request twice.
 const HEADERS_MIN: usize = 100;
 /// And beyond the limit.
-const HEADERS_BEYOND: usize = 32;
+const HEADERS_MARGIN: usize = 32;
 /// Pauses after a failed accept: the first and the longest.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 /// Of a refused body: read before the answer, so that the connection lives on.
-const DISCARD_FIRST: (usize, Duration) = (64 * 1024, Duration::from_millis(500));
+const DISCARD_INLINE: (usize, Duration) = (64 * 1024, Duration::from_millis(500));
 /// Of a refused body: read beside the answer, so that it reaches a client that is still sending. A connection that is
 /// closed with unread bytes is reset, and the reset can overtake the answer.
-const DISCARD_BESIDE: (usize, Duration) = (256 * 1024 * 1024, Duration::from_secs(30));
+const DISCARD_BACKGROUND: (usize, Duration) = (256 * 1024 * 1024, Duration::from_secs(30));
 /// Time that connections get to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(4);
 
@@ -85,31 +85,31 @@ pub(crate) async fn sample(app: Arc<App>) {
 }
 
 /// Produces the responses of a connection.
-trait Responder: Clone + Send + Sync + 'static {
+trait RequestHandler: Clone + Send + Sync + 'static {
     type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
 
     fn respond(
         &self,
         request: hyper::Request<Incoming>,
         peer: Option<SocketAddr>,
-        conn: Arc<Conn>,
+        conn: Arc<ConnState>,
     ) -> impl Future<Output = Result<Response<Self::Body>, Infallible>> + Send + use<Self>;
 }
 
-impl Responder for Arc<App> {
-    type Body = Answer;
+impl RequestHandler for Arc<App> {
+    type Body = ResponseBody;
 
     fn respond(
         &self,
         request: hyper::Request<Incoming>,
         peer: Option<SocketAddr>,
-        conn: Arc<Conn>,
-    ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
+        conn: Arc<ConnState>,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + Send + use<> {
         let mut request = Request::new(Arc::clone(self), &ROUTER, request);
         request.audit.peer = peer;
         // An async function would hold the request twice.
         async move {
-            let (exchange, early) = Exchange::begin(&mut request, &conn);
+            let (exchange, early) = HttpExchange::begin(&mut request, &conn);
             let mut response = match early {
                 Some(response) => response,
                 None => dispatch(&mut request, &conn).await.unwrap_or_else(ApiError::into_response),
@@ -161,7 +161,7 @@ impl Listening {
 /// Accepts connections until `shutdown` ends.
 async fn accept(
     listener: TcpListener,
-    responder: impl Responder,
+    handler: impl RequestHandler,
     Listening { security, limits, connections }: Listening,
     shutdown: impl Future<Output = ()>,
 ) -> OpenConnections {
@@ -174,16 +174,15 @@ async fn accept(
     let start = |socket: TcpStream, peer, permit: Option<OwnedSemaphorePermit>| {
         // Answers are small and complete; waiting to fill a packet only delays them.
         let _ = socket.set_nodelay(true);
-        let (responder, stopping, permit) =
-            (responder.clone(), stopping.clone(), (permit, connections.count()));
+        let (handler, stopping, permit) = (handler.clone(), stopping.clone(), (permit, connections.count()));
         // Separate tasks, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
             None => tokio::spawn(async move {
-                connection(socket, Some(peer), responder, limits, stopping).await;
+                connection(socket, Some(peer), handler, limits, stopping).await;
                 drop(permit);
             }),
             Some(tls) => tokio::spawn(async move {
-                tls_connection(&tls, socket, responder, limits, stopping).await;
+                tls_connection(&tls, socket, handler, limits, stopping).await;
                 drop(permit);
             }),
         };
@@ -242,7 +241,7 @@ where
 async fn tls_connection(
     tls: &Tls,
     socket: TcpStream,
-    responder: impl Responder,
+    handler: impl RequestHandler,
     limits: Limits,
     mut stopping: watch::Receiver<bool>,
 ) {
@@ -252,7 +251,7 @@ async fn tls_connection(
         _ = stopping.changed() => return,
     };
     match stream {
-        Ok(stream) => connection(stream, peer, responder, limits, stopping).await,
+        Ok(stream) => connection(stream, peer, handler, limits, stopping).await,
         Err(error) => debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
@@ -260,23 +259,23 @@ async fn tls_connection(
 async fn connection<S>(
     socket: S,
     peer: Option<SocketAddr>,
-    responder: impl Responder,
+    handler: impl RequestHandler,
     limits: Limits,
     stopping: watch::Receiver<bool>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let conn = Arc::new(Conn::default());
-    let service = service_fn(|request| responder.respond(request, peer, Arc::clone(&conn)));
+    let conn = Arc::new(ConnState::default());
+    let service = service_fn(|request| handler.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         // The watched socket keeps the times, idle ones apart from slow heads.
         .header_read_timeout(None)
-        // `Watched` detects a client that leaves. To do that, hyper would allocate a read buffer in every request.
+        // `WatchedSocket` detects a client that leaves. To do that, hyper would allocate a read buffer in every request.
         .half_close(true)
         .max_buf_size(BUFFER_BYTES.max(2 * limits.header_bytes as usize))
-        .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_BEYOND))
-        .serve_connection(TokioIo::new(Watched::new(socket, Arc::clone(&conn), limits)), service);
+        .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_MARGIN))
+        .serve_connection(TokioIo::new(WatchedSocket::new(socket, Arc::clone(&conn), limits)), service);
     let mut connection = pin!(connection);
     let ended = tokio::select! {
         biased;
@@ -309,28 +308,33 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
 
 /// What the response needs of the request's head, which a handler may free.
 #[derive(Default)]
-struct Exchange {
+struct HttpExchange {
     expects: bool,
     is_probe: bool,
     cors: Option<Cors>,
 }
 
-impl Exchange {
+impl HttpExchange {
     /// Checks a client's request. Also returns the response if the request needs no route or is rejected.
-    fn begin(request: &mut Request, conn: &Conn) -> (Exchange, Option<Response<Answer>>) {
-        let is_clear = conn.begin();
+    fn begin(request: &mut Request, conn: &ConnState) -> (HttpExchange, Option<Response<ResponseBody>>) {
+        let is_unambiguous = conn.begin();
         let headers = HeaderSummary::of(&request.parts.headers);
         let expects = headers.expect.is_some();
         let is_probe = request.parts.uri.path().starts_with("/health");
         let cors = if headers.may_be_browser { request.app.browsers.cors(&request.parts) } else { None };
-        let early = match screen(request, &headers, is_clear, is_probe) {
+        let early = match screen(request, &headers, is_unambiguous, is_probe) {
             Ok(file) => file.or_else(|| cors.as_ref().and_then(|_| Cors::preflight(&request.parts))),
             Err(error) => Some(reject(request, error).into_response()),
         };
-        (Exchange { expects, is_probe, cors }, early)
+        (HttpExchange { expects, is_probe, cors }, early)
     }
 
-    async fn finish(self, request: &mut Request, response: &mut Response<Answer>, conn: Arc<Conn>) {
+    async fn finish(
+        self,
+        request: &mut Request,
+        response: &mut Response<ResponseBody>,
+        conn: Arc<ConnState>,
+    ) {
         if request.audit.is_open() {
             Box::pin(request.finish_audit(response)).await;
         }
@@ -349,7 +353,7 @@ impl Exchange {
             request.app.meters().requests.answered(response.status().as_u16());
         }
         if let Some(body) = request.take_unread() {
-            Box::pin(refuse_body(body, self.expects, response)).await;
+            Box::pin(discard_unread_body(body, self.expects, response)).await;
         }
         if response.headers().contains_key(CONNECTION) {
             conn.end();
@@ -360,13 +364,13 @@ impl Exchange {
             }
             response.body_mut().settle(account);
         }
-        conn.answered();
+        conn.response_ready();
         response.body_mut().attach(conn);
     }
 }
 
 /// Does away with a body that nobody wants, without losing the answer on the way.
-async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response<Answer>) {
+async fn discard_unread_body(mut body: Incoming, expected: bool, response: &mut Response<ResponseBody>) {
     if response.headers().contains_key(CONNECTION) {
         return;
     }
@@ -375,10 +379,10 @@ async fn refuse_body(mut body: Incoming, expected: bool, response: &mut Response
         close(response);
         return;
     }
-    let small = body.size_hint().exact().is_some_and(|bytes| bytes <= DISCARD_FIRST.0 as u64);
-    if !(small && discard(&mut body, DISCARD_FIRST.0, DISCARD_FIRST.1).await) {
+    let small = body.size_hint().exact().is_some_and(|bytes| bytes <= DISCARD_INLINE.0 as u64);
+    if !(small && discard(&mut body, DISCARD_INLINE.0, DISCARD_INLINE.1).await) {
         close(response);
-        tasks::spawn(async move { discard(&mut body, DISCARD_BESIDE.0, DISCARD_BESIDE.1).await });
+        tasks::spawn(async move { discard(&mut body, DISCARD_BACKGROUND.0, DISCARD_BACKGROUND.1).await });
     }
 }
 

@@ -8,7 +8,7 @@ use crate::config::Limits;
 use crate::http::app::browser;
 use crate::http::routes::console;
 use crate::http::routing::{ApiError, Request};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 
 /// What the checks need of the headers. One pass over them costs less than a lookup per name.
 #[derive(Default)]
@@ -81,10 +81,10 @@ fn is(value: &HeaderValue, token: &str) -> bool {
 pub(super) fn screen(
     request: &Request,
     headers: &HeaderSummary<'_>,
-    is_clear: bool,
+    is_unambiguous: bool,
     is_probe: bool,
-) -> Result<Option<Response<Answer>>, ApiError> {
-    if !is_clear {
+) -> Result<Option<Response<ResponseBody>>, ApiError> {
+    if !is_unambiguous {
         return Err(ApiError::bad_http(
             "the request headers are ambiguous: send one Content-Length or one Transfer-Encoding, and end lines with CR LF",
         ));

@@ -13,7 +13,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
 
-use super::conn::Conn;
+use super::conn::ConnState;
 use super::waker;
 use crate::broker::runtime::handle::DeliveryGuard;
 use crate::config::Limits;
@@ -30,7 +30,7 @@ const UNCHARGED_BYTES: usize = 16 << 10;
 
 /// A request's body in memory. Its request is charged for it.
 #[derive(Debug)]
-pub(crate) struct Received {
+pub(crate) struct ReceivedBody {
     pub(crate) bytes: Bytes,
 }
 
@@ -38,13 +38,13 @@ pub(crate) struct Received {
 ///
 /// # Errors
 /// 413, 408, 429, or 400 when the client's framing is broken.
-pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<Received, ApiError> {
+pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<ReceivedBody, ApiError> {
     // Announced too long: refused before a byte is asked for.
     let announced = incoming.size_hint().exact();
     if announced.is_some_and(|bytes| bytes > limits.body_bytes) {
         return Err(ApiError::body_too_large(limits.body_bytes));
     }
-    let mut buffer = Buffer { first: Bytes::new(), whole: Vec::new() };
+    let mut buffer = BodyBuffer { first: Bytes::new(), whole: Vec::new() };
     let mut total = 0_usize;
     'window: loop {
         let window = async {
@@ -84,16 +84,16 @@ pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<
             Err(_) => return Err(ApiError::body_timeout(limits.body_timeout_ms)),
         }
     }
-    Ok(Received { bytes: if buffer.whole.is_empty() { buffer.first } else { buffer.whole.into() } })
+    Ok(ReceivedBody { bytes: if buffer.whole.is_empty() { buffer.first } else { buffer.whole.into() } })
 }
 
 /// A body so far. One that arrives in a single frame is not copied.
-struct Buffer {
+struct BodyBuffer {
     first: Bytes,
     whole: Vec<u8>,
 }
 
-impl Buffer {
+impl BodyBuffer {
     /// Appends a frame. The buffer grows with what has arrived, so a slow client cannot hold memory by announcing it.
     fn push(&mut self, data: Bytes, announced: Option<u64>, limit: u64) -> Result<(), ApiError> {
         let total = self.first.len() + self.whole.len() + data.len();
@@ -142,30 +142,30 @@ pub(crate) async fn discard(incoming: &mut Incoming, bytes: usize, within: Durat
 /// Holds the guard of the claims it carries, and hands it to the connection with the last frame; the connection
 /// disarms it when everything was flushed. Dropped before, it stays armed and the claims go back.
 #[derive(Default)]
-pub(crate) struct Answer {
+pub(crate) struct ResponseBody {
     /// Empty only if `later` is.
     rest: Bytes,
     /// The frames after `rest`, in reverse order.
     later: Vec<Bytes>,
     guard: Option<DeliveryGuard>,
     permit: Option<Charge>,
-    conn: Option<Arc<Conn>>,
+    conn: Option<Arc<ConnState>>,
 }
 
-impl Answer {
+impl ResponseBody {
     /// A body without claims.
-    pub(crate) fn new(bytes: Bytes) -> Answer {
-        Answer { rest: bytes, later: Vec::new(), guard: None, permit: None, conn: None }
+    pub(crate) fn new(bytes: Bytes) -> ResponseBody {
+        ResponseBody { rest: bytes, later: Vec::new(), guard: None, permit: None, conn: None }
     }
 
     /// A body of several frames, none of which is empty.
-    pub(crate) fn from_frames(mut frames: Vec<Bytes>, last: Bytes) -> Answer {
+    pub(crate) fn from_frames(mut frames: Vec<Bytes>, last: Bytes) -> ResponseBody {
         if frames.is_empty() {
-            return Answer::new(last);
+            return ResponseBody::new(last);
         }
         frames.push(last);
         frames.reverse();
-        let mut answer = Answer::new(frames.pop().unwrap_or_default());
+        let mut answer = ResponseBody::new(frames.pop().unwrap_or_default());
         answer.later = frames;
         answer
     }
@@ -181,17 +181,17 @@ impl Answer {
     }
 
     /// A body that was charged in advance. The charge is set to its real size, and held until it has been sent.
-    pub(crate) fn in_room(mut body: Vec<u8>, permit: Charge) -> Answer {
+    pub(crate) fn precharged(mut body: Vec<u8>, permit: Charge) -> ResponseBody {
         if body.capacity() > UNCHARGED_BYTES.max(4 * body.len()) {
             body.shrink_to_fit();
         }
         permit.resize(body.capacity() as u64);
-        Answer { rest: body.into(), later: Vec::new(), guard: None, permit: Some(permit), conn: None }
+        ResponseBody { rest: body.into(), later: Vec::new(), guard: None, permit: Some(permit), conn: None }
     }
 
-    /// Like `in_room`, for a body that carries claims.
-    pub(crate) fn with_claims(body: Vec<u8>, guard: DeliveryGuard, permit: Charge) -> Answer {
-        let mut answer = Answer::in_room(body, permit);
+    /// Like `precharged`, for a body that carries claims.
+    pub(crate) fn with_claims(body: Vec<u8>, guard: DeliveryGuard, permit: Charge) -> ResponseBody {
+        let mut answer = ResponseBody::precharged(body, permit);
         answer.guard = Some(guard);
         answer
     }
@@ -216,12 +216,12 @@ impl Answer {
     }
 
     /// Names the connection it goes out on.
-    pub(crate) fn attach(&mut self, conn: Arc<Conn>) {
+    pub(crate) fn attach(&mut self, conn: Arc<ConnState>) {
         self.conn = Some(conn);
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -255,7 +255,7 @@ impl Body for Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for ResponseBody {
     fn drop(&mut self) {
         // Dropped without its last frame (no body, a HEAD, a connection that broke): the guard stays armed.
         if let Some(conn) = self.conn.take() {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::auth::Rejection;
 use crate::http::model::error::ErrorResponse;
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::error::{WRONG_SHARD, clip};
 use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};
@@ -24,7 +24,7 @@ pub(crate) const SHARD: HeaderName = HeaderName::from_static("comb-shard");
 
 /// The shape of an error body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shape {
+enum ErrorShape {
     /// `{"error","code"}`
     Plain,
     /// `{"success":false,"error","messages":[]}`: how a pop refuses its parameters.
@@ -38,7 +38,7 @@ enum Shape {
 pub(crate) struct ApiError {
     error: Error,
     status: StatusCode,
-    shape: Shape,
+    shape: ErrorShape,
     allow: Option<Box<str>>,
     close: bool,
 }
@@ -80,7 +80,7 @@ impl ApiError {
 
     /// The error of a pop, which reports invalid parameters in a shape of its own.
     pub(crate) fn of_pop(error: Error) -> ApiError {
-        let shape = if error.kind() == ErrorKind::InvalidInput { Shape::Pop } else { Shape::Plain };
+        let shape = if error.kind() == ErrorKind::InvalidInput { ErrorShape::Pop } else { ErrorShape::Plain };
         ApiError { shape, ..error.into() }
     }
 
@@ -94,7 +94,7 @@ impl ApiError {
             _ => return self,
         };
         let (reason, detail) = (self.error.code(), self.error.to_string());
-        ApiError { shape: Shape::State(identifier), ..self }
+        ApiError { shape: ErrorShape::State(identifier), ..self }
             .with("reason", reason)
             .with("detail", clip(&detail, TEXT_BYTES))
     }
@@ -243,10 +243,10 @@ impl ApiError {
             // Consumers of the published clients go on where they find the word "connection", and end where they do not.
             text += &format!("; try the connection again in {seconds} s");
         }
-        let is_pop = self.shape == Shape::Pop;
+        let is_pop = self.shape == ErrorShape::Pop;
         let body = ErrorResponse {
-            code: (self.shape == Shape::Plain).then(|| self.error.code()),
-            error: if let Shape::State(identifier) = self.shape { identifier.to_owned() } else { text },
+            code: (self.shape == ErrorShape::Plain).then(|| self.error.code()),
+            error: if let ErrorShape::State(identifier) = self.shape { identifier.to_owned() } else { text },
             messages: is_pop.then_some([]),
             success: is_pop.then_some(false),
             details: self.error.details().collect(),
@@ -265,8 +265,8 @@ impl ApiError {
     }
 
     /// The answer.
-    pub(crate) fn into_response(self) -> hyper::Response<Answer> {
-        let mut response = hyper::Response::new(Answer::new(self.body().into()));
+    pub(crate) fn into_response(self) -> hyper::Response<ResponseBody> {
+        let mut response = hyper::Response::new(ResponseBody::new(self.body().into()));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -305,7 +305,7 @@ impl<E: Into<Error>> From<E> for ApiError {
             ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
             ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        ApiError { error, status, shape: Shape::Plain, allow: None, close: false }
+        ApiError { error, status, shape: ErrorShape::Plain, allow: None, close: false }
     }
 }
 

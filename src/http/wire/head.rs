@@ -10,25 +10,25 @@ const LINE_BYTES: usize = 64;
 
 /// Reads the bytes of a connection as they arrive.
 #[derive(Debug, Default)]
-pub(crate) struct Scan {
-    part: Part,
+pub(crate) struct HeadScanner {
+    part: ScanState,
     /// Beginning of the line that is not complete yet.
     begun: Vec<u8>,
     /// Bytes of that line, kept or not, and its last one.
     begun_bytes: usize,
     last: Option<u8>,
-    head: Head,
+    head: HeadFraming,
 }
 
 /// A line without its end.
-struct Line<'a> {
+struct ScannedLine<'a> {
     /// At least the first `LINE_BYTES`.
     begin: &'a [u8],
     bytes: usize,
     last: Option<u8>,
 }
 
-impl Line<'_> {
+impl ScannedLine<'_> {
     /// What is behind the name of a header, if it is this one; the name with its colon.
     #[inline(always)]
     fn value(&self, name: &[u8]) -> Option<&[u8]> {
@@ -40,7 +40,7 @@ impl Line<'_> {
 
 /// What comes next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Part {
+enum ScanState {
     /// A line of a head.
     #[default]
     Head,
@@ -58,28 +58,28 @@ enum Part {
 
 /// What was seen of a head.
 #[derive(Clone, Copy, Debug, Default)]
-struct Head {
+struct HeadFraming {
     /// The request line was seen.
     begun: bool,
     lengths: u32,
     length: u64,
     encodings: u32,
-    bare: bool,
+    is_ambiguous: bool,
 }
 
-impl Scan {
+impl HeadScanner {
     /// Takes more bytes and calls `each` for every head that they complete: whether it can be read in two ways. Also calls it
     /// with true for a chunked body of which that holds, because then nobody knows where the next head begins.
     pub(crate) fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(bool)) {
         let mut rest = bytes;
         while !rest.is_empty() {
-            if let Part::Body(left) | Part::Chunk(left) = &mut self.part {
+            if let ScanState::Body(left) | ScanState::Chunk(left) = &mut self.part {
                 let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(rest.len());
                 *left -= taken as u64;
                 rest = rest.split_at(taken).1;
                 match self.part {
-                    Part::Body(0) => self.part = Part::Head,
-                    Part::Chunk(0) => self.part = Part::ChunkEnd,
+                    ScanState::Body(0) => self.part = ScanState::Head,
+                    ScanState::Chunk(0) => self.part = ScanState::ChunkEnd,
                     _ => {}
                 }
                 continue;
@@ -88,18 +88,21 @@ impl Scan {
                 self.keep(rest);
                 return;
             };
-            let (line, behind) = rest.split_at(at);
-            rest = behind.split_at(1).1;
+            let (line, after) = rest.split_at(at);
+            rest = after.split_at(1).1;
             if self.begun_bytes == 0 {
                 self.line_ends(
-                    &Line { begin: line, bytes: line.len(), last: line.last().copied() },
+                    &ScannedLine { begin: line, bytes: line.len(), last: line.last().copied() },
                     &mut each,
                 );
                 continue;
             }
             self.keep(line);
             let mut begun = std::mem::take(&mut self.begun);
-            self.line_ends(&Line { begin: &begun, bytes: self.begun_bytes, last: self.last }, &mut each);
+            self.line_ends(
+                &ScannedLine { begin: &begun, bytes: self.begun_bytes, last: self.last },
+                &mut each,
+            );
             begun.clear();
             (self.begun, self.begun_bytes) = (begun, 0);
         }
@@ -107,47 +110,47 @@ impl Scan {
 
     /// Takes a part of a line that goes on.
     fn keep(&mut self, part: &[u8]) {
-        let room = LINE_BYTES.saturating_sub(self.begun.len()).min(part.len());
-        self.begun.extend_from_slice(part.split_at(room).0);
+        let kept = LINE_BYTES.saturating_sub(self.begun.len()).min(part.len());
+        self.begun.extend_from_slice(part.split_at(kept).0);
         self.begun_bytes += part.len();
         self.last = part.last().copied().or(self.last);
     }
 
     /// Whether everything that was begun is complete, but for a head perhaps.
     pub(crate) fn is_between(&self) -> bool {
-        self.part == Part::Head
+        self.part == ScanState::Head
     }
 
     /// Whether a head was begun and is not complete.
     pub(crate) fn in_head(&self) -> bool {
-        self.part == Part::Head && (self.head.begun || self.begun_bytes > 0)
+        self.part == ScanState::Head && (self.head.begun || self.begun_bytes > 0)
     }
 
     /// Takes stock of a complete line.
     #[inline(always)]
-    fn line_ends(&mut self, line: &Line<'_>, each: &mut impl FnMut(bool)) {
+    fn line_ends(&mut self, line: &ScannedLine<'_>, each: &mut impl FnMut(bool)) {
         let carriage_return = line.last == Some(b'\r');
         let empty = line.bytes == usize::from(carriage_return);
-        if self.part != Part::Head && !carriage_return {
+        if self.part != ScanState::Head && !carriage_return {
             each(true);
         }
         match self.part {
-            Part::Head => {
-                self.head.bare |= !carriage_return;
+            ScanState::Head => {
+                self.head.is_ambiguous |= !carriage_return;
                 self.header(line);
                 // Empty lines before the request line are allowed.
                 if empty && self.head.begun {
                     let head = std::mem::take(&mut self.head);
-                    each(head.bare || head.lengths + head.encodings > 1);
+                    each(head.is_ambiguous || head.lengths + head.encodings > 1);
                     self.part = match (head.encodings, head.length) {
-                        (0, 0) => Part::Head,
-                        (0, length) => Part::Body(length),
-                        _ => Part::Size,
+                        (0, 0) => ScanState::Head,
+                        (0, length) => ScanState::Body(length),
+                        _ => ScanState::Size,
                     };
                 }
                 self.head.begun |= !empty;
             }
-            Part::Size => {
+            ScanState::Size => {
                 let digits = line.begin.iter().take(LINE_BYTES).take_while(|byte| byte.is_ascii_hexdigit());
                 if digits.clone().count() == LINE_BYTES {
                     each(true);
@@ -156,18 +159,18 @@ impl Scan {
                 let size = digits
                     .map(digit)
                     .fold(0_u64, |size, digit| size.saturating_mul(16).saturating_add(digit));
-                self.part = if size == 0 { Part::Trailer } else { Part::Chunk(size) };
+                self.part = if size == 0 { ScanState::Trailer } else { ScanState::Chunk(size) };
             }
-            Part::ChunkEnd => self.part = Part::Size,
-            Part::Trailer if empty => self.part = Part::Head,
-            Part::Trailer | Part::Body(_) | Part::Chunk(_) => {}
+            ScanState::ChunkEnd => self.part = ScanState::Size,
+            ScanState::Trailer if empty => self.part = ScanState::Head,
+            ScanState::Trailer | ScanState::Body(_) | ScanState::Chunk(_) => {}
         }
     }
 
     #[inline(always)]
-    fn header(&mut self, line: &Line<'_>) {
+    fn header(&mut self, line: &ScannedLine<'_>) {
         if let Some(value) = line.value(b"content-length:") {
-            self.head.bare |= line.bytes > LINE_BYTES;
+            self.head.is_ambiguous |= line.bytes > LINE_BYTES;
             self.head.lengths += 1;
             let append = |length: u64, byte: &u8| {
                 length.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into())
@@ -186,8 +189,8 @@ mod tests {
     /// The verdict on each head, whether the bytes come at once or one by one.
     fn verdicts(text: &str) -> Vec<bool> {
         let (mut quick, mut slow) = (Vec::new(), Vec::new());
-        Scan::default().feed(text.as_bytes(), |ambiguous| quick.push(ambiguous));
-        let mut scan = Scan::default();
+        HeadScanner::default().feed(text.as_bytes(), |ambiguous| quick.push(ambiguous));
+        let mut scan = HeadScanner::default();
         text.bytes().for_each(|byte| scan.feed(&[byte], |ambiguous| slow.push(ambiguous)));
         assert_eq!(quick, slow, "{text:?}");
         quick
@@ -244,7 +247,7 @@ mod tests {
                 "{first}"
             );
         }
-        let mut scan = Scan::default();
+        let mut scan = HeadScanner::default();
         scan.feed(chunked.as_bytes(), |_| {});
         assert!(!scan.in_head());
         scan.feed(b"G", |_| {});

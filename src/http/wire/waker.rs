@@ -22,11 +22,11 @@ thread_local! {
     static WAKEUPS: Cell<Wakeups> = const { Cell::new(Wakeups::Passed) };
 }
 
-struct Filter {
+struct FilteringWaker {
     task: Waker,
 }
 
-impl Wake for Filter {
+impl Wake for FilteringWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -41,11 +41,11 @@ impl Wake for Filter {
 
 /// Polls a connection with a waker that [`poll_frame`] can silence.
 pub(crate) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
-    let mut known: Option<(Arc<Filter>, Waker)> = None;
+    let mut known: Option<(Arc<FilteringWaker>, Waker)> = None;
     std::future::poll_fn(|cx| {
         known.take_if(|(filter, _)| !filter.task.will_wake(cx.waker()));
         let (_, waker) = known.get_or_insert_with(|| {
-            let filter = Arc::new(Filter { task: cx.waker().clone() });
+            let filter = Arc::new(FilteringWaker { task: cx.waker().clone() });
             (Arc::clone(&filter), filter.into())
         });
         connection.as_mut().poll(&mut Context::from_waker(waker))

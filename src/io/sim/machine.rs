@@ -102,7 +102,7 @@ pub(super) struct Machine {
     /// Names as a power cut may show them.
     durable: BTreeMap<PathBuf, Inode>,
     /// Number of the process.
-    pub(super) life: u64,
+    pub(super) process: u64,
     pub(super) operations: u64,
     pub(super) dies_at: Option<u64>,
     pub(super) crashed: bool,
@@ -123,7 +123,7 @@ impl Machine {
             faults,
             names: BTreeMap::new(),
             durable: BTreeMap::new(),
-            life: 0,
+            process: 0,
             operations: 0,
             dies_at: None,
             crashed: false,
@@ -133,18 +133,18 @@ impl Machine {
         }
     }
 
-    fn is_alive(&self, life: u64) -> bool {
-        !self.crashed && life == self.life
+    fn is_alive(&self, process: u64) -> bool {
+        !self.crashed && process == self.process
     }
 
     /// Counts an operation of a process.
-    pub(super) fn operate(&mut self, life: u64) -> io::Result<()> {
+    pub(super) fn operate(&mut self, process: u64) -> io::Result<()> {
         self.operations += 1;
         if !self.crashed && self.dies_at.is_some_and(|at| self.operations > at) {
             self.crashed = true;
             self.seen.crashes += 1;
         }
-        if self.is_alive(life) { Ok(()) } else { Err(io::Error::other("the machine stopped (simulated)")) }
+        if self.is_alive(process) { Ok(()) } else { Err(io::Error::other("the machine stopped (simulated)")) }
     }
 
     pub(super) fn fails_read(&mut self) -> io::Result<()> {
@@ -211,13 +211,13 @@ impl Machine {
     /// One write as the kernel answers it: bytes taken, or an error.
     pub(super) fn write_once(
         &mut self,
-        life: u64,
+        process: u64,
         inode: &Inode,
         position: u64,
         data: &[u8],
     ) -> Result<usize, Errno> {
-        let alive = self.is_alive(life);
-        if self.operate(life).is_err() {
+        let alive = self.is_alive(process);
+        if self.operate(process).is_err() {
             if alive {
                 // The machine stops in the middle of it.
                 self.take_part(inode, position, data);
@@ -257,12 +257,18 @@ impl Machine {
     }
 
     /// A blocking write, finished as the real one finishes it.
-    pub(super) fn write(&mut self, life: u64, inode: &Inode, position: u64, data: &[u8]) -> io::Result<()> {
+    pub(super) fn write(
+        &mut self,
+        process: u64,
+        inode: &Inode,
+        position: u64,
+        data: &[u8],
+    ) -> io::Result<()> {
         let mut from = 0;
         // Far more than the real back ends grant, so that only they give up.
         for _ in 0..10_000 {
             let rest = data.get(from..).unwrap_or_default();
-            match self.write_once(life, inode, position + from as u64, rest) {
+            match self.write_once(process, inode, position + from as u64, rest) {
                 Ok(bytes) if from + bytes >= data.len() => return Ok(()),
                 Ok(bytes) => from += bytes - bytes % BLOCK_BYTES,
                 Err(Errno::INTR | Errno::AGAIN) => {}
@@ -272,8 +278,8 @@ impl Machine {
         Err(injected("a write without progress"))
     }
 
-    pub(super) fn sync(&mut self, life: u64, inode: &Inode) -> io::Result<()> {
-        self.operate(life)?;
+    pub(super) fn sync(&mut self, process: u64, inode: &Inode) -> io::Result<()> {
+        self.operate(process)?;
         if let Err(error) = self.fails_sync() {
             // Marked clean: no later sync writes them.
             let mut content = inode.lock();
@@ -355,7 +361,7 @@ impl Machine {
         }
         self.leftover =
             self.names.values().find_map(|inode| inode.lock().any_block()).or(self.leftover.take());
-        self.life += 1;
+        self.process += 1;
         self.crashed = false;
         self.dies_at = None;
     }

@@ -65,7 +65,7 @@ impl SimDisk {
     /// The file system as the present process sees it.
     #[must_use]
     pub fn fs(&self) -> SimFs {
-        SimFs { life: self.0.lock().life, machine: Arc::clone(&self.0) }
+        SimFs { process: self.0.lock().process, machine: Arc::clone(&self.0) }
     }
 
     /// Completion-style operations of the present process; waiting moves the clock.
@@ -74,8 +74,8 @@ impl SimDisk {
     /// No file descriptor is left for its waker.
     #[must_use]
     pub fn ring(&self, clock: ManualClock) -> SimRing {
-        let life = self.0.lock().life;
-        SimRing::new(Arc::clone(&self.0), life, clock).expect("a descriptor for the waker")
+        let process = self.0.lock().process;
+        SimRing::new(Arc::clone(&self.0), process, clock).expect("a descriptor for the waker")
     }
 
     /// Where its chances are; what it decides next follows from that.
@@ -183,13 +183,13 @@ impl SimDisk {
 #[derive(Clone, Debug)]
 pub struct SimFs {
     machine: Arc<Mutex<Machine>>,
-    life: u64,
+    process: u64,
 }
 
 impl SimFs {
     fn operate(&self) -> io::Result<MutexGuard<'_, Machine>> {
         let mut machine = self.machine.lock();
-        machine.operate(self.life)?;
+        machine.operate(self.process)?;
         Ok(machine)
     }
 }
@@ -205,7 +205,12 @@ impl Fs for SimFs {
             (_, Some(inode)) => Arc::clone(inode),
             (_, None) => return Err(error(io::ErrorKind::NotFound, path)),
         };
-        Ok(SimFile { machine: Arc::clone(&self.machine), life: self.life, path: path.to_owned(), inode })
+        Ok(SimFile {
+            machine: Arc::clone(&self.machine),
+            process: self.process,
+            path: path.to_owned(),
+            inode,
+        })
     }
 
     fn create_dir(&self, _path: &Path) -> io::Result<()> {
@@ -261,7 +266,7 @@ impl Fs for SimFs {
 #[derive(Debug)]
 pub struct SimFile {
     machine: Arc<Mutex<Machine>>,
-    life: u64,
+    process: u64,
     path: PathBuf,
     inode: Inode,
 }
@@ -269,7 +274,7 @@ pub struct SimFile {
 impl ReadAt for SimFile {
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes> {
         let mut machine = self.machine.lock();
-        machine.operate(self.life)?;
+        machine.operate(self.process)?;
         machine.fails_read()?;
         self.inode.lock().read(position, bytes).ok_or_else(|| error(io::ErrorKind::UnexpectedEof, &self.path))
     }
@@ -281,12 +286,12 @@ impl ReadAt for SimFile {
 
 impl FsFile for SimFile {
     fn bytes(&self) -> io::Result<u64> {
-        self.machine.lock().operate(self.life)?;
+        self.machine.lock().operate(self.process)?;
         Ok(self.inode.lock().bytes() as u64)
     }
 
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()> {
-        self.machine.lock().write(self.life, &self.inode, position, data.as_slice())
+        self.machine.lock().write(self.process, &self.inode, position, data.as_slice())
     }
 
     /// Like a write of zeros, it can fail part of the way, needs space, and is lost in any part until it is synced.
@@ -295,6 +300,6 @@ impl FsFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.machine.lock().sync(self.life, &self.inode)
+        self.machine.lock().sync(self.process, &self.inode)
     }
 }

@@ -9,36 +9,46 @@ use std::time::Duration;
 
 use super::SimFile;
 use super::machine::Machine;
-use crate::io::progress::{Progress, Step, Sync};
+use crate::io::progress::{SyncMethod, WriteProgress, WriteStep};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Completion, ManualClock, ReadAt, Ring, Waker};
 use crate::sync::Mutex;
 
 /// Longest time that an attempt takes, in microseconds.
 const SLOWEST_US: u64 = 300;
 
-enum Operation {
-    Write { file: Arc<SimFile>, position: u64, data: Arc<AlignedBuf>, progress: Progress, step: Step },
-    Read { file: Arc<dyn ReadAt>, position: u64, bytes: usize },
+enum SimOperation {
+    Write {
+        file: Arc<SimFile>,
+        position: u64,
+        data: Arc<AlignedBuf>,
+        progress: WriteProgress,
+        step: WriteStep,
+    },
+    Read {
+        file: Arc<dyn ReadAt>,
+        position: u64,
+        bytes: usize,
+    },
 }
 
 /// Completion-style operations of one process.
 pub struct SimRing {
     machine: Arc<Mutex<Machine>>,
-    life: u64,
+    process: u64,
     clock: ManualClock,
     /// Time of this ring: what its waits have passed.
     now: u64,
     /// When the next attempt of each operation ends, and its token.
-    queue: Vec<(u64, u64, Operation)>,
+    queue: Vec<(u64, u64, SimOperation)>,
     waker: Waker,
 }
 
 impl SimRing {
-    pub(super) fn new(machine: Arc<Mutex<Machine>>, life: u64, clock: ManualClock) -> io::Result<SimRing> {
-        Ok(SimRing { machine, life, clock, now: 0, queue: Vec::new(), waker: Waker::new()? })
+    pub(super) fn new(machine: Arc<Mutex<Machine>>, process: u64, clock: ManualClock) -> io::Result<SimRing> {
+        Ok(SimRing { machine, process, clock, now: 0, queue: Vec::new(), waker: Waker::new()? })
     }
 
-    fn enqueue(&mut self, token: u64, operation: Operation) {
+    fn enqueue(&mut self, token: u64, operation: SimOperation) {
         let ends = self.now + self.machine.lock().chance.below(SLOWEST_US);
         if self.queue.last().is_some_and(|(other, ..)| ends < *other) {
             self.machine.lock().seen.reordered += 1;
@@ -54,49 +64,50 @@ impl SimRing {
     }
 
     /// One attempt; the completion, or the operation that goes on.
-    fn attempt(&self, operation: Operation) -> Result<io::Result<Option<bytes::Bytes>>, Operation> {
+    fn attempt(&self, operation: SimOperation) -> Result<io::Result<Option<bytes::Bytes>>, SimOperation> {
         match operation {
-            Operation::Read { file, position, bytes } => Ok(file.read_at(position, bytes).map(Some)),
-            Operation::Write { file, position, data, mut progress, step } => {
+            SimOperation::Read { file, position, bytes } => Ok(file.read_at(position, bytes).map(Some)),
+            SimOperation::Write { file, position, data, mut progress, step } => {
                 let mut machine = self.machine.lock();
                 let step = match step {
-                    Step::Write { from } => {
+                    WriteStep::Write { from } => {
                         let rest = data.as_slice().get(from..).unwrap_or_default();
-                        let wrote = machine.write_once(self.life, &file.inode, position + from as u64, rest);
+                        let wrote =
+                            machine.write_once(self.process, &file.inode, position + from as u64, rest);
                         let whole = wrote == Ok(rest.len());
                         progress.write_ended(wrote);
                         progress.sync_ended(if whole {
-                            sync(&mut machine, self.life, &file)
+                            sync(&mut machine, self.process, &file)
                         } else {
                             Err(rustix::io::Errno::CANCELED)
                         })
                     }
-                    Step::Sync => progress.sync_ended(sync(&mut machine, self.life, &file)),
+                    WriteStep::Sync => progress.sync_ended(sync(&mut machine, self.process, &file)),
                     other => other,
                 };
                 match step {
-                    Step::Done => Ok(Ok(None)),
-                    Step::Failed(failure) => Ok(Err(failure.error())),
-                    step => Err(Operation::Write { file, position, data, progress, step }),
+                    WriteStep::Done => Ok(Ok(None)),
+                    WriteStep::Failed(failure) => Ok(Err(failure.error())),
+                    step => Err(SimOperation::Write { file, position, data, progress, step }),
                 }
             }
         }
     }
 }
 
-fn sync(machine: &mut Machine, life: u64, file: &SimFile) -> Result<(), rustix::io::Errno> {
-    machine.sync(life, &file.inode).map_err(|_| rustix::io::Errno::IO)
+fn sync(machine: &mut Machine, process: u64, file: &SimFile) -> Result<(), rustix::io::Errno> {
+    machine.sync(process, &file.inode).map_err(|_| rustix::io::Errno::IO)
 }
 
 impl Drop for SimRing {
     /// Writes in flight leave a part.
     fn drop(&mut self) {
         let mut machine = self.machine.lock();
-        if machine.life != self.life {
+        if machine.process != self.process {
             return;
         }
         for (_, _, operation) in self.queue.drain(..) {
-            if let Operation::Write { file, position, data, .. } = operation {
+            if let SimOperation::Write { file, position, data, .. } = operation {
                 machine.seen.partial_in_flight += 1;
                 let blocks = machine.chance.index(data.len().div_ceil(BLOCK_BYTES) + 1);
                 let part = data.as_slice().get(..blocks * BLOCK_BYTES).unwrap_or(data.as_slice());
@@ -110,12 +121,12 @@ impl Ring for SimRing {
     type File = SimFile;
 
     fn write_sync(&mut self, file: &Arc<SimFile>, position: u64, data: Arc<AlignedBuf>, token: u64) {
-        let (progress, step) = Progress::start(data.len(), Sync::Chained);
-        self.enqueue(token, Operation::Write { file: Arc::clone(file), position, data, progress, step });
+        let (progress, step) = WriteProgress::start(data.len(), SyncMethod::Linked);
+        self.enqueue(token, SimOperation::Write { file: Arc::clone(file), position, data, progress, step });
     }
 
     fn read(&mut self, file: &Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64) {
-        self.enqueue(token, Operation::Read { file: Arc::clone(file), position, bytes });
+        self.enqueue(token, SimOperation::Read { file: Arc::clone(file), position, bytes });
     }
 
     fn submit(&mut self) -> io::Result<()> {

@@ -12,7 +12,7 @@ use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::runtime::handle::polls::release_of;
 use crate::broker::runtime::handle::relay::Relay;
 use crate::broker::runtime::handle::{DeliveryGuard, Handle};
-use crate::broker::runtime::task_queue::{Queued, TaskQueue, enqueue};
+use crate::broker::runtime::task_queue::{QueuedTask, TaskQueue, enqueue};
 use crate::broker::staging::Staging;
 use crate::broker::staging::feature::Slots;
 use crate::broker::staging::task::{AnyTask, ErasedCall, Progress, Release, Wakeup};
@@ -100,13 +100,13 @@ impl Handle {
 }
 
 /// The storage thread's ends of the channels.
-pub(in crate::broker::runtime) struct Channels {
+pub(in crate::broker::runtime) struct CommandChannels {
     pub(in crate::broker::runtime) requests: mpsc::Receiver<Request>,
     pub(in crate::broker::runtime) answers: mpsc::UnboundedSender<Answers>,
 }
 
-impl Channels {
-    pub(in crate::broker::runtime) fn receive(&mut self) -> Option<Queued> {
+impl CommandChannels {
+    pub(in crate::broker::runtime) fn receive(&mut self) -> Option<QueuedTask> {
         self.requests.try_recv().ok().map(CommandCall::entry)
     }
 
@@ -153,8 +153,10 @@ struct CommandCall {
 }
 
 impl CommandCall {
-    fn entry(Request { command, reply }: Request) -> Queued {
-        Queued::from(Box::new(CommandCall { work: Work::new(command), slot: reply, result: None }) as AnyTask)
+    fn entry(Request { command, reply }: Request) -> QueuedTask {
+        QueuedTask::from(
+            Box::new(CommandCall { work: Work::new(command), slot: reply, result: None }) as AnyTask
+        )
     }
 
     fn progress(&mut self, outcome: Result<Option<Reply>, Interrupt>) -> Progress {
@@ -191,6 +193,6 @@ impl ErasedCall for CommandCall {
         self.work = Work::Plain(Command::Push(Vec::new()));
     }
 
-    /// `Channels::send` has taken the reply.
+    /// `CommandChannels::send` has taken the reply.
     fn complete(self: Box<Self>) {}
 }

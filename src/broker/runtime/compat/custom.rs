@@ -29,7 +29,7 @@ use crate::broker::queue::tasks::{ChangeQueue, ConfigureQueue, DeleteQueue, Read
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::handle::polls::PopTask;
-use crate::broker::runtime::task_queue::{Queued, no_storage};
+use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
 use crate::broker::staging::task::{Call, Responder};
 use crate::broker::traces::{NamesWork, NewTrace, TraceQuery};
 
@@ -38,7 +38,7 @@ pub(in crate::broker::runtime) type Forwarded = Pin<Box<dyn Future<Output = ()> 
 
 impl Handle {
     /// Sends the command that equals a task. Commands cannot carry an identity, or options that came later.
-    pub(in crate::broker::runtime) fn forward(&self, entry: Queued) -> Result<Forwarded, BrokerError> {
+    pub(in crate::broker::runtime) fn forward(&self, entry: QueuedTask) -> Result<Forwarded, BrokerError> {
         let mut call = entry.task;
         if let Some((_, Some(caller))) = Call::<ReadPolicy>::of(&mut call).and_then(Call::take) {
             return Ok(Box::pin(async { drop(caller.send(Ok(Default::default()))) }));

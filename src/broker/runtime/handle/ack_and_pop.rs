@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::{Delivery, Handle, Pending};
+use super::{Delivery, Handle, TaskFuture};
 use crate::auth::Identity;
 use crate::broker::delivery::ack::AckWork;
 pub(crate) use crate::broker::delivery::lease::ReleaseLease;
@@ -12,11 +12,11 @@ use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{AnyStep, Outcome};
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError};
-use crate::broker::runtime::task_queue::{Queued, no_storage};
+use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
 use crate::broker::staging::task::{Call, Task};
 
 /// What a worker reports about its previous batch, in the order in which it is applied.
-pub(crate) struct Report {
+pub(crate) struct WorkerReport {
     pub(crate) steps: Vec<AnyStep>,
     pub(crate) acks: AckCall,
     /// The redelivery delay of each ack, or empty.
@@ -26,21 +26,21 @@ pub(crate) struct Report {
     pub(crate) counts_per_message: bool,
 }
 
-/// The durable results of a [`Report`].
+/// The durable results of a [`WorkerReport`].
 #[derive(Default)]
-pub(crate) struct Reported {
+pub(crate) struct ReportResults {
     pub(crate) steps: Vec<Outcome>,
     pub(crate) acks: Vec<AckVerdict>,
 }
 
-struct Sequence<'a> {
+struct TaskSequence<'a> {
     handle: &'a Handle,
-    entries: Vec<Queued>,
+    entries: Vec<QueuedTask>,
     weight: usize,
 }
 
-impl<'a> Sequence<'a> {
-    fn task<T: Task>(&mut self, task: T) -> impl Pending<T::Output> + use<'a, T> {
+impl<'a> TaskSequence<'a> {
+    fn task<T: Task>(&mut self, task: T) -> impl TaskFuture<T::Output> + use<'a, T> {
         self.task_as(self.handle.caller().cloned(), task)
     }
 
@@ -48,15 +48,15 @@ impl<'a> Sequence<'a> {
         &mut self,
         identity: Option<Arc<Identity>>,
         task: T,
-    ) -> impl Pending<T::Output> + use<'a, T> {
+    ) -> impl TaskFuture<T::Output> + use<'a, T> {
         let (handle, (sender, receiver)) = (self.handle, oneshot::channel());
         self.weight = self.weight.saturating_add(task.weight());
-        self.entries.push(Queued { task: Call::boxed(task, Some(sender)), identity, next: None });
+        self.entries.push(QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None });
         async move { receiver.await.map_err(|_| handle.dropped())? }
     }
 
-    fn report(&mut self, report: Report) -> impl Pending<Reported> + use<'a> {
-        let Report { steps, acks: mut call, delays, release, counts_per_message } = report;
+    fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {
+        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message } = report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
@@ -65,7 +65,7 @@ impl<'a> Sequence<'a> {
         });
         let release = release.map(|release| self.task(release));
         async move {
-            let mut reported = Reported::default();
+            let mut reported = ReportResults::default();
             if let Some(steps) = steps {
                 reported.steps = steps.await?;
             }
@@ -82,7 +82,7 @@ impl<'a> Sequence<'a> {
         }
     }
 
-    fn pop(&mut self, pop: Pop) -> impl Pending<Delivery> + use<'a> {
+    fn pop(&mut self, pop: Pop) -> impl TaskFuture<Delivery> + use<'a> {
         let (task, guard) = self.handle.pop_task(pop);
         guard.during(self.task_as(None, task))
     }
@@ -93,16 +93,17 @@ impl Handle {
     /// without affecting the report.
     pub(crate) fn report_and_pop(
         &self,
-        report: Report,
+        report: WorkerReport,
         pop: Option<Pop>,
-    ) -> Result<(impl Pending<Reported>, Option<impl Pending<Delivery>>), BrokerError> {
+    ) -> Result<(impl TaskFuture<ReportResults>, Option<impl TaskFuture<Delivery>>), BrokerError> {
         self.check_phase(false)?;
         self.queue().ok_or_else(no_storage)?;
         let weight = if report.steps.is_empty() { 0 } else { usize::MAX };
-        let mut sequence = Sequence { handle: self, entries: Vec::with_capacity(2), weight };
+        let mut sequence = TaskSequence { handle: self, entries: Vec::with_capacity(2), weight };
         let results = (sequence.report(report), pop.map(|pop| sequence.pop(pop)));
         let entries = sequence.entries.into_iter().rev();
-        if let Some(first) = entries.reduce(|next, entry| Queued { next: Some(Box::new(next)), ..entry }) {
+        if let Some(first) = entries.reduce(|next, entry| QueuedTask { next: Some(Box::new(next)), ..entry })
+        {
             self.submit(first, sequence.weight)?;
         }
         Ok(results)

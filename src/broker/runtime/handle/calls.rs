@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::{Handle, Pending};
+use super::{Handle, TaskFuture};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{
@@ -21,7 +21,7 @@ use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesO
 
 impl Handle {
     /// Runs a push. Its permissions must have been checked.
-    pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl Pending<Vec<Vec<PushVerdict>>> {
+    pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
         self.store_naming(groups, None)
     }
 
@@ -30,7 +30,7 @@ impl Handle {
         &self,
         groups: Vec<PushGroup>,
         chosen: Option<Chosen>,
-    ) -> impl Pending<Vec<Vec<PushVerdict>>> {
+    ) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
         self.run_as(None, PushWork::independent(groups, chosen))
     }
 
@@ -43,7 +43,7 @@ impl Handle {
     pub(crate) fn push_combined(
         &self,
         task: CombinedPush,
-    ) -> Result<impl Pending<CombinedPush> + use<>, BrokerError> {
+    ) -> Result<impl TaskFuture<CombinedPush> + use<>, BrokerError> {
         self.check_phase(false)?;
         let requests = u32::try_from(task.pushes.len()).unwrap_or(u32::MAX);
         let (handle, (sender, receiver)) = (self.clone(), oneshot::channel());
@@ -72,7 +72,7 @@ impl Handle {
         mut transaction: Transaction,
         steps: Vec<AnyStep>,
         delays: &[Option<u32>],
-    ) -> impl Pending<TransactionReply> {
+    ) -> impl TaskFuture<TransactionReply> {
         self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
         self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(delays))
     }

@@ -16,7 +16,7 @@ pub(crate) use super::compat::channel::Answers;
 use super::compat::channel::Request;
 use super::compat::custom::Forwarded;
 use super::status::{Phase, Status};
-use super::task_queue::{Queued, Senders, enqueue};
+use super::task_queue::{QueuedTask, TaskSenders, enqueue};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::protocol::{BrokerError, RequestError};
@@ -25,19 +25,19 @@ use crate::io::{IdSource, Waker};
 use crate::types::LogId;
 
 /// The future result of a task.
-pub(crate) trait Pending<T>: Future<Output = Result<T, RequestError>> {}
+pub(crate) trait TaskFuture<T>: Future<Output = Result<T, RequestError>> {}
 
-impl<T, F: Future<Output = Result<T, RequestError>>> Pending<T> for F {}
+impl<T, F: Future<Output = Result<T, RequestError>>> TaskFuture<T> for F {}
 
 /// Cheap to clone; one per connection.
 #[derive(Clone)]
 pub struct Handle {
-    inner: Arc<Inner>,
+    inner: Arc<HandleInner>,
     caller: Option<Arc<Identity>>,
 }
 
-struct Inner {
-    tasks: OnceLock<Senders>,
+struct HandleInner {
+    tasks: OnceLock<TaskSenders>,
     requests: mpsc::Sender<Request>,
     waker: Waker,
     status: Arc<Status>,
@@ -62,7 +62,7 @@ impl Handle {
         let (next_ticket, deliveries) = (AtomicU64::new(1), Deliveries::new(remembered));
         Handle {
             caller: None,
-            inner: Arc::new(Inner {
+            inner: Arc::new(HandleInner {
                 tasks: OnceLock::new(),
                 requests,
                 waker,
@@ -144,12 +144,12 @@ impl Handle {
     }
 
     /// The task queue. There is none if a program serves released commands instead of the storage thread.
-    pub(super) fn queue(&self) -> Option<&mpsc::Sender<Queued>> {
+    pub(super) fn queue(&self) -> Option<&mpsc::Sender<QueuedTask>> {
         self.senders().map(|senders| &senders.main)
     }
 
-    fn senders(&self) -> Option<&Senders> {
-        let Inner { tasks, status, .. } = &*self.inner;
+    fn senders(&self) -> Option<&TaskSenders> {
+        let HandleInner { tasks, status, .. } = &*self.inner;
         tasks.get().or_else(|| status.tasks.senders().map(|sender| tasks.get_or_init(|| sender)))
     }
 
@@ -162,14 +162,14 @@ impl Handle {
     }
 
     /// Runs a task on the storage thread. Its changes are durable when this returns.
-    pub(crate) fn run<T: Task>(&self, task: T) -> impl Pending<T::Output> {
+    pub(crate) fn run<T: Task>(&self, task: T) -> impl TaskFuture<T::Output> {
         self.run_as(self.caller.clone(), task)
     }
 
     /// Boxes the task at once, so that the future does not hold a copy of it.
-    fn run_as<T: Task>(&self, identity: Option<Arc<Identity>>, task: T) -> impl Pending<T::Output> {
+    fn run_as<T: Task>(&self, identity: Option<Arc<Identity>>, task: T) -> impl TaskFuture<T::Output> {
         let (weight, (sender, receiver)) = (task.weight(), oneshot::channel());
-        let entry = Queued { task: Call::boxed(task, Some(sender)), identity, next: None };
+        let entry = QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None };
         async move {
             self.check_phase(false)?;
             let forwarded = self.submit(entry, weight)?;
@@ -180,7 +180,7 @@ impl Handle {
         }
     }
 
-    fn submit(&self, entry: Queued, weight: usize) -> Result<Option<Forwarded>, BrokerError> {
+    fn submit(&self, entry: QueuedTask, weight: usize) -> Result<Option<Forwarded>, BrokerError> {
         let Some(senders) = self.senders() else { return self.forward(entry).map(Some) };
         enqueue(if entry.task.is_quick() { &senders.quick } else { &senders.main }, entry)?;
         self.announce(u32::try_from(weight.max(1)).unwrap_or(u32::MAX));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::{Handle, Pending};
+use super::{Handle, TaskFuture};
 use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
@@ -72,7 +72,7 @@ impl Handle {
     }
 
     /// Runs a pop. Dropping the future cancels it and returns its claims.
-    pub(crate) fn claim(&self, pop: Pop) -> impl Pending<Delivery> {
+    pub(crate) fn claim(&self, pop: Pop) -> impl TaskFuture<Delivery> {
         let (task, guard) = self.pop_task(pop);
         guard.during(self.run_as(None, task))
     }
@@ -83,7 +83,7 @@ impl Handle {
     }
 
     /// Runs a fetch. Dropping the future cancels it.
-    pub(crate) fn read_by_offset(&self, fetch: Fetch, is_inspection: bool) -> impl Pending<Vec<Fetched>> {
+    pub(crate) fn read_by_offset(&self, fetch: Fetch, is_inspection: bool) -> impl TaskFuture<Vec<Fetched>> {
         let guard = PollGuard { handle: self, ticket: fetch.ticket, presence: Some(Arc::default()) };
         let mut work = FetchWork::new(fetch);
         work.is_inspection = is_inspection;
@@ -113,7 +113,7 @@ pub(super) struct PollGuard<'a> {
 }
 
 impl PollGuard<'_> {
-    pub(super) async fn during<T>(mut self, result: impl Pending<T>) -> Result<T, RequestError> {
+    pub(super) async fn during<T>(mut self, result: impl TaskFuture<T>) -> Result<T, RequestError> {
         let result = result.await;
         self.presence.take();
         result

@@ -35,7 +35,7 @@ pub(in crate::broker::runtime) struct Relay {
     /// Requests in a row that were alone. It wraps around, so that sharing is tried again: on a very fast disk, the requests
     /// of many clients may never overlap while each is submitted at once.
     alone: AtomicU8,
-    completions: Mutex<Option<Outbox>>,
+    outbox: Mutex<Option<Outbox>>,
 }
 
 /// What the storage thread uses while the relay runs.
@@ -85,7 +85,7 @@ impl Relay {
     /// Takes finished tasks, while `has_others` says that more wait for a commit. Returns `true` if the relay completes
     /// them, which it does when it receives the next batch.
     pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>, has_others: bool) -> bool {
-        if let Some(Outbox { tasks: relayed, policy, waker }) = &mut *self.completions.lock() {
+        if let Some(Outbox { tasks: relayed, policy, waker }) = &mut *self.outbox.lock() {
             let responses = tasks.len() + self.combined.swap(0, Ordering::Relaxed) as usize;
             waker.set_spin_us(policy.spin_us(Clock::system().boot_us(), responses, waker.is_spinning()));
             let is_alone = responses == 1 && !has_others && relayed.is_empty();
@@ -102,12 +102,12 @@ impl Relay {
 }
 
 /// Empties the relay however it ends. A result can hold a handle, which would keep the relay and itself alive.
-struct Running<'a>(&'a Relay);
+struct RelayGuard<'a>(&'a Relay);
 
-impl Drop for Running<'_> {
+impl Drop for RelayGuard<'_> {
     fn drop(&mut self) {
         self.0.is_running.store(false, Ordering::Release);
-        self.0.completions.lock().take();
+        self.0.outbox.lock().take();
     }
 }
 
@@ -124,11 +124,11 @@ pub(in crate::broker::runtime) async fn complete_tasks(
     spin_us: u32,
 ) {
     let (relay, waker, mut tasks) = (handle.relay(), handle.inner.waker.clone(), Vec::new());
-    *relay.completions.lock() = Some(Outbox { tasks: Vec::new(), policy: SpinPolicy::new(spin_us), waker });
+    *relay.outbox.lock() = Some(Outbox { tasks: Vec::new(), policy: SpinPolicy::new(spin_us), waker });
     relay.is_running.store(true, Ordering::Release);
-    let _running = Running(relay);
+    let _running = RelayGuard(relay);
     while let Some(batch) = batches.recv().await {
-        if let Some(outbox) = &mut *relay.completions.lock() {
+        if let Some(outbox) = &mut *relay.outbox.lock() {
             std::mem::swap(&mut tasks, &mut outbox.tasks);
         }
         tasks.drain(..).for_each(|task| task.complete());

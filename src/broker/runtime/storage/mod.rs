@@ -11,22 +11,24 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use tokio::sync::mpsc;
 
-use super::compat::channel::{Answers, Channels, Request};
+use super::compat::channel::{Answers, CommandChannels, Request};
 use super::completions::Completions;
 use super::core::Core;
 use super::debts::Debts;
-use super::hold::Hold;
+use super::hold::CommitHold;
 use super::memory::Accountant;
 use super::pacing::Pacer;
-use super::paging::{Pager, Pins};
-use super::pending::{LOAD_BYTES_MAX, LOADS_MAX, LOOKS_MAX, LOOKUPS_MAX, PendingReads, Source};
-use super::reads::Reads;
+use super::paging::Pager;
+use super::pending::{
+    ActiveTask, LOAD_BYTES_MAX, LOOKUPS_MAX, MINOR_READS_MAX, PendingReads, READS_MAX, ReadSource,
+};
+use super::reads::LeaderConfirmations;
 use super::remote::{AwaitingFetch, obstacle};
-use super::shrink::Looks;
+use super::shrink::ShrinkSchedule;
 use super::status::{Phase, Status};
-use super::task_queue::{Arrivals, Queued};
+use super::task_queue::{QueuedTask, TaskReceivers};
 use super::timeline::TimelineRecorder;
-use super::turns::{RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns, Work};
+use super::turns::{BulkWork, RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns};
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::broker::evidence::tasks::MoveToReview;
 use crate::broker::protocol::step::{Caller, Wait};
@@ -34,7 +36,6 @@ use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::space::Space;
 use crate::broker::staging::Signal;
 use crate::broker::staging::task::{AnyTask, Call, Progress, Release};
-use crate::broker::state::State;
 use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
 use crate::engine::tier::{HeldChunks, Need};
@@ -42,7 +43,7 @@ use crate::index::Lookup;
 use crate::io::{Ring, Unavailable};
 use crate::memory::buffer_bytes;
 use crate::sorted::SortedMap;
-use crate::types::{FileNumber, LogTime, Offset, PartitionId, Seq};
+use crate::types::{LogTime, Offset, PartitionId, Seq};
 
 /// After a step this long, responses that are durable are sent before the next step's work instead of after it.
 const LONG_STEP_US: u64 = 200;
@@ -63,74 +64,32 @@ pub enum Ended {
     Poisoned(String),
 }
 
-/// A task in progress.
-pub(super) struct Job {
-    caller: Caller,
-    entry: Queued,
-    /// Runs that were loaded for this work so far; forgotten when it is done.
-    loaded: Vec<(PartitionId, Offset)>,
-    /// Bytes of those runs.
-    bytes: u64,
-    /// What was looked up for this work so far; forgotten when it is done.
-    finds: Vec<Lookup>,
-    /// Segments that are being looked into for it.
-    asked: Vec<FileNumber>,
-    pub(super) pins: Pins,
-    /// Offloaded messages that are being loaded for it.
-    held: HeldChunks,
-    /// `AwaitingFetch::fetches` when its lookups were sent.
-    fetches: u64,
-    has_met_outage: bool,
-}
-
-impl Job {
-    fn new(caller: Caller, entry: Queued) -> Job {
-        Job {
-            caller,
-            entry,
-            loaded: Vec::new(),
-            bytes: 0,
-            finds: Vec::new(),
-            asked: Vec::new(),
-            held: HeldChunks::default(),
-            fetches: 0,
-            has_met_outage: false,
-            pins: None,
-        }
-    }
-
-    /// Whether a segment that it looked into was dropped.
-    fn dropped_since(&self, state: &State) -> bool {
-        self.asked.iter().any(|segment| state.is_dropped(*segment))
-    }
-}
-
 /// The storage thread's state.
 pub struct Storage<R: Ring> {
     pub(super) core: Core<Engine<R>>,
     pub(super) space: Space,
-    pub(super) looks: Looks,
+    pub(super) shrinking: ShrinkSchedule,
     pub(super) accountant: Accountant,
-    tasks: Arrivals,
+    tasks: TaskReceivers,
     debts: Debts,
-    pacer: Pacer<Queued>,
-    channels: Channels,
+    pacer: Pacer<QueuedTask>,
+    channels: CommandChannels,
     pub(super) status: Arc<Status>,
     pub(super) completions: Completions,
-    pub(super) reads: Reads,
+    pub(super) confirmations: LeaderConfirmations,
     /// Results for the next batch.
     pub(super) ready: Vec<AnyTask>,
-    pub(super) parked: HashMap<Caller, Queued>,
+    pub(super) parked: HashMap<Caller, QueuedTask>,
     /// Woken tasks that need another step.
-    pub(super) resumed: VecDeque<Job>,
-    blocked: VecDeque<Job>,
+    pub(super) resumed: VecDeque<ActiveTask>,
+    blocked: VecDeque<ActiveTask>,
     /// Long work that lets others go first; one of them has its turn in each step.
-    yielded: VecDeque<Job>,
+    yielded: VecDeque<ActiveTask>,
     pub(super) pending: PendingReads,
     pub(super) pager: Pager,
     remote: AwaitingFetch,
     /// Lookups for parked polls that are under way.
-    looking: Option<u64>,
+    poll_lookup: Option<u64>,
     /// Bytes of runs held for blocked tasks.
     pub(super) load_bytes: u64,
     next_id: u64,
@@ -145,7 +104,7 @@ pub struct Storage<R: Ring> {
     /// Everything is answered and the engine is being closed: nothing more is taken.
     closing: bool,
     last_step_us: u64,
-    hold: Hold,
+    hold: CommitHold,
     turns: Turns,
     pub(super) timeline: TimelineRecorder,
 }
@@ -154,12 +113,11 @@ impl<R: Ring> Storage<R> {
     /// A storage thread that is ready to `run`.
     #[must_use]
     pub fn new(
-        core: Core<Engine<R>>,
+        mut core: Core<Engine<R>>,
         requests: mpsc::Receiver<Request>,
         answers: mpsc::UnboundedSender<Answers>,
         status: Arc<Status>,
     ) -> Storage<R> {
-        let mut core = core;
         core.attach_scheduler();
         status.note_contracts(&core.state);
         status.shard.note(&core.state);
@@ -167,16 +125,16 @@ impl<R: Ring> Storage<R> {
         Storage {
             core,
             space: Space::default(),
-            looks: Looks::default(),
+            shrinking: ShrinkSchedule::default(),
             pager: Pager::new(&status),
             accountant: Accountant::new(Arc::clone(&status.memory)),
             tasks: status.tasks.open(requests.max_capacity()),
             debts: Debts::default(),
             pacer: Pacer::new(),
-            channels: Channels { requests, answers },
+            channels: CommandChannels { requests, answers },
             status,
             completions: Completions::default(),
-            reads: Reads::default(),
+            confirmations: LeaderConfirmations::default(),
             ready: Vec::new(),
             parked: HashMap::new(),
             resumed: VecDeque::new(),
@@ -184,7 +142,7 @@ impl<R: Ring> Storage<R> {
             yielded: VecDeque::new(),
             pending: PendingReads::default(),
             remote: AwaitingFetch::default(),
-            looking: None,
+            poll_lookup: None,
             load_bytes: 0,
             next_id: 0,
             timeout: Some(Duration::ZERO),
@@ -193,7 +151,7 @@ impl<R: Ring> Storage<R> {
             short_commits: 0,
             closing: false,
             last_step_us: 0,
-            hold: Hold::default(),
+            hold: CommitHold::default(),
             turns: Turns::new(),
             timeline: TimelineRecorder::default(),
         }
@@ -213,7 +171,7 @@ impl<R: Ring> Storage<R> {
     /// it must not be called again then.
     pub fn step(&mut self) -> Option<Ended> {
         self.core.journal.poll(self.timeout);
-        if self.only_respond() {
+        if self.try_respond_only() {
             self.is_postponed = true;
             return None;
         }
@@ -239,9 +197,9 @@ impl<R: Ring> Storage<R> {
         if self.core.time_passed() {
             self.core.journal.time_passed();
         }
-        self.publish();
+        self.release_durable();
         if self.last_step_us >= LONG_STEP_US {
-            self.send_batch();
+            self.send_results();
         }
         let stopping = self.status.phase() == Phase::Stopping;
         if stopping {
@@ -252,32 +210,32 @@ impl<R: Ring> Storage<R> {
         self.account();
         self.finish_loads();
         self.finish_lookups();
-        if self.has_turn(Work::Loads) {
+        if self.has_turn(BulkWork::Loads) {
             self.finish_partition_loads();
         }
         self.retry_remote();
-        self.go_on();
+        self.retry_blocked();
         self.start_spawned();
         let drained = self.take_tasks() && are_forwarded;
-        if self.has_turn(Work::Yielded)
-            && let Some(job) = self.yielded.pop_front()
+        if self.has_turn(BulkWork::Yielded)
+            && let Some(active) = self.yielded.pop_front()
         {
-            self.carry_on(job);
+            self.run_task(active);
         }
         self.handle_signals();
-        if self.has_turn(Work::Resumed) {
+        if self.has_turn(BulkWork::Resumed) {
             self.resume();
         }
         if !stopping {
             let before = self.core.state.swept_entries();
             self.core.sweep();
             if self.core.state.swept_entries() < before {
-                self.looks.note(self.core.now);
+                self.shrinking.note(self.core.now);
             }
         }
         self.core.tick();
         self.handle_signals();
-        self.look_up_wanted();
+        self.look_up_for_polls();
         self.core.with_engine(|cx, features| {
             self.space.tend_space(cx, &mut features.rounds);
             self.timeline.record(cx);
@@ -286,13 +244,13 @@ impl<R: Ring> Storage<R> {
         if !stopping {
             self.stage_for_tables();
         }
-        let made_room = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
-        if was_quiet && made_room && drained && !stopping && self.only_commit() {
+        let has_new_capacity = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
+        if was_quiet && has_new_capacity && drained && !stopping && self.try_end_after_submit() {
             return None;
         }
         self.short_commits = 0;
         // Behind `submit`: under steady load this is where the open group is empty every now and then.
-        if self.has_turn(Work::Tables) {
+        if self.has_turn(BulkWork::Tables) {
             self.checkpoint_and_page();
         }
         let pressure =
@@ -300,15 +258,18 @@ impl<R: Ring> Storage<R> {
         self.pacer.set_pressure(if stopping { 0 } else { pressure });
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
-        self.publish();
-        self.send_batch();
+        self.release_durable();
+        self.send_results();
         self.finish_step();
         self.closing = stopping && drained && self.is_done();
         if self.closing {
             self.core.journal.time_passed();
         }
-        self.timeout =
-            if self.closing { Some(Duration::ZERO) } else { self.next_timeout(drained, made_room, stopping) };
+        self.timeout = if self.closing {
+            Some(Duration::ZERO)
+        } else {
+            self.next_timeout(drained, has_new_capacity, stopping)
+        };
         self.quiet_until = self
             .timeout
             .map_or(LogTime(u64::MAX), |timeout| self.core.now.plus_us(timeout.as_micros() as u64));
@@ -328,7 +289,7 @@ impl<R: Ring> Storage<R> {
     }
 
     #[inline]
-    fn has_turn(&mut self, work: Work) -> bool {
+    fn has_turn(&mut self, work: BulkWork) -> bool {
         self.turns.allows(work, self.core.state.store.is_used().then(|| self.step_us()))
     }
 
@@ -345,7 +306,7 @@ impl<R: Ring> Storage<R> {
     fn is_done(&self) -> bool {
         self.unfinished() == 0
             && !self.core.has_spawned()
-            && self.looking.is_none()
+            && self.poll_lookup.is_none()
             && self.core.journal.is_idle()
     }
 
@@ -356,25 +317,21 @@ impl<R: Ring> Storage<R> {
         let meters = self.status.meters();
         meters.unanswered.set(self.unfinished() as u64);
         meters.contracts.set(self.core.state.ledger.contracts.len() as u64);
-        match (self.status.phase(), engine.is_full()) {
-            (Phase::Ready, true) => self.status.turn(Phase::Ready, Phase::Full),
-            (Phase::Full, false) => self.status.turn(Phase::Full, Phase::Ready),
-            _ => {}
-        }
+        self.status.set_full(engine.is_full());
     }
 
-    fn waits_for_room(&self) -> bool {
+    fn waits_for_capacity(&self) -> bool {
         !self.blocked.is_empty() || self.core.wants_room() || self.core.sweep_wants_room()
     }
 
     /// `None`: only a completion, a message or the waker brings something to do.
-    fn next_timeout(&self, drained: bool, made_room: bool, stopping: bool) -> Option<Duration> {
+    fn next_timeout(&self, drained: bool, has_new_capacity: bool, stopping: bool) -> Option<Duration> {
         let engine = &self.core.journal;
-        let can_go_on = (made_room && self.waits_for_room())
+        let can_resume = (has_new_capacity && self.waits_for_capacity())
             || (!drained && self.blocked.is_empty() && engine.takes_more());
         let can_retry = !self.blocked.is_empty() && !engine.has_open() && engine.is_idle();
         let has_more = !self.yielded.is_empty() || !self.resumed.is_empty() || self.core.has_spawned();
-        if can_go_on {
+        if can_resume {
             return Some(Duration::ZERO);
         }
         let pause = Duration::from_micros((self.last_step_us / 2).min(PAUSE_US_MAX));
@@ -389,9 +346,9 @@ impl<R: Ring> Storage<R> {
         let due = core
             .into_iter()
             .chain(space)
-            .chain(self.looks.due())
+            .chain(self.shrinking.due())
             // While no read may start, the end of one causes the next step.
-            .chain(self.remote_due().filter(|_| self.pending.file_reads() < LOOKS_MAX))
+            .chain(self.remote_due().filter(|_| self.pending.file_reads() < MINOR_READS_MAX))
             .chain(self.accountant.due())
             .chain(self.pacer.due().filter(|_| self.blocked.is_empty() && engine.takes_more()))
             .chain(self.pager.due(&self.core.state))
@@ -404,14 +361,14 @@ impl<R: Ring> Storage<R> {
 
     /// Takes tasks while the open group has room; whether all that came were taken.
     fn take_tasks(&mut self) -> bool {
-        if !self.has_turn(Work::NewTasks) || !self.take_for_a_while(Arrivals::take) {
-            self.take_for_a_while(Arrivals::take_quick);
+        if !self.has_turn(BulkWork::NewTasks) || !self.take_tasks_with(TaskReceivers::take) {
+            self.take_tasks_with(TaskReceivers::take_quick);
         }
         self.tasks.is_empty()
     }
 
     /// Returns whether the tasks or the room ran out before the time.
-    fn take_for_a_while(&mut self, take: fn(&mut Arrivals) -> Option<Queued>) -> bool {
+    fn take_tasks_with(&mut self, take: fn(&mut TaskReceivers) -> Option<QueuedTask>) -> bool {
         let end_us = self.step_us() + TASKS_US;
         for _ in 0..TASKS_PER_STEP {
             if !self.blocked.is_empty() || !self.core.journal.takes_more() {
@@ -442,40 +399,40 @@ impl<R: Ring> Storage<R> {
         }
         let end_us = self.step_us() + TASKS_US;
         for _ in 0..RESUMED_PER_STEP {
-            let Some(job) = self.resumed.pop_front() else { break };
-            self.carry_on(job);
+            let Some(active) = self.resumed.pop_front() else { break };
+            self.run_task(active);
             if self.step_us() >= end_us {
                 break;
             }
         }
     }
 
-    fn start(&mut self, entry: Queued) {
+    fn start(&mut self, entry: QueuedTask) {
         self.hold.end();
-        self.looks.note(self.core.now);
-        let job = self.new_job(entry);
-        self.carry_on(job);
+        self.shrinking.note(self.core.now);
+        let active = self.activate(entry);
+        self.run_task(active);
     }
 
-    fn new_job(&mut self, entry: Queued) -> Job {
+    fn activate(&mut self, entry: QueuedTask) -> ActiveTask {
         self.next_id += 1;
-        Job::new(Caller(self.next_id), entry)
+        ActiveTask::new(Caller(self.next_id), entry)
     }
 
     /// Starts background tasks. They come before new tasks, which may depend on their results.
     fn start_spawned(&mut self) {
         for _ in 0..RESUMED_PER_STEP {
             let Some(task) = self.core.take_spawned() else { return };
-            let job = self.new_job(task.into());
-            self.carry_on(job);
+            let active = self.activate(task.into());
+            self.run_task(active);
         }
     }
 
     /// Goes on with work that waited for room.
-    fn go_on(&mut self) {
+    fn retry_blocked(&mut self) {
         while let Some(work) = self.blocked.pop_front() {
             let before = self.blocked.len();
-            self.carry_on(work);
+            self.run_task(work);
             if self.blocked.len() > before {
                 return;
             }
@@ -483,12 +440,12 @@ impl<R: Ring> Storage<R> {
     }
 
     /// Runs one step of a task.
-    pub(super) fn carry_on(&mut self, mut job: Job) {
-        (self.core.shared.caller, self.core.shared.identity) = (job.caller, job.entry.identity.take());
-        let progress = self.core.step_task(&mut job.entry.task);
-        job.entry.identity = self.core.shared.identity.take();
-        let next = job.entry.next.take_if(|_| matches!(progress, Progress::Done(_) | Progress::Parked));
-        self.schedule(job, progress);
+    pub(super) fn run_task(&mut self, mut active: ActiveTask) {
+        (self.core.shared.caller, self.core.shared.identity) = (active.caller, active.entry.identity.take());
+        let progress = self.core.step_task(&mut active.entry.task);
+        active.entry.identity = self.core.shared.identity.take();
+        let next = active.entry.next.take_if(|_| matches!(progress, Progress::Done(_) | Progress::Parked));
+        self.schedule(active, progress);
         self.core.settle();
         self.handle_signals();
         if let Some(next) = next {
@@ -497,56 +454,57 @@ impl<R: Ring> Storage<R> {
     }
 
     /// Files a job under what it waits for.
-    fn schedule(&mut self, mut job: Job, progress: Progress) {
+    fn schedule(&mut self, mut active: ActiveTask, progress: Progress) {
         let reads = self.pending.file_reads();
         match progress {
             Progress::Done(release) | Progress::Failed(release) => {
-                self.forget(&job);
-                self.finish(job.entry.task, release);
+                self.release_resources(&active);
+                self.queue_result(active.entry.task, release);
             }
             Progress::Parked => {
-                self.forget(&job);
-                self.parked.insert(job.caller, job.entry);
+                self.release_resources(&active);
+                self.parked.insert(active.caller, active.entry);
             }
             Progress::Blocked(wait) => match wait {
-                Wait::Load { partition, offset } if reads < LOADS_MAX => self.load(job, partition, offset),
-                Wait::Index(_) if job.entry.task.is_read_only() && reads >= LOOKS_MAX => {
-                    self.yielded.push_back(job)
+                Wait::Load { partition, offset } if reads < READS_MAX => self.load(active, partition, offset),
+                Wait::Index(_) if active.entry.task.is_read_only() && reads >= MINOR_READS_MAX => {
+                    self.yielded.push_back(active)
                 }
-                Wait::Index(lookups) if reads < LOADS_MAX => self.look_up(job, lookups),
+                Wait::Index(lookups) if reads < READS_MAX => self.look_up(active, lookups),
                 Wait::Tables(wanted) => {
-                    let pins = job.pins.take();
-                    self.pager.wait(self.pending.insert(job, Source::Tables), pins, *wanted);
+                    let pins = active.pins.take();
+                    self.pager.wait(self.pending.insert(active, ReadSource::Tables), pins, *wanted);
                 }
-                Wait::Reasons(read) if reads < LOOKS_MAX => {
-                    self.core.journal.read_reasons(read, Some(self.pending.insert(job, Source::File)));
+                Wait::Reasons(read) if reads < MINOR_READS_MAX => {
+                    self.core.journal.read_reasons(read, Some(self.pending.insert(active, ReadSource::File)));
                 }
-                Wait::Yield | Wait::Reasons(_) => self.yielded.push_back(job),
-                Wait::Room | Wait::Load { .. } | Wait::Index(_) => self.blocked.push_front(job),
+                Wait::Yield | Wait::Reasons(_) => self.yielded.push_back(active),
+                Wait::Room | Wait::Load { .. } | Wait::Index(_) => self.blocked.push_front(active),
             },
         }
     }
 
-    fn load(&mut self, mut job: Job, partition: PartitionId, offset: Offset) {
+    fn load(&mut self, mut active: ActiveTask, partition: PartitionId, offset: Offset) {
         let state = &self.core.state;
         let partition_of = state.loaded(partition);
         let Some(Ok(run)) = partition_of.and_then(|known| state.runs(known, offset).next()) else {
             // It was deleted between the decision and now: decide again.
-            self.blocked.push_front(job);
+            self.blocked.push_front(active);
             return;
         };
-        if let Err(cause) = self.status.tier.hold(&run, Need::Now, &mut job.held) {
-            return self.await_fetch(job, Vec::new(), cause);
+        if let Err(cause) = self.status.tier.hold(&run, Need::Now, &mut active.held) {
+            return self.await_fetch(active, Vec::new(), cause);
         }
         let bytes = run.read_bytes();
-        if self.load_bytes > 0 && job.bytes == 0 && self.load_bytes + bytes > buffer_bytes(LOAD_BYTES_MAX) {
-            self.blocked.push_front(job);
+        if self.load_bytes > 0 && active.bytes == 0 && self.load_bytes + bytes > buffer_bytes(LOAD_BYTES_MAX)
+        {
+            self.blocked.push_front(active);
             return;
         }
-        job.loaded.push((partition, if run.packing.is_packed() { offset } else { run.base }));
-        job.bytes += bytes;
+        active.loaded.push((partition, if run.packing.is_packed() { offset } else { run.base }));
+        active.bytes += bytes;
         self.load_bytes += bytes;
-        let key = self.pending.insert(job, Source::File);
+        let key = self.pending.insert(active, ReadSource::File);
         if run.packing.is_packed() {
             self.core.journal.unpack(partition, &run, offset, key);
         } else {
@@ -554,27 +512,27 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    fn look_up(&mut self, mut job: Job, mut lookups: Vec<Lookup>) {
+    fn look_up(&mut self, mut active: ActiveTask, mut lookups: Vec<Lookup>) {
         lookups.truncate(LOOKUPS_MAX);
-        job.asked = lookups.iter().map(Lookup::segment).collect();
-        job.asked.dedup();
-        job.finds.extend(lookups.iter().filter(|lookup| !matches!(lookup, Lookup::Runs { .. })));
-        self.send_lookups(job, lookups);
+        active.searched = lookups.iter().map(Lookup::segment).collect();
+        active.searched.dedup();
+        active.finds.extend(lookups.iter().filter(|lookup| !matches!(lookup, Lookup::Runs { .. })));
+        self.send_lookups(active, lookups);
     }
 
-    fn send_lookups(&mut self, mut job: Job, lookups: Vec<Lookup>) {
-        job.fetches = self.remote.fetches();
-        self.core.journal.look_up(self.pending.insert(job, Source::File), lookups);
+    fn send_lookups(&mut self, mut active: ActiveTask, lookups: Vec<Lookup>) {
+        active.fetches = self.remote.fetches();
+        self.core.journal.look_up(self.pending.insert(active, ReadSource::File), lookups);
     }
 
     /// Asks for what parked polls need, one batch at a time.
-    fn look_up_wanted(&mut self) {
-        if self.looking.is_some() || self.core.wanted.is_empty() {
+    fn look_up_for_polls(&mut self) {
+        if self.poll_lookup.is_some() || self.core.wanted.is_empty() {
             return;
         }
-        let most = self.core.wanted.len().min(LOOKUPS_MAX);
-        let lookups = self.core.wanted.drain(..most).collect();
-        self.core.journal.look_up(*self.looking.insert(self.pending.new_key()), lookups);
+        let count = self.core.wanted.len().min(LOOKUPS_MAX);
+        let lookups = self.core.wanted.drain(..count).collect();
+        self.core.journal.look_up(*self.poll_lookup.insert(self.pending.new_key()), lookups);
     }
 
     fn finish_lookups(&mut self) {
@@ -594,7 +552,7 @@ impl<R: Ring> Storage<R> {
                 match found {
                     Ok(found) => {
                         self.core.answer_lookup(lookup, found);
-                        if self.looking == Some(key) {
+                        if self.poll_lookup == Some(key) {
                             self.core.finds.remove(&lookup); // what polls need is kept elsewhere
                         }
                     }
@@ -610,46 +568,45 @@ impl<R: Ring> Storage<R> {
                     }
                 }
             }
-            if self.looking == Some(key) {
-                self.looking = None;
+            if self.poll_lookup == Some(key) {
+                self.poll_lookup = None;
                 self.remote.partitions.extend(remote.iter().map(Lookup::partition));
             }
-            let Some(mut job) = self.pending.remove(key) else { continue };
+            let Some(active) = self.pending.remove(key) else { continue };
             match failure {
                 None if !remote.is_empty() => {
-                    self.remote.missed_at(job.fetches);
-                    self.await_fetch(job, remote, cause);
+                    self.remote.missed_at(active.fetches);
+                    self.await_fetch(active, remote, cause);
                 }
                 None if (self.turns.is_interrupted() || self.step_us() >= TASKS_US)
-                    && !job.entry.task.is_quick() =>
+                    && !active.entry.task.is_quick() =>
                 {
-                    self.resumed.push_back(job)
+                    self.resumed.push_back(active)
                 }
-                None => self.carry_on(job),
+                None => self.run_task(active),
                 // What was asked for moved on meanwhile: decide again.
-                Some(_) if job.dropped_since(&self.core.state) => self.carry_on(job),
-                Some(error) => {
-                    let progress = job.entry.task.fail(BrokerError::IndexUnreadable(error).into());
-                    self.schedule(job, progress);
+                Some(_) if active.searched.iter().any(|segment| self.core.state.is_dropped(*segment)) => {
+                    self.run_task(active)
                 }
+                Some(error) => self.fail_task(active, BrokerError::IndexUnreadable(error).into()),
             }
         }
     }
 
     /// Suspends a job until a fetch has ended, or fails it.
-    fn await_fetch(&mut self, mut job: Job, lookups: Vec<Lookup>, cause: Unavailable) {
+    fn await_fetch(&mut self, mut active: ActiveTask, lookups: Vec<Lookup>, cause: Unavailable) {
         // What it has loaded would keep other jobs from loading.
-        self.load_bytes -= std::mem::take(&mut job.bytes);
-        let is_patient = job.entry.task.is_background() && self.status.phase().serves();
+        self.load_bytes -= std::mem::take(&mut active.bytes);
+        let outlasts_outage = active.entry.task.is_background() && self.status.phase().serves();
         match cause {
             // A pop may find other partitions now.
-            Unavailable::Failed(_) if !std::mem::replace(&mut job.has_met_outage, true) => {
-                self.resumed.push_back(job)
+            Unavailable::Failed(_) if !std::mem::replace(&mut active.has_met_outage, true) => {
+                self.resumed.push_back(active)
             }
-            Unavailable::Failed(cause) if !is_patient => {
-                self.fail_job(job, RequestError::RemoteUnavailable(cause));
+            Unavailable::Failed(cause) if !outlasts_outage => {
+                self.fail_task(active, RequestError::RemoteUnavailable(cause));
             }
-            _ => _ = self.pending.insert(job, Source::Archive(lookups)),
+            _ => _ = self.pending.insert(active, ReadSource::Archive(lookups)),
         }
     }
 
@@ -665,13 +622,13 @@ impl<R: Ring> Storage<R> {
         for partition in std::mem::take(&mut self.remote.partitions) {
             self.core.rows_arrived(partition);
         }
-        for (job, lookups) in self.pending.take_archived() {
+        for (active, lookups) in self.pending.take_archived() {
             match lookups.is_empty() {
-                true => self.resumed.push_back(job),
-                false if self.pending.file_reads() < LOOKS_MAX => self.send_lookups(job, lookups),
+                true => self.resumed.push_back(active),
+                false if self.pending.file_reads() < MINOR_READS_MAX => self.send_lookups(active, lookups),
                 false => {
                     self.remote.missed_at(0);
-                    self.pending.insert(job, Source::Archive(lookups));
+                    self.pending.insert(active, ReadSource::Archive(lookups));
                 }
             }
         }
@@ -679,41 +636,41 @@ impl<R: Ring> Storage<R> {
 
     fn finish_loads(&mut self) {
         for (key, result) in self.core.journal.take_loaded() {
-            let Some(mut job) = self.pending.remove(key) else { continue };
-            job.held = HeldChunks::default();
+            let Some(mut active) = self.pending.remove(key) else { continue };
+            active.held = HeldChunks::default();
             if let Some(cause) = result.as_ref().err().and_then(Unavailable::of) {
-                self.await_fetch(job, Vec::new(), cause.clone());
+                self.await_fetch(active, Vec::new(), cause.clone());
                 continue;
             }
-            if let Some(at) = job.loaded.last() {
+            if let Some(at) = active.loaded.last() {
                 if let Err(error) = &result {
                     tracing::error!("cannot read a message: {error}");
                 }
                 self.core.loaded.insert(*at, result.map_err(|error| error.to_string()));
             }
-            self.carry_on(job);
+            self.run_task(active);
         }
     }
 
-    pub(super) fn fail_job(&mut self, mut job: Job, error: crate::broker::protocol::error::RequestError) {
-        let progress = job.entry.task.fail(error);
-        self.schedule(job, progress);
+    pub(super) fn fail_task(&mut self, mut active: ActiveTask, error: RequestError) {
+        let progress = active.entry.task.fail(error);
+        self.schedule(active, progress);
     }
 
-    fn forget(&mut self, job: &Job) {
-        job.pins.iter().for_each(|pins| self.core.state.store.unpin(pins));
-        self.load_bytes -= job.bytes;
-        for at in &job.loaded {
+    fn release_resources(&mut self, active: &ActiveTask) {
+        active.pins.iter().for_each(|pins| self.core.state.store.unpin(pins));
+        self.load_bytes -= active.bytes;
+        for at in &active.loaded {
             self.core.loaded.remove(at);
         }
-        for lookup in &job.finds {
+        for lookup in &active.finds {
             self.core.with(|cx, _| cx.release_lookup(*lookup));
         }
     }
 
-    fn finish(&mut self, task: AnyTask, release: Release) {
+    fn queue_result(&mut self, task: AnyTask, release: Release) {
         match release {
-            Release::Durable => self.completions.push(self.reads.barrier(&mut self.core), task),
+            Release::Durable => self.completions.push(self.confirmations.barrier(&mut self.core), task),
             Release::Now => self.ready.push(task),
             Release::NowAndHold => {
                 let engine = &self.core.journal;
@@ -733,26 +690,26 @@ impl<R: Ring> Storage<R> {
                 Signal::Wake(caller, wakeup) => {
                     let Some(mut entry) = self.parked.remove(&caller) else { continue };
                     match entry.task.wake(wakeup) {
-                        Progress::Blocked(_) => self.resumed.push_back(Job::new(caller, entry)),
-                        progress => self.schedule(Job::new(caller, entry), progress),
+                        Progress::Blocked(_) => self.resumed.push_back(ActiveTask::new(caller, entry)),
+                        progress => self.schedule(ActiveTask::new(caller, entry), progress),
                     }
                 }
                 Signal::Park(key, offset) => {
-                    let job = self.new_job(Call::boxed(MoveToReview(key, offset), None).into());
-                    self.resumed.push_back(job);
+                    let active = self.activate(Call::boxed(MoveToReview(key, offset), None).into());
+                    self.resumed.push_back(active);
                 }
             }
         }
     }
 
     /// Moves the durable results into the batch.
-    fn publish(&mut self) {
+    fn release_durable(&mut self) {
         let engine = &self.core.journal;
         let submitted = Seq(engine.staged().0 - u64::from(engine.has_open()));
-        self.ready.extend(self.completions.release(self.reads.reached(engine), submitted));
+        self.ready.extend(self.completions.release(self.confirmations.reached(engine), submitted));
     }
 
-    fn send_batch(&mut self) {
+    fn send_results(&mut self) {
         if !self.ready.is_empty() {
             // The position in a response must cover its own commit.
             self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
@@ -766,12 +723,12 @@ impl<R: Ring> Storage<R> {
     /// Fails every task whose result is not durable.
     pub(super) fn fail_all(&mut self, cause: &str) {
         self.status.poison(cause);
-        self.publish();
+        self.release_durable();
         self.tasks.close();
-        let jobs = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
-        let jobs = jobs.chain(self.pending.drain());
+        let suspended = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
+        let suspended = suspended.chain(self.pending.drain());
         let started: SortedMap<_, _> =
-            jobs.map(|job| (job.caller, job.entry)).chain(self.parked.drain()).collect();
+            suspended.map(|active| (active.caller, active.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.take().or_else(|| self.channels.receive()));
         let unfinished =
             started.into_values().chain(self.pacer.drain()).chain(queued).map(|entry| entry.task);
@@ -779,6 +736,6 @@ impl<R: Ring> Storage<R> {
             task.fail(BrokerError::OutcomeUnknown(cause.to_owned()).into());
             self.ready.push(task);
         }
-        self.send_batch();
+        self.send_results();
     }
 }

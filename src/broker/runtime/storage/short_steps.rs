@@ -18,7 +18,7 @@ impl<R: Ring> Storage<R> {
     /// Sends the responses of a finished commit if nothing else is in progress or due. Returns whether it did.
     ///
     /// No response is left waiting, so this cannot happen twice in a row.
-    pub(super) fn only_respond(&mut self) -> bool {
+    pub(super) fn try_respond_only(&mut self) -> bool {
         let (engine, waiting) = (&self.core.journal, self.completions.len());
         let is_quiet = waiting > 0
             && engine.is_at_rest()
@@ -27,21 +27,21 @@ impl<R: Ring> Storage<R> {
             && self.channels.requests.is_empty()
             && self.status.phase() == Phase::Ready
             && self.space.is_idle()
-            && self.looking.is_none()
+            && self.poll_lookup.is_none()
             && !self.core.state.store.is_loading()
-            && !self.waits_for_room();
+            && !self.waits_for_capacity();
         let Some(now) = is_quiet.then(|| engine.log_time()).filter(|now| *now < self.quiet_until) else {
             return false;
         };
         self.timeout = Some(Duration::from_micros(POSTPONED_US.min(self.quiet_until.0 - now.0)));
-        self.publish();
+        self.release_durable();
         self.report();
-        self.send_batch();
+        self.send_results();
         true
     }
 
     /// Ends a step after it has submitted a commit, if all of its tasks wait only for that commit. Returns whether it did.
-    pub(super) fn only_commit(&mut self) -> bool {
+    pub(super) fn try_end_after_submit(&mut self) -> bool {
         let (core, waiting) = (&self.core, self.completions.len());
         let is_quiet = self.short_commits < SHORT_COMMITS_MAX
             && waiting > 0
@@ -52,7 +52,7 @@ impl<R: Ring> Storage<R> {
             && !core.state.store.is_used()
             && !core.journal.is_checkpoint_due()
             && self.space.is_idle()
-            && !self.waits_for_room();
+            && !self.waits_for_capacity();
         // A lease or a long poll of this step can end before the known deadlines.
         let due = is_quiet.then(|| core.tick_due().map_or(self.quiet_until, |due| due.min(self.quiet_until)));
         let Some(due) = due.filter(|due| core.now < *due) else { return false };

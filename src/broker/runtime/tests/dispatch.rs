@@ -10,7 +10,7 @@ use crate::broker::query::reads::fetch::{Fetch, FetchEntry};
 use crate::broker::query::reads::{Read, ReadReply};
 use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::runtime::compat::work::{Step, Work};
-use crate::broker::runtime::completions::{Barrier, Completions};
+use crate::broker::runtime::completions::{Completions, ReleaseBarrier};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Call, Progress, Release, Task};
 use crate::broker::tests::bench::{Bench, pop, span, spans, waiting};
@@ -19,8 +19,8 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::tests::Label;
 use crate::types::{Offset, Seq};
 
-fn after(commit: u64) -> Barrier {
-    Barrier { commit: Seq(commit), confirmation: 0 }
+fn after(commit: u64) -> ReleaseBarrier {
+    ReleaseBarrier { commit: Seq(commit), confirmation: 0 }
 }
 
 #[test]

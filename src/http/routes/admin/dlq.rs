@@ -20,7 +20,7 @@ use crate::http::model::rendered::DeadLetterPage;
 use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::wire::body::{Answer, Received};
+use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -258,7 +258,7 @@ fn at(app: &App, partition: &str, transaction: &str) -> Result<Option<LetterFilt
     Ok(Some(LetterFilter { transaction: Some(hash), place: Some(place), ..LetterFilter::default() }))
 }
 
-fn not_found(partition: &str, transaction: &str, message: &str) -> Response<Answer> {
+fn not_found(partition: &str, transaction: &str, message: &str) -> Response<ResponseBody> {
     let body = MessageOutcome {
         success: false,
         partition_id: partition,
@@ -303,7 +303,7 @@ envelope!(
 );
 
 /// The destination in a body, which may be empty.
-fn target(app: &App, received: &Received) -> Result<Destination, ApiError> {
+fn target(app: &App, received: &ReceivedBody) -> Result<Destination, ApiError> {
     if received.bytes.trim_ascii().is_empty() {
         return Ok(Destination::default());
     }
@@ -372,7 +372,7 @@ async fn move_one(
     app: &App,
     filter: LetterFilter,
     destination: Destination,
-) -> Result<Option<Response<Answer>>, ApiError> {
+) -> Result<Option<Response<ResponseBody>>, ApiError> {
     let asked = DeadLetterQuery { filter, limit: 1, offset: 0 };
     let found = app.dead_letters(asked).await?;
     let Some(row) = found.rows.into_iter().next() else { return Ok(None) };

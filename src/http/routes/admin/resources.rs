@@ -24,7 +24,7 @@ use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
 use crate::service::json::schema::Timestamp;
@@ -128,12 +128,12 @@ fn storage(
 }
 
 /// An answer from a survey; says so when rows were left out.
-pub(crate) fn rendered(survey: &Survey, body: &impl Serialize) -> Response<Answer> {
+pub(crate) fn rendered(survey: &Survey, body: &impl Serialize) -> Response<ResponseBody> {
     bounded(survey.truncated, body)
 }
 
 /// An answer with a list; says so when rows were left out.
-pub(crate) fn bounded(truncated: bool, body: &impl Serialize) -> Response<Answer> {
+pub(crate) fn bounded(truncated: bool, body: &impl Serialize) -> Response<ResponseBody> {
     let mut response = json_value(body);
     if truncated {
         response.headers_mut().insert("x-comb-truncated", HeaderValue::from_static("true"));

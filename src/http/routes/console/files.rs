@@ -8,7 +8,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 
 /// Path, content type and content.
 const FILES: [(&str, &str, &[u8]); 6] = [
@@ -51,7 +51,7 @@ static ETAG: LazyLock<HeaderValue> = LazyLock::new(|| {
 });
 
 /// The response, if the request is for a page or a file of the console.
-pub(crate) fn serve(request: &Parts) -> Option<Response<Answer>> {
+pub(crate) fn serve(request: &Parts) -> Option<Response<ResponseBody>> {
     let path = request.uri.path();
     if path.starts_with("/api/")
         || path.starts_with("/streams/")
@@ -61,11 +61,11 @@ pub(crate) fn serve(request: &Parts) -> Option<Response<Answer>> {
     }
     let path = if SECTIONS.contains(&path.split('/').nth(1)?) { "/" } else { path };
     let (_, content_type, content) = FILES.into_iter().find(|(known, ..)| *known == path)?;
-    let mut response = Response::new(Answer::default());
+    let mut response = Response::new(ResponseBody::default());
     if request.headers.get(header::IF_NONE_MATCH) == Some(&ETAG) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
-        *response.body_mut() = Answer::new(Bytes::from_static(content));
+        *response.body_mut() = ResponseBody::new(Bytes::from_static(content));
     }
     let headers = [
         (header::CONTENT_TYPE, content_type),

@@ -9,7 +9,7 @@ use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::problems::Code;
 use crate::service::Error;
 #[cfg(test)]
@@ -221,7 +221,7 @@ async fn pop(request: &mut Request) -> Reply {
     });
     let mut body = Vec::with_capacity(bytes);
     put_json(&mut body, &EphemeralPopResponse { queue, messages: messages.collect() });
-    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| Answer::in_room(body, permit)))
+    Ok(json_response(StatusCode::OK, Vec::new()).map(|_| ResponseBody::precharged(body, permit)))
 }
 
 envelope!(

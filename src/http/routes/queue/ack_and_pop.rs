@@ -12,7 +12,7 @@ use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::queue::PopFailure;
 use crate::http::model::rendered::AckAndPopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::Error;
 use crate::service::ack_and_pop::AckAndPop;
 use crate::service::evidence::steps;
@@ -167,7 +167,7 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
                 put_flag(&mut out, "limited", hints.limited.load(Relaxed));
             }
             out.push(b'}');
-            let body = Answer::with_claims(out, guard, permit);
+            let body = ResponseBody::with_claims(out, guard, permit);
             let mut response = json_response(StatusCode::OK, Vec::new()).map(|_| body);
             if asked.pop.hints.as_ref().is_some_and(|hints| hints.repeats.load(Relaxed)) {
                 warnings::report_repeats(&asked.pop, &mut response);

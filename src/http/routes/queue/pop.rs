@@ -21,7 +21,7 @@ use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_response, no_content};
 use crate::http::model::rendered::PopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, warnings};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::evidence::admission::Operations;
 use crate::service::headers::put_headers;
 use crate::service::json::{
@@ -289,7 +289,7 @@ async fn pop(request: &mut Request) -> Reply {
     };
     match popped.map_err(ApiError::of_pop)? {
         Popped::Messages { rendered: (body, content_type), guard, permit } => {
-            let mut response = Response::new(Answer::with_claims(body, guard, permit));
+            let mut response = Response::new(ResponseBody::with_claims(body, guard, permit));
             *response.headers_mut() = std::mem::take(&mut request.parts.headers);
             response.headers_mut().insert(CONTENT_TYPE, content_type);
             Ok(response)

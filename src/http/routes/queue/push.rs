@@ -11,7 +11,7 @@ use crate::http::codec::message::{PushRequest, RESULT_BYTES, put_result, scan_pu
 use crate::http::codec::response::{Reply, json_response, json_response_in, json_value};
 use crate::http::model::queue::{PushCheck, PushCounts, PushResult};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::wire::body::Received;
+use crate::http::wire::body::ReceivedBody;
 use crate::service::batch::{Item, Part, Place, PushBatch, results_bytes};
 use crate::service::inflight::account::{grow, refund};
 use crate::service::json::{parse_borrowed, put_json};
@@ -88,7 +88,7 @@ async fn push(request: &mut Request) -> Reply {
     Box::pin(push_json(&request.app, received)).await
 }
 
-async fn push_json(app: &App, received: Received) -> Reply {
+async fn push_json(app: &App, received: ReceivedBody) -> Reply {
     let limits = &app.config.limits;
     let mut parsed = None;
     let items = items(&received.bytes, limits, &mut parsed)?;
@@ -108,7 +108,7 @@ async fn push_json(app: &App, received: Received) -> Reply {
     created(&places, &app.push(groups, &places, || Ok(Vec::new())).await?, false)
 }
 
-async fn push_binary(app: &App, received: &Received) -> Reply {
+async fn push_binary(app: &App, received: &ReceivedBody) -> Reply {
     let room = Room::new(&app.config.limits);
     let push = Push::read(&received.bytes, room)?;
     let mut groups = app.push_batch()?;

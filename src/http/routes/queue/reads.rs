@@ -13,7 +13,7 @@ use crate::http::model::queue::{
 };
 use crate::http::model::rendered::FetchResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::wire::conn::Closed;
+use crate::http::wire::conn::HalfClosePolicy;
 use crate::service::headers::put_headers;
 use crate::service::inflight::ResponseMemory as _;
 use crate::service::inflight::account::keep_only;
@@ -59,7 +59,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<FetchResponse>()
             .example_body(FETCH_EXAMPLE)
             .strictness(Strictness::Lenient)
-            .when_closed(Closed::Soon),
+            .when_closed(HalfClosePolicy::RespondSoon),
         Route::post("/api/v1/fetch/offsets", offsets)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
             .id("findOffsets")

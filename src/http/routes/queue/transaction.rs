@@ -14,7 +14,7 @@ use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
 use crate::service::error::CROSS_SHARD;
@@ -290,7 +290,7 @@ async fn transaction(request: &mut Request) -> Reply {
     Ok(json_response(StatusCode::OK, out))
 }
 
-fn rolled_back(own_id: &str, reason: &'static str, error: String) -> Response<Answer> {
+fn rolled_back(own_id: &str, reason: &'static str, error: String) -> Response<ResponseBody> {
     let (reason, error) = (Some(reason), Some(error));
     json_value(&TransactionOutcome {
         transaction_id: own_id,

@@ -22,7 +22,7 @@ use self::change::{Change, text};
 use self::log::AuditLog;
 use super::{ApiError, Audit, Request, Route};
 use crate::broker::delivery::positions::CursorPosition;
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::service::configure::changes::ValueChange;
 use crate::service::evidence::steps::EvidenceStep;
 use crate::service::inflight::account::{charge, temporarily};
@@ -241,7 +241,7 @@ impl Request {
     }
 
     /// Writes the entry. Await the result before sending the response, so that a crash cannot lose the line of a confirmed change.
-    pub(crate) async fn finish_audit(&mut self, response: &Response<Answer>) {
+    pub(crate) async fn finish_audit(&mut self, response: &Response<ResponseBody>) {
         let Some(mut entry) = self.audit.entry.take() else { return };
         let body = response.body().bytes();
         let (verdict, results) = (serde_json::from_slice(&body), serde_json::from_slice(&body));

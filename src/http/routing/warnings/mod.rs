@@ -14,7 +14,7 @@ use self::spelling::{closest, equivalent, in_other_unit, is_delay, is_in, is_sam
 use super::router::Router;
 use super::{Level, Request, Route};
 use crate::http::codec::query::Query;
-use crate::http::wire::body::Answer;
+use crate::http::wire::body::ResponseBody;
 use crate::problems::Code;
 use crate::service::ignored::{self, BESIDE_LIST, IgnoredName, IgnoredNames, Place};
 use crate::service::json::Members;
@@ -109,7 +109,7 @@ fn note_parameters(route: &Route, query: &Query<'_>) {
 
 /// Reports the ignored names of a request.
 #[cold]
-pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut Response<Answer>) {
+pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut Response<ResponseBody>) {
     let Some(route) = request.route else { return };
     // The client of a failed request already knows that something is wrong, and anybody can call a public route.
     let is_listed = response.status().is_success() && route.level != Level::Public;
@@ -134,7 +134,7 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
 
 /// Tells a worker that its pop has raised the problem `messages_repeated`.
 #[cold]
-pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<Answer>) {
+pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<ResponseBody>) {
     let warning = format!(
         "the group \"{}\" has just been registered, and receives finished messages again; see `combctl status`",
         pop.group.escape_default()

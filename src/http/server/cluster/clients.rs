@@ -15,17 +15,17 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::upstream::{Failure, Relayed, Upstream};
-use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target};
+use super::upstream::{ForwardFailure, Relayed, Upstream};
+use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, RequestTarget};
 use crate::http::codec::response::Reply;
 use crate::http::routes::ROUTER;
 use crate::http::routes::cluster::unavailable_because;
 use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{ApiError, Level, Placement, Request};
-use crate::http::server::{Exchange, Listening, Responder, accept, close};
+use crate::http::server::{HttpExchange, Listening, RequestHandler, accept, close};
 use crate::http::wire::SHARD;
-use crate::http::wire::body::Answer;
-use crate::http::wire::conn::Conn;
+use crate::http::wire::body::ResponseBody;
+use crate::http::wire::conn::ConnState;
 
 /// How long a request waits for a leader.
 const HOLD: Duration = Duration::from_secs(5);
@@ -79,14 +79,14 @@ pub(crate) async fn serve_clients(
 #[derive(Clone)]
 struct FromClient(Arc<Gateway>);
 
-impl Responder for FromClient {
-    type Body = Either<Answer, Relayed>;
+impl RequestHandler for FromClient {
+    type Body = Either<ResponseBody, Relayed>;
 
     fn respond(
         &self,
         request: hyper::Request<Incoming>,
         peer: Option<SocketAddr>,
-        conn: Arc<Conn>,
+        conn: Arc<ConnState>,
     ) -> impl Future<Output = Result<Response<Self::Body>, Infallible>> + Send + use<> {
         let mut request = Request::new(self.0.app(), &ROUTER, request);
         request.audit.peer = peer;
@@ -94,7 +94,7 @@ impl Responder for FromClient {
     }
 }
 
-enum Outcome {
+enum RoutedResponse {
     Local(Reply),
     Remote(Response<Relayed>),
 }
@@ -102,26 +102,26 @@ enum Outcome {
 async fn respond(
     gateway: Arc<Gateway>,
     mut request: Request,
-    conn: Arc<Conn>,
-) -> Result<Response<Either<Answer, Relayed>>, Infallible> {
-    let (exchange, early) = Exchange::begin(&mut request, &conn);
+    conn: Arc<ConnState>,
+) -> Result<Response<Either<ResponseBody, Relayed>>, Infallible> {
+    let (exchange, early) = HttpExchange::begin(&mut request, &conn);
     let outcome = match early {
-        Some(response) => Outcome::Local(Ok(response)),
+        Some(response) => RoutedResponse::Local(Ok(response)),
         None => place(&gateway, &mut request, &conn).await,
     };
     let mut response = match outcome {
-        Outcome::Local(reply) => {
+        RoutedResponse::Local(reply) => {
             let mut response = reply.unwrap_or_else(ApiError::into_response);
             exchange.finish(&mut request, &mut response, conn).await;
             response.map(Either::Left)
         }
-        Outcome::Remote(mut response) => {
+        RoutedResponse::Remote(mut response) => {
             gateway.cluster.meters.forwarded.add_shared(1);
             remove_hop_by_hop(response.headers_mut());
             if let Some(cors) = exchange.cors {
                 cors.apply(response.headers_mut());
             }
-            conn.answered();
+            conn.response_ready();
             response.body_mut().client = Some(conn);
             response.map(Either::Right)
         }
@@ -133,7 +133,7 @@ async fn respond(
 }
 
 /// Runs a request here or on the leader.
-async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome {
+async fn place(gateway: &Gateway, request: &mut Request, conn: &ConnState) -> RoutedResponse {
     let route = find_route(request);
     route.inspect(|route| conn.when_closed(route.when_closed));
     let mut targets = gateway.target.subscribe();
@@ -151,29 +151,32 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
         if is_local && !(gateway.lacks_tokens.load(Ordering::Relaxed) && needs_token()) {
             break;
         }
-        let retry_at =
-            if matches!(target, Target::Unknown) { deadline } else { deadline.min(Instant::now() + pause) };
+        let retry_at = if matches!(target, RequestTarget::Unknown) {
+            deadline
+        } else {
+            deadline.min(Instant::now() + pause)
+        };
         pause = RETRY_PAUSE.1.min(2 * pause);
         match target {
-            Target::Unknown => {}
-            Target::Local(term) => {
+            RequestTarget::Unknown => {}
+            RequestTarget::Local(term) => {
                 if let Some(admitted) = term.admit() {
                     match admitted.execute(request, conn).await {
                         Err(error) if error.is_not_leader() => {
                             Box::pin(request.finish_audit(&error.into_response())).await;
                             request.rewind();
                         }
-                        reply => return Outcome::Local(reply),
+                        reply => return RoutedResponse::Local(reply),
                     }
                 }
             }
-            Target::Remote(_) if Box::pin(is_rejected_unread(request)).await => break,
-            Target::Remote(upstream) => {
+            RequestTarget::Remote(_) if Box::pin(is_rejected_unread(request)).await => break,
+            RequestTarget::Remote(upstream) => {
                 match Box::pin(forward(gateway, request, &upstream, &targets, deadline)).await {
                     Ok(Some(response)) if is_local && !is_public && response.status().is_success() => break,
-                    Ok(Some(response)) => return Outcome::Remote(response),
+                    Ok(Some(response)) => return RoutedResponse::Remote(response),
                     Ok(None) => {}
-                    Err(error) => return Outcome::Local(Err(error)),
+                    Err(error) => return RoutedResponse::Local(Err(error)),
                 }
             }
         }
@@ -185,12 +188,12 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &Conn) -> Outcome
             },
         }
     }
-    Outcome::Local(dispatch(request, conn).await)
+    RoutedResponse::Local(dispatch(request, conn).await)
 }
 
-fn unavailable(gateway: &Gateway) -> Outcome {
+fn unavailable(gateway: &Gateway) -> RoutedResponse {
     gateway.cluster.meters.no_leader.add_shared(1);
-    Outcome::Local(Err(ApiError::no_leader(&unavailable_because(&gateway.cluster.node.status()))))
+    RoutedResponse::Local(Err(ApiError::no_leader(&unavailable_because(&gateway.cluster.node.status()))))
 }
 
 /// Whether a large body comes without a valid token. This node then rejects the request itself, so that anonymous clients
@@ -205,7 +208,7 @@ async fn forward(
     gateway: &Gateway,
     request: &mut Request,
     upstream: &Arc<Upstream>,
-    targets: &watch::Receiver<Target>,
+    targets: &watch::Receiver<RequestTarget>,
     deadline: Instant,
 ) -> Result<Option<Response<Relayed>>, ApiError> {
     let body = request.hold_body().await?;
@@ -220,8 +223,8 @@ async fn forward(
     match connection.send(copy_for_leader(request, body)).await {
         Ok(response) => Ok(Some(response)
             .filter(|response| response.status() != NOT_EXECUTED || response.headers().contains_key(SHARD))),
-        Err(Failure::NotSent) => Ok(None),
-        Err(Failure::OutcomeUnknown) => {
+        Err(ForwardFailure::NotSent) => Ok(None),
+        Err(ForwardFailure::OutcomeUnknown) => {
             gateway.cluster.meters.forwarded_unknown.add_shared(1);
             Err(ApiError::outcome_unknown(format!(
                 "the leader at {} stopped responding, so the request may or may not have taken effect",

@@ -19,30 +19,33 @@ const LIMIT_MAX: usize = 64;
 /// A handshake that takes this long is slow. It is shorter than every timeout of connecting.
 const SLOW: Duration = Duration::from_millis(500);
 
-pub(super) struct Dials {
+pub(super) struct HandshakeLimiter {
     permits: Arc<Semaphore>,
     /// The number of permits, including those in use.
     limit: Mutex<usize>,
 }
 
 /// The permission for one handshake.
-pub(super) struct Turn {
-    dials: Arc<Dials>,
+pub(super) struct HandshakePermit {
+    dials: Arc<HandshakeLimiter>,
     permit: OwnedSemaphorePermit,
 }
 
-impl Dials {
-    pub(super) fn new() -> Arc<Dials> {
-        Arc::new(Dials { permits: Arc::new(Semaphore::new(LIMIT_MIN)), limit: Mutex::new(LIMIT_MIN) })
+impl HandshakeLimiter {
+    pub(super) fn new() -> Arc<HandshakeLimiter> {
+        Arc::new(HandshakeLimiter {
+            permits: Arc::new(Semaphore::new(LIMIT_MIN)),
+            limit: Mutex::new(LIMIT_MIN),
+        })
     }
 
-    pub(super) async fn turn(self: &Arc<Self>) -> io::Result<Turn> {
+    pub(super) async fn turn(self: &Arc<Self>) -> io::Result<HandshakePermit> {
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
-        Ok(Turn { dials: Arc::clone(self), permit })
+        Ok(HandshakePermit { dials: Arc::clone(self), permit })
     }
 }
 
-impl Turn {
+impl HandshakePermit {
     /// Completes the handshake even if the caller leaves. Turns go to the oldest requests, which are about to give up.
     pub(super) async fn run<T: Send + 'static>(
         self,
@@ -58,7 +61,7 @@ impl Turn {
     }
 
     fn finish(self, elapsed: Duration, has_succeeded: bool) {
-        let Turn { dials, permit } = self;
+        let HandshakePermit { dials, permit } = self;
         let mut limit = dials.limit.lock();
         if elapsed >= SLOW && *limit > LIMIT_MIN {
             *limit -= 1;
@@ -78,8 +81,8 @@ mod tests {
     use super::*;
 
     /// Runs as many handshakes as are allowed, on one CPU and with a timeout of 3 s. Returns how many succeed.
-    fn burst(dials: &Arc<Dials>, cost_ms: u64) -> usize {
-        let turns: Vec<Turn> = std::iter::from_fn(|| dials.turn().now_or_never()?.ok()).collect();
+    fn burst(dials: &Arc<HandshakeLimiter>, cost_ms: u64) -> usize {
+        let turns: Vec<HandshakePermit> = std::iter::from_fn(|| dials.turn().now_or_never()?.ok()).collect();
         let count = turns.len();
         let elapsed = Duration::from_millis(cost_ms * count as u64);
         let is_in_time = elapsed < Duration::from_secs(3);
@@ -91,7 +94,7 @@ mod tests {
 
     #[test]
     fn handshakes_succeed_again_after_the_machine_has_become_slow() {
-        let dials = Dials::new();
+        let dials = HandshakeLimiter::new();
         assert_eq!([1; 7].map(|cost_ms| burst(&dials, cost_ms)), [2, 4, 8, 16, 32, 64, 64]);
         assert_eq!([100; 5].map(|cost_ms| burst(&dials, cost_ms)), [0, 2, 4, 8, 2]);
         assert_eq!([1000; 3].map(|cost_ms| burst(&dials, cost_ms)), [0, 2, 2]);
@@ -99,7 +102,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_outlives_its_request_and_keeps_its_turn() {
-        let dials = Dials::new();
+        let dials = HandshakeLimiter::new();
         let (finish, finished) = oneshot::channel();
         let turn = dials.turn().await.expect("a free turn");
         let request = turn.run(async move { Ok(finish.send(())) });

@@ -40,7 +40,7 @@ const NOT_EXECUTED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
 /// Where requests go.
 #[derive(Clone)]
-enum Target {
+enum RequestTarget {
     Unknown,
     Local(Arc<Term>),
     Remote(Arc<Upstream>),
@@ -52,7 +52,7 @@ pub(crate) struct Gateway {
     tls: Arc<PeerTls>,
     /// The application of the data directory as it is open now. It has a broker only while this node leads.
     app: ArcSwap<App>,
-    target: watch::Sender<Target>,
+    target: watch::Sender<RequestTarget>,
     /// The client port is closed.
     is_draining: AtomicBool,
     /// Another member requires tokens, and this node does not.
@@ -67,7 +67,7 @@ impl Gateway {
             cluster,
             tls,
             app: ArcSwap::new(app),
-            target: watch::Sender::new(Target::Unknown),
+            target: watch::Sender::new(RequestTarget::Unknown),
             is_draining: AtomicBool::new(false),
             lacks_tokens: AtomicBool::new(false),
             lacks_certificates: AtomicBool::new(false),
@@ -91,27 +91,27 @@ impl Gateway {
 
     /// Passes requests to the local broker from now on.
     pub(crate) fn lead(&self, term: Arc<Term>) {
-        self.aim(Target::Local(term));
+        self.aim(RequestTarget::Local(term));
     }
 
     /// Forwards requests to this other node from now on, or holds them.
     pub(crate) fn follow(&self, leader: Option<(NodeId, Arc<str>)>) {
         let is_unchanged = match (&*self.target.borrow(), &leader) {
-            (Target::Remote(upstream), Some((_, address))) => upstream.address == *address,
-            (Target::Unknown, None) => true,
+            (RequestTarget::Remote(upstream), Some((_, address))) => upstream.address == *address,
+            (RequestTarget::Unknown, None) => true,
             _ => false,
         };
         if !is_unchanged {
             let upstream = leader.map(|(_, address)| Upstream::new(address, Arc::clone(&self.tls)));
-            self.aim(upstream.map_or(Target::Unknown, Target::Remote));
+            self.aim(upstream.map_or(RequestTarget::Unknown, RequestTarget::Remote));
         }
     }
 
-    fn aim(&self, target: Target) {
+    fn aim(&self, target: RequestTarget) {
         match self.target.send_replace(target) {
-            Target::Unknown => {}
-            Target::Local(term) => term.close(),
-            Target::Remote(upstream) => upstream.retire(),
+            RequestTarget::Unknown => {}
+            RequestTarget::Local(term) => term.close(),
+            RequestTarget::Remote(upstream) => upstream.retire(),
         }
     }
 
@@ -119,9 +119,9 @@ impl Gateway {
     async fn end_polls(&self) {
         let target = self.target.borrow().clone();
         match target {
-            Target::Unknown => {}
-            Target::Local(term) => term.end_polls().await,
-            Target::Remote(upstream) => upstream.end_polls().await,
+            RequestTarget::Unknown => {}
+            RequestTarget::Local(term) => term.end_polls().await,
+            RequestTarget::Remote(upstream) => upstream.end_polls().await,
         }
     }
 }

@@ -10,15 +10,15 @@ use hyper::body::Incoming;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 
-use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, Target, upstream};
+use super::{CLIENT, END_POLLS, Gateway, NOT_EXECUTED, RequestTarget, upstream};
 use crate::cluster::ForwardConnection;
 use crate::config::Limits;
 use crate::http::codec::response::no_content;
 use crate::http::routes::ROUTER;
 use crate::http::routing::{ApiError, Request};
-use crate::http::server::{Exchange, Responder, connection};
-use crate::http::wire::body::{Answer, discard};
-use crate::http::wire::conn::Conn;
+use crate::http::server::{HttpExchange, RequestHandler, connection};
+use crate::http::wire::body::{ResponseBody, discard};
+use crate::http::wire::conn::ConnState;
 use crate::tasks;
 
 /// How long a request waits here while no leader serves. This node has often just been elected.
@@ -42,11 +42,11 @@ impl Peers {
             while let Some(forward) = accepted.recv().await {
                 // Over the limit, the connection is closed before its handshake, and the other node dials again.
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-                let responder = FromPeer(Arc::clone(&gateway));
+                let handler = FromPeer(Arc::clone(&gateway));
                 tasks::spawn(async move {
                     if let Some(stream) = forward.accept().await {
                         let (_stop, stopping) = watch::channel(false);
-                        connection(Box::new(stream), None, responder, limits, stopping).await;
+                        connection(Box::new(stream), None, handler, limits, stopping).await;
                     }
                     drop(permit);
                 });
@@ -66,15 +66,15 @@ impl Peers {
 #[derive(Clone)]
 struct FromPeer(Arc<Gateway>);
 
-impl Responder for FromPeer {
-    type Body = Answer;
+impl RequestHandler for FromPeer {
+    type Body = ResponseBody;
 
     fn respond(
         &self,
         request: hyper::Request<Incoming>,
         _: Option<SocketAddr>,
-        conn: Arc<Conn>,
-    ) -> impl Future<Output = Result<Response<Answer>, Infallible>> + Send + use<> {
+        conn: Arc<ConnState>,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + Send + use<> {
         respond(Arc::clone(&self.0), Request::new(self.0.app(), &ROUTER, request), conn)
     }
 }
@@ -82,8 +82,8 @@ impl Responder for FromPeer {
 async fn respond(
     gateway: Arc<Gateway>,
     mut request: Request,
-    conn: Arc<Conn>,
-) -> Result<Response<Answer>, Infallible> {
+    conn: Arc<ConnState>,
+) -> Result<Response<ResponseBody>, Infallible> {
     conn.begin();
     let client = request.parts.headers.remove(&CLIENT);
     request.audit.peer = client.and_then(|client| client.to_str().ok()?.parse().ok());
@@ -92,7 +92,7 @@ async fn respond(
         (Some(_), true) => gateway.end_polls().await,
         (Some(term), false) => {
             response = term.execute(&mut request, &conn).await.unwrap_or_else(ApiError::into_response);
-            Exchange::default().finish(&mut request, &mut response, conn).await;
+            HttpExchange::default().finish(&mut request, &mut response, conn).await;
             return Ok(response);
         }
         (None, _) => {
@@ -107,11 +107,11 @@ async fn respond(
     Ok(response)
 }
 
-async fn serving_term(gateway: &Gateway) -> Option<super::term::Admitted> {
+async fn serving_term(gateway: &Gateway) -> Option<super::term::TermPermit> {
     let mut targets = gateway.target.subscribe();
-    let known = timeout(HOLD, targets.wait_for(|target| !matches!(target, Target::Unknown)));
+    let known = timeout(HOLD, targets.wait_for(|target| !matches!(target, RequestTarget::Unknown)));
     match known.await.ok()?.ok()?.clone() {
-        Target::Local(term) => term.admit(),
-        Target::Remote(_) | Target::Unknown => None,
+        RequestTarget::Local(term) => term.admit(),
+        RequestTarget::Remote(_) | RequestTarget::Unknown => None,
     }
 }

@@ -11,7 +11,7 @@ use crate::http::App;
 use crate::http::codec::response::Reply;
 use crate::http::routing::router::{dispatch, find_route};
 use crate::http::routing::{Placement, Request};
-use crate::http::wire::conn::Conn;
+use crate::http::wire::conn::ConnState;
 
 const DRAIN_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -22,7 +22,7 @@ pub(crate) struct Term {
 }
 
 /// A request that the term waits for.
-pub(super) struct Admitted(Arc<Term>);
+pub(super) struct TermPermit(Arc<Term>);
 
 impl Term {
     /// `app` must have the term's broker.
@@ -31,10 +31,10 @@ impl Term {
     }
 
     /// `None` if the term takes no more requests.
-    pub(super) fn admit(self: Arc<Self>) -> Option<Admitted> {
+    pub(super) fn admit(self: Arc<Self>) -> Option<TermPermit> {
         // Counted first: either this sees the closing, or `drain` sees the request.
         self.requests.fetch_add(1, Ordering::SeqCst);
-        Some(Admitted(self)).filter(|Admitted(term)| !term.is_closed.load(Ordering::SeqCst))
+        Some(TermPermit(self)).filter(|TermPermit(term)| !term.is_closed.load(Ordering::SeqCst))
     }
 
     pub(super) fn close(&self) {
@@ -60,8 +60,8 @@ impl Term {
     }
 }
 
-impl Admitted {
-    pub(super) async fn execute(self, request: &mut Request, conn: &Conn) -> Reply {
+impl TermPermit {
+    pub(super) async fn execute(self, request: &mut Request, conn: &ConnState) -> Reply {
         request.app = Arc::clone(&self.0.app);
         let is_awaited = find_route(request).is_none_or(|route| route.placement != Placement::Membership);
         let _admitted = is_awaited.then_some(self);
@@ -69,7 +69,7 @@ impl Admitted {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for TermPermit {
     fn drop(&mut self) {
         self.0.requests.fetch_sub(1, Ordering::SeqCst);
     }

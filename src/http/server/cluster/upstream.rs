@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use super::END_POLLS;
-use super::dials::Dials;
+use super::dials::HandshakeLimiter;
 use crate::cluster::socket::dial;
 use crate::cluster::tls::{PeerTls, Protocol};
-use crate::http::wire::conn::Conn;
+use crate::http::wire::conn::ConnState;
 use crate::sync::Mutex;
 use crate::tasks;
 
@@ -40,14 +40,14 @@ const HANDOVER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDOVER_SILENCE: Duration = Duration::from_millis(700);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-type Sender = SendRequest<Full<Bytes>>;
+type RequestSender = SendRequest<Full<Bytes>>;
 
 pub(super) struct Upstream {
     pub(super) address: Arc<str>,
     tls: Arc<PeerTls>,
     /// Unused connections and since when, the oldest first.
-    idle: Mutex<Vec<(Sender, Instant)>>,
-    dials: Arc<Dials>,
+    idle: Mutex<Vec<(RequestSender, Instant)>>,
+    dials: Arc<HandshakeLimiter>,
     warned: Mutex<Option<Instant>>,
     /// Completed handshakes.
     opened: AtomicUsize,
@@ -60,7 +60,7 @@ pub(super) struct Upstream {
 }
 
 /// Why a request got no response.
-pub(super) enum Failure {
+pub(super) enum ForwardFailure {
     NotSent,
     OutcomeUnknown,
 }
@@ -71,7 +71,7 @@ impl Upstream {
             address,
             tls,
             idle: Mutex::default(),
-            dials: Dials::new(),
+            dials: HandshakeLimiter::new(),
             warned: Mutex::default(),
             opened: AtomicUsize::new(0),
             busy: AtomicUsize::new(0),
@@ -84,14 +84,14 @@ impl Upstream {
     }
 
     /// A connection for one request. Cancelling this is safe, because nothing was sent.
-    pub(super) async fn connect(self: &Arc<Self>) -> io::Result<Connection> {
+    pub(super) async fn connect(self: &Arc<Self>) -> io::Result<LeaderConnection> {
         match self.reuse().await {
             Some(sender) => self.lend(sender),
             None => Box::pin(self.connect_in_turn()).await,
         }
     }
 
-    async fn connect_in_turn(self: &Arc<Self>) -> io::Result<Connection> {
+    async fn connect_in_turn(self: &Arc<Self>) -> io::Result<LeaderConnection> {
         let turn = self.dials.turn().await?;
         match self.reuse().await {
             Some(sender) => self.lend(sender),
@@ -100,10 +100,11 @@ impl Upstream {
     }
 
     /// If the connection is dropped unused, another request can take it.
-    fn lend(self: &Arc<Self>, sender: Sender) -> io::Result<Connection> {
+    fn lend(self: &Arc<Self>, sender: RequestSender) -> io::Result<LeaderConnection> {
         // Counted first: either this sees the retirement, or `retire` sees the connection.
         self.busy.fetch_add(1, Ordering::SeqCst);
-        let connection = Connection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: true };
+        let connection =
+            LeaderConnection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: true };
         if self.is_retired.load(Ordering::SeqCst) {
             return Err(io::Error::other("the leader has changed"));
         }
@@ -122,7 +123,7 @@ impl Upstream {
         }
     }
 
-    async fn reuse(&self) -> Option<Sender> {
+    async fn reuse(&self) -> Option<RequestSender> {
         loop {
             let (mut sender, _) = self.idle.lock().pop()?;
             if sender.ready().await.is_ok() {
@@ -131,7 +132,7 @@ impl Upstream {
         }
     }
 
-    async fn open(self: Arc<Self>) -> io::Result<Connection> {
+    async fn open(self: Arc<Self>) -> io::Result<LeaderConnection> {
         let stream = dial(&self.tls, &self.address, Protocol::Forward)
             .await
             .inspect_err(|error| self.report(error))?;
@@ -207,28 +208,31 @@ async fn close_unused(upstream: Weak<Upstream>) {
 }
 
 /// A connection in use. Dropping it before the end of the response closes it, which tells the leader that the client left.
-pub(super) struct Connection {
+pub(super) struct LeaderConnection {
     upstream: Arc<Upstream>,
-    sender: Option<Sender>,
+    sender: Option<RequestSender>,
     is_reusable: bool,
 }
 
-impl Connection {
-    pub(super) async fn send(mut self, request: Request<Full<Bytes>>) -> Result<Response<Relayed>, Failure> {
+impl LeaderConnection {
+    pub(super) async fn send(
+        mut self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Relayed>, ForwardFailure> {
         self.is_reusable = false;
-        let sender = self.sender.as_mut().ok_or(Failure::NotSent)?;
+        let sender = self.sender.as_mut().ok_or(ForwardFailure::NotSent)?;
         match sender.try_send_request(request).await {
             Ok(response) => {
                 *self.upstream.last_response.lock() = Some(Instant::now());
                 Ok(response.map(|body| Relayed { body, connection: self, client: None }))
             }
-            Err(error) if error.message().is_some() => Err(Failure::NotSent),
-            Err(_) => Err(Failure::OutcomeUnknown),
+            Err(error) if error.message().is_some() => Err(ForwardFailure::NotSent),
+            Err(_) => Err(ForwardFailure::OutcomeUnknown),
         }
     }
 }
 
-impl Drop for Connection {
+impl Drop for LeaderConnection {
     fn drop(&mut self) {
         let upstream = &self.upstream;
         upstream.busy.fetch_sub(1, Ordering::SeqCst);
@@ -242,9 +246,9 @@ impl Drop for Connection {
 /// The body of the leader's response.
 pub(super) struct Relayed {
     body: Incoming,
-    connection: Connection,
+    connection: LeaderConnection,
     /// The connection that the body goes out on.
-    pub(super) client: Option<Arc<Conn>>,
+    pub(super) client: Option<Arc<ConnState>>,
 }
 
 impl Body for Relayed {
