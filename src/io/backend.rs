@@ -1,8 +1,5 @@
-//! Choosing a ring.
-//!
-//! Purpose: io_uring where it is to be had, threads elsewhere, and one line in the log that says so.
-//!
-//! Must not: weaken durability; both back ends give the same.
+//! Selects the implementation of `Ring`: io_uring if it is available, and otherwise a thread pool, with a warning in
+//! the log. Both give the same durability guarantees.
 
 use std::fmt;
 use std::io;
@@ -16,24 +13,24 @@ use super::threads::ThreadsRing;
 use super::uring::UringRing;
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, Ring, Waker};
 
-/// Which ring to use: the setting `io.backend`.
+/// The I/O backend, as chosen by the setting `io.backend`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Backend {
-    /// io_uring, or threads with a warning.
+    /// Uses io_uring if it is available, and otherwise threads, with a warning.
     #[default]
     Auto,
-    /// io_uring or an error.
+    /// Uses io_uring, and fails if it is unavailable.
     Uring,
-    /// Threads.
+    /// Uses a pool of threads with blocking system calls.
     Threads,
 }
 
-/// A name that is no back end.
+/// The error for an unknown name of a backend.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name:?} is not an I/O backend: use auto, uring or threads")]
 pub struct UnknownBackend {
-    /// What was given.
+    /// The name that was given.
     pub name: String,
 }
 
@@ -60,22 +57,24 @@ impl fmt::Display for Backend {
     }
 }
 
-/// How a write is made durable. Both forms are complete: every byte is on the medium before success is reported.
+/// How a write is made durable. In both modes, every byte is on stable storage before success is reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SyncMode {
-    /// A write and, linked behind it, a data sync of the file.
+    /// The write is followed by an fdatasync of the file. With io_uring, the two are linked, so that the sync starts
+    /// after the write.
     #[default]
     LinkedFsync,
-    /// One write that syncs its own range (`RWF_DSYNC`); where the device can, a single forced-unit-access write.
+    /// The write syncs its own range (`RWF_DSYNC`). If the device supports it, this is a single write with forced unit
+    /// access.
     WriteDsync,
 }
 
-/// Either ring.
+/// A `Ring` whose backend is chosen at run time.
 pub enum AnyRing {
-    /// io_uring.
+    /// The io_uring backend.
     Uring(Box<UringRing>),
-    /// Threads.
+    /// The thread pool backend.
     Threads(Box<ThreadsRing>),
 }
 
@@ -83,7 +82,7 @@ pub enum AnyRing {
 /// unfinished.
 ///
 /// # Errors
-/// With `Backend::Uring`, why io_uring is not to be had; otherwise, why no threads can be started.
+/// With `Backend::Uring`, io_uring is unavailable. With the other backends, the threads cannot be started.
 pub fn open_ring(backend: Backend, capacity: usize, mode: SyncMode) -> io::Result<AnyRing> {
     let uring = |capacity| UringRing::new(capacity, mode).map(|ring| AnyRing::Uring(Box::new(ring)));
     let threads = || ThreadsRing::new(capacity, mode).map(|ring| AnyRing::Threads(Box::new(ring)));

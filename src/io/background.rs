@@ -1,4 +1,4 @@
-//! Pauses, disposable files and links, for background threads.
+//! Small system calls for background threads: sleeping, files whose loss is harmless, and hard links.
 
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};

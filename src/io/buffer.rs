@@ -1,14 +1,11 @@
 //! Byte buffers whose memory starts on a block boundary.
 //!
-//! Purpose: everything that is written goes through one of these, so that a write may bypass the page cache
-//! without a copy.
+//! Direct I/O requires aligned memory. All writes use these buffers, so they can bypass the page cache without a copy.
 //!
 //! Invariants:
-//! - The memory starts on a multiple of `BLOCK_BYTES` and its capacity is a multiple of `BLOCK_BYTES`.
-//! - The first `len` bytes are initialised; nothing beyond is ever readable through a safe call.
-//! - While an `Arc` of a buffer is shared, nobody can change it: all changes take `&mut self`.
-//!
-//! Must not: know files.
+//! - The address and the capacity of a buffer are multiples of `BLOCK_BYTES`.
+//! - The first `len` bytes are initialised, and safe code cannot read beyond them.
+//! - All changes take `&mut self`, so a buffer cannot change while an I/O operation shares it through an `Arc`.
 
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fmt;
@@ -21,9 +18,9 @@ use bytes::Bytes;
 
 use super::BLOCK_BYTES;
 
-/// From this capacity on, a buffer is allocated one block larger and aligned by hand. An aligned allocation of the C library
-/// needs a free chunk that is larger than the result, so it cannot reuse the memory of an equal buffer once small, long-lived
-/// objects lie next to it; the heap would grow with every group commit.
+/// A buffer of at least this capacity is allocated one block larger and aligned manually. The C library's aligned
+/// allocation needs a free chunk that is larger than the result, so it cannot reuse the memory of an equal buffer once
+/// small, long-lived objects lie next to it. The heap would then grow with every group commit.
 const PADDED_BYTES: usize = 4 * BLOCK_BYTES;
 
 /// A growable byte buffer, aligned to `BLOCK_BYTES`.
@@ -33,8 +30,8 @@ pub struct AlignedBuf {
     capacity: usize,
     /// Bytes between the start of the allocation and `start`.
     padding: usize,
-    /// Memory that is known to hold zeros, so that a reused buffer need not write its padding again. Every write into this
-    /// range shortens it from the start. It can extend beyond `length`, and is empty if its start is not before its end.
+    /// A range that is known to hold zeros, so that a reused buffer need not write its padding again. A write into this
+    /// range moves its start forward. It can extend beyond `length`, and is empty if its start is not before its end.
     zeros: Range<usize>,
 }
 
@@ -44,13 +41,13 @@ struct Block(#[expect(dead_code, reason = "only the alignment of the type is use
 
 const _: () = assert!(align_of::<Block>() == BLOCK_BYTES);
 
-// SAFETY: the buffer owns its memory alone, like `Vec<u8>`; nothing in it is tied to a thread.
+// SAFETY: like `Vec<u8>`, the buffer owns its memory exclusively, and nothing in it is tied to a thread.
 unsafe impl Send for AlignedBuf {}
 // SAFETY: a shared reference only reads the initialised bytes; every change needs `&mut`.
 unsafe impl Sync for AlignedBuf {}
 
 impl AlignedBuf {
-    /// An empty buffer without memory.
+    /// Creates an empty buffer without allocating.
     #[must_use]
     pub fn new() -> AlignedBuf {
         AlignedBuf {
@@ -62,10 +59,10 @@ impl AlignedBuf {
         }
     }
 
-    /// An empty buffer with room for at least `bytes` bytes.
+    /// Creates an empty buffer with a capacity of at least `bytes` bytes.
     ///
     /// # Panics
-    /// When `bytes` is above what an allocation can hold.
+    /// If `bytes` exceeds the maximum size of an allocation.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> AlignedBuf {
         let mut buf = AlignedBuf::new();
@@ -83,13 +80,13 @@ impl AlignedBuf {
         buf
     }
 
-    /// Initialised bytes.
+    /// The number of bytes in the buffer.
     #[must_use]
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// Whether nothing is in it.
+    /// Whether the buffer has no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.length == 0
@@ -104,8 +101,8 @@ impl AlignedBuf {
     /// Appends `data`.
     pub fn extend_from_slice(&mut self, data: &[u8]) {
         self.reserve(data.len());
-        // SAFETY: `reserve` made room for `data.len()` bytes after `length`; `data` is a borrow of other memory,
-        // since this buffer is borrowed exclusively, so the ranges do not overlap.
+        // SAFETY: `reserve` has allocated `data.len()` bytes after `length`. The ranges do not overlap, because this
+        // buffer is borrowed exclusively and `data` must therefore point elsewhere.
         unsafe {
             self.start.as_ptr().add(self.length).copy_from_nonoverlapping(data.as_ptr(), data.len());
         }
@@ -113,7 +110,7 @@ impl AlignedBuf {
         self.zeros.start = self.zeros.start.max(self.length);
     }
 
-    /// Makes the length `bytes`: cuts, or appends zeroes.
+    /// Sets the length to `bytes`, by truncating or by appending zeros.
     pub fn resize_zeroed(&mut self, bytes: usize) {
         if let Some(more) = bytes.checked_sub(self.length) {
             self.reserve(more);
@@ -127,8 +124,8 @@ impl AlignedBuf {
                 }
                 more
             };
-            // SAFETY: `reserve` made room for at least `more` bytes after `length`. The rest, up to `bytes`, is in `zeros`
-            // and therefore initialised.
+            // SAFETY: `reserve` has allocated at least `more` bytes after `length`. The rest, up to `bytes`, is in
+            // `zeros` and therefore initialised.
             unsafe {
                 self.start.as_ptr().add(self.length).write_bytes(0, more);
             }
@@ -141,17 +138,17 @@ impl AlignedBuf {
         self.resize_zeroed(self.length.next_multiple_of(BLOCK_BYTES));
     }
 
-    /// Forgets the bytes after the first `bytes`; a longer `bytes` changes nothing.
+    /// Shortens the buffer to `bytes` bytes. It does nothing if the buffer is already shorter.
     pub fn truncate(&mut self, bytes: usize) {
         self.length = self.length.min(bytes);
     }
 
-    /// Forgets all bytes and keeps the memory.
+    /// Empties the buffer and keeps its memory.
     pub fn clear(&mut self) {
         self.length = 0;
     }
 
-    /// The bytes.
+    /// The contents of the buffer.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         // SAFETY: the first `length` bytes are initialised and live as long as `self`; an empty buffer has an
@@ -159,7 +156,7 @@ impl AlignedBuf {
         unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.length) }
     }
 
-    /// The bytes, to change them in place.
+    /// The contents of the buffer, for changing them in place.
     #[must_use]
     pub fn as_mut_slice(&mut self) -> &mut [u8] {
         self.zeros.start = self.zeros.start.max(self.length);
@@ -167,10 +164,11 @@ impl AlignedBuf {
         unsafe { std::slice::from_raw_parts_mut(self.start.as_ptr(), self.length) }
     }
 
-    /// The room after the bytes, for a read to fill.
+    /// The unused capacity after the contents, for a read to fill.
     pub(super) fn spare(&mut self) -> &mut [MaybeUninit<u8>] {
         self.zeros = 0..0;
-        // SAFETY: the memory from `length` to `capacity` is allocated, and `MaybeUninit` promises no content.
+        // SAFETY: the memory from `length` to `capacity` is allocated, and `MaybeUninit` does not require it to be
+        // initialised.
         unsafe {
             std::slice::from_raw_parts_mut(
                 self.start.as_ptr().add(self.length).cast::<MaybeUninit<u8>>(),
@@ -179,10 +177,10 @@ impl AlignedBuf {
         }
     }
 
-    /// Counts the first `bytes` bytes of the room as content.
+    /// Extends the contents by the first `bytes` bytes of the unused capacity.
     ///
     /// # Safety
-    /// They must have been initialised through `spare`, and `bytes` is at most its length.
+    /// `bytes` must be at most the length of `spare`, and these bytes must have been initialised.
     pub(super) unsafe fn advance(&mut self, bytes: usize) {
         debug_assert!(bytes <= self.capacity - self.length);
         self.length += bytes;
@@ -203,7 +201,7 @@ impl AlignedBuf {
         layout.expect("a buffer is shorter than the address space")
     }
 
-    /// Moves the bytes to a new allocation of at least `bytes` bytes; `bytes` is above zero.
+    /// Moves the contents to a new allocation of at least `bytes` bytes, which must be more than zero.
     #[cold]
     fn grow_to(&mut self, bytes: usize) {
         let capacity = bytes
@@ -228,10 +226,10 @@ impl AlignedBuf {
         self.zeros = 0..0;
     }
 
-    /// Gives the memory back; the caller replaces `start` and `capacity` or never uses them again.
+    /// Frees the memory. The caller must replace `start` and `capacity`, or never use them again.
     fn free(&mut self) {
         if self.capacity > 0 {
-            // SAFETY: a capacity above zero says that `start` less `padding` came from `alloc` with this very layout.
+            // SAFETY: the capacity is above zero, so `start` minus `padding` was returned by `alloc` for this layout.
             unsafe { dealloc(self.start.as_ptr().sub(self.padding), AlignedBuf::layout(self.capacity)) }
         }
     }
@@ -269,7 +267,7 @@ impl fmt::Debug for AlignedBuf {
     }
 }
 
-/// Keeps a shared buffer alive for as long as slices of it are around.
+/// Lets `Bytes` keep a shared buffer alive.
 struct SharedBuf(Arc<AlignedBuf>);
 
 impl AsRef<[u8]> for SharedBuf {
@@ -278,7 +276,7 @@ impl AsRef<[u8]> for SharedBuf {
     }
 }
 
-/// All bytes of a shared buffer, without a copy; slices of the answer keep the buffer alive.
+/// Returns the contents of a shared buffer without copying them. The result and its slices keep the buffer alive.
 #[must_use]
 pub fn shared_bytes(buf: &Arc<AlignedBuf>) -> Bytes {
     Bytes::from_owner(SharedBuf(Arc::clone(buf)))

@@ -1,9 +1,8 @@
 //! Turns SIGBUS during a copy from a file mapping into an error.
 //!
 //! A file can be truncated, or an evicted page can become unreadable, between any check and the access. The handler
-//! replaces the mapping that the faulting thread is copying from with zeros, so that the copy completes and is discarded.
-//!
-//! Invariant: every other SIGBUS is treated as it was before the handler was installed.
+//! replaces the mapping that the faulting thread is copying from with zeros, so that the copy completes and is
+//! discarded. Every other SIGBUS is treated as it was before the handler was installed.
 
 use std::ffi::{c_int, c_void};
 use std::sync::OnceLock;
@@ -33,7 +32,8 @@ pub(super) fn install() -> bool {
     PREVIOUS.get_or_init(install).is_some()
 }
 
-/// Copies bytes out of a mapping. `None` if they are out of range or unreadable; the mapping must not be used again then.
+/// Copies bytes out of a mapping. Returns `None` if they are out of range or unreadable; the mapping must then not be
+/// used again.
 pub(super) fn copy(map: &MmapRaw, position: usize, bytes: usize) -> Option<Vec<u8>> {
     position.checked_add(bytes).filter(|end| *end <= map.len())?;
     let mut copy = Vec::with_capacity(bytes);
@@ -63,7 +63,7 @@ extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_
         Some(action) if action.sa_flags & libc::SA_SIGINFO != 0 => unsafe {
             std::mem::transmute::<usize, Handler>(action.sa_sigaction)(signal, info, context);
         },
-        // SAFETY: without it the field holds a function that takes the signal number.
+        // SAFETY: without `SA_SIGINFO` the field holds a function that takes the signal number.
         Some(action) => unsafe {
             std::mem::transmute::<usize, extern "C" fn(c_int)>(action.sa_sigaction)(signal);
         },

@@ -1,13 +1,12 @@
-//! Time and randomness, replaceable as a whole.
-//!
-//! Purpose: nobody else asks the machine for the time or for a random number, so that a test or a simulation
-//! can decide both.
+//! Clocks, message ids and random numbers. The broker gets them only from here, so that tests and simulations can
+//! control them.
 //!
 //! Invariants:
-//! - Boot time never runs backwards and counts suspended time; wall time may jump either way.
-//! - A clone shows the same time and continues the same sequence of ids.
+//! - *Boot time* is the time since the machine started, including suspension, and never decreases. Wall time may jump
+//!   in either direction.
+//! - Clones show the same time and continue the same sequence of ids.
 //!
-//! Must not: interpret times; log time is the engine's business.
+//! The engine derives log time from these clocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +18,7 @@ use uuid::{Builder, Uuid};
 
 use crate::types::MessageId;
 
-/// The machine's clocks, or hands that a test moves.
+/// The source of boot time and wall time: the machine's clocks, or a manual clock for tests.
 #[derive(Clone, Debug)]
 pub struct Clock(ClockSource);
 
@@ -36,7 +35,7 @@ struct ManualTime {
     wall_us: AtomicU64,
 }
 
-/// Moves the hands of a manual `Clock`.
+/// Controls the time of a `Clock` that was created with `Clock::manual`.
 #[derive(Clone, Debug)]
 pub struct ManualClock(Arc<ManualTime>);
 
@@ -47,7 +46,7 @@ impl Clock {
         Clock(ClockSource::System)
     }
 
-    /// A clock that stands still until its hands are moved. Both times are in microseconds.
+    /// Creates a clock that advances only through the returned `ManualClock`. Both times are in microseconds.
     #[must_use]
     pub fn manual(boot_us: u64, wall_us: u64) -> (Clock, ManualClock) {
         let hands = Arc::new(ManualTime {
@@ -67,7 +66,8 @@ impl Clock {
         }
     }
 
-    /// Tells readings of `boot_us` apart that come from another machine or an earlier boot. 0 if it is unknown.
+    /// Identifies the current boot of this machine, or is 0 if that is unknown. Values of `boot_us` are comparable only
+    /// within one boot.
     pub(crate) fn boot_id(&self) -> u64 {
         match &self.0 {
             ClockSource::System => std::fs::read("/proc/sys/kernel/random/boot_id")
@@ -76,7 +76,7 @@ impl Clock {
         }
     }
 
-    /// Microseconds since the Unix epoch, 0 before it. May jump.
+    /// Microseconds since the Unix epoch, or 0 for earlier times. The value may jump in either direction.
     #[must_use]
     pub fn wall_us(&self) -> u64 {
         match &self.0 {
@@ -99,12 +99,12 @@ impl ManualClock {
         self.0.wall_us.fetch_add(us, Ordering::AcqRel);
     }
 
-    /// Sets the wall clock alone, as an operator or a time service would.
+    /// Sets only the wall clock, as an operator or a time service would.
     pub fn set_wall_us(&self, us: u64) {
         self.0.wall_us.store(us, Ordering::Release);
     }
 
-    /// Sets the boot clock alone, as a restart of the machine would.
+    /// Sets only the boot clock and changes the boot id, as a restart of the machine would.
     pub fn set_boot_us(&self, us: u64) {
         self.0.boot_id.fetch_add(2, Ordering::AcqRel);
         self.0.boot_us.store(us, Ordering::Release);
@@ -118,15 +118,15 @@ fn read_us(id: ClockId) -> u64 {
     seconds.saturating_mul(1_000_000).saturating_add(micros)
 }
 
-/// Ids may run ahead of the clock by this much (in ticks of 1/4096 ms) before they follow it again: ten seconds.
-/// More means that the clock was set back.
+/// Maximum lead of the time in ids over the wall clock: ten seconds, in ticks of 1/4096 ms. A larger lead means that
+/// the clock was set back, and ids then follow the clock again.
 const MAX_LEAD_TICKS: u64 = 10_000 << 12;
 
-/// Where ids and random numbers come from.
+/// Generates message ids and random numbers.
 ///
-/// Ids need to be unique, not unguessable: their random part comes from a fast generator that the operating
-/// system seeds once, because one system call per message would be felt. They grow strictly within one source,
-/// except when the wall clock is set back by more than ten seconds.
+/// Ids must be unique, but need not be unguessable. Their random part comes from a fast generator that the operating
+/// system seeds once, because a system call per message would be too slow. The ids of one source increase strictly,
+/// unless the wall clock is set back by more than ten seconds.
 #[derive(Clone, Debug)]
 pub struct IdSource(Arc<IdState>);
 
@@ -140,13 +140,13 @@ struct IdState {
 }
 
 impl IdSource {
-    /// Seeded by the operating system; ids carry the time of `clock`.
+    /// Creates a source that is seeded by the operating system. Its ids carry the time of `clock`.
     #[must_use]
     pub fn system(clock: Clock) -> IdSource {
         IdSource::build(clock, os_random(), false)
     }
 
-    /// The same sequence of everything for the same seed and times. For tests and simulation.
+    /// Creates a deterministic source for tests and simulations. The same seed and times give the same ids and numbers.
     #[must_use]
     pub fn seeded(clock: Clock, seed: u64) -> IdSource {
         IdSource::build(clock, seed, true)
@@ -174,11 +174,11 @@ impl IdSource {
         self.0.clock.wall_us()
     }
 
-    /// As `message_id`, at a time that was read before: many at once need one look at the clock.
+    /// Like `message_id`, for a time that the caller has already read, so that a batch of ids needs one clock reading.
     #[must_use]
     pub fn message_id_at(&self, now_us: u64) -> MessageId {
         let tick = self.next_tick(now_us);
-        let within = u16::try_from(tick & 0xfff).expect("twelve bits");
+        let within = u16::try_from(tick & 0xfff).expect("twelve bits fit in a u16");
         let [within_high, within_low] = within.to_be_bytes();
         let [a, b, c, d, e, f, g, h] = self.draw().to_be_bytes();
         let tail = [within_high, within_low, a, b, c, d, e, f, g, h];
@@ -197,11 +197,12 @@ impl IdSource {
         (u128::from(self.random_u64()) << 64) | u128::from(self.random_u64())
     }
 
-    /// The time in 1/4096 ms, moved on so that no two calls get the same.
+    /// Converts a time to ticks of 1/4096 ms, and advances the result if necessary so that each call returns a new
+    /// value.
     fn next_tick(&self, now_us: u64) -> u64 {
         let now = ((now_us / 1000) << 12) | ((now_us % 1000) * 4096 / 1000);
         let mut tick = now;
-        // Relaxed: only the number itself matters, nothing else is published with it.
+        // Relaxed ordering suffices, because this value does not publish any other memory.
         let _ = self.0.last_tick.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
             tick = if last >= now && last - now < MAX_LEAD_TICKS { last + 1 } else { now };
             Some(tick)
@@ -209,7 +210,7 @@ impl IdSource {
         tick
     }
 
-    /// The next number of the generator: splitmix64, whose state is a counter and so needs no lock.
+    /// Returns the next number of the `SplitMix64` generator, whose state is a counter and therefore needs no lock.
     fn draw(&self) -> u64 {
         /// What `SplitMix64` adds to its state for each number.
         const INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -218,8 +219,8 @@ impl IdSource {
     }
 }
 
-/// 64 bits of the operating system's randomness. A version 4 UUID fixes four bits of its upper half and two of
-/// its lower half, at different places, so that their sum modulo two is random throughout.
+/// Returns 64 random bits from the operating system. A version 4 UUID has four fixed bits in its upper half and two in
+/// its lower half. They are at different positions, so every bit of the XOR of the halves is random.
 fn os_random() -> u64 {
     let (high, low) = Uuid::new_v4().as_u64_pair();
     high ^ low

@@ -1,4 +1,4 @@
-//! What every ring promises, tried on each of them, with direct and with buffered files.
+//! Tests of the guarantees of `Ring`, run on each backend and sync mode, with direct and with buffered files.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
@@ -19,10 +19,10 @@ use super::{
     Ring, SyncMode, open_ring,
 };
 
-/// Operations that may be unfinished in most tests.
+/// The ring's capacity in most tests.
 const CAPACITY: usize = 16;
 
-/// Nothing here takes this long unless it hangs.
+/// A test that waits this long is considered to hang.
 const HANG: Duration = Duration::from_secs(60);
 
 struct Bench {
@@ -53,8 +53,8 @@ impl Bench {
         self.ends(1).remove(&1).unwrap()
     }
 
-    /// Waits without expecting anything and says how long that took. A wait may end early with nothing, once or
-    /// twice, when a wake-up of an operation that ended before comes late; those are waited out.
+    /// Waits while no operation is in progress, and returns how long that took. A short wait comes first, because a
+    /// late wake-up for an earlier operation can end a wait early.
     fn quiet(&mut self, timeout: Duration) -> Duration {
         let mut out = Vec::new();
         self.ring.wait(Some(Duration::from_millis(20)), &mut out).unwrap();
@@ -78,7 +78,7 @@ fn ends(ring: &mut AnyRing, count: usize) -> BTreeMap<u64, io::Result<Option<Byt
     ended
 }
 
-/// Bytes that tell where and in which write they were.
+/// Returns data that differs by position and by `seed`.
 fn pattern(seed: u64, blocks: usize) -> Vec<u8> {
     (0..blocks as u64 * 512)
         .flat_map(|at| (at ^ seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)).to_le_bytes())
@@ -132,7 +132,7 @@ fn many_operations_each_end_once(bench: &mut Bench) {
     let (mut next, mut ended, mut out) = (0, Vec::new(), Vec::new());
     while ended.len() < WRITES as usize {
         while next < WRITES && (next as usize) < ended.len() + CAPACITY {
-            // A stride that is no divisor mixes the order of positions.
+            // A stride that is coprime to the number of writes shuffles their positions.
             let number = next * 97 % WRITES;
             let position = number / 3 * 2 * BLOCK_BYTES as u64;
             let blocks = 1 + (number % 2) as usize;
@@ -260,7 +260,7 @@ fn a_failed_write_is_reported_and_the_ring_goes_on(bench: &mut Bench) {
     }
 }
 
-/// `/dev/null` takes every write and cannot be synced.
+/// `/dev/null` accepts every write, but cannot be synced.
 fn a_failed_sync_is_reported(bench: &mut Bench) {
     let null = Arc::new(OsFs::buffered().open(Path::new("/dev/null"), OpenMode::Write).unwrap());
     bench.ring.write_sync(&null, 0, buffer(&pattern(1, 1)), 1);
@@ -270,12 +270,12 @@ fn a_failed_sync_is_reported(bench: &mut Bench) {
             let text = result.unwrap_err().to_string();
             assert!(text.contains("syncing") && text.contains("/dev/null"), "{text}");
         }
-        // There is no sync of its own that could fail.
+        // This mode has no separate sync that could fail.
         SyncMode::WriteDsync => assert!(result.is_ok()),
     }
 }
 
-/// A write across the largest file size is cut short by the kernel, and its rest then refused.
+/// The kernel shortens a write that crosses the maximum file size, and rejects the retry of the remainder.
 fn a_short_write_is_taken_up_again(bench: &mut Bench) {
     let file = bench.create("huge");
     let probe = File::options().write(true).open(bench.path("huge")).unwrap();
@@ -312,7 +312,7 @@ fn owners_may_leave_while_an_operation_runs(bench: &mut Bench) {
             bench.ring.submit().unwrap();
         }
         drop(source);
-        // Takes the place of freed memory, if it was freed.
+        // If the ring had freed the buffer, this allocation would probably overwrite it.
         let noise = AlignedBuf::from(&[0xee; 64 * BLOCK_BYTES][..]);
         assert_eq!(noise.len(), 64 * BLOCK_BYTES);
     }
@@ -331,7 +331,7 @@ fn a_dropped_ring_finishes_first(bench: &mut Bench) {
         ring.write_sync(file, 0, buffer(&pattern(number, 64)), number);
         if number == 3 {
             ring.read(&reader, 0, 10, 100);
-            // Leaves the wake-up's own operation behind as well.
+            // Waiting once leaves a read of the eventfd pending, which the drop must also finish.
             ring.submit().unwrap();
             ring.wait(Some(Duration::from_micros(1)), &mut Vec::new()).unwrap();
         }
@@ -369,7 +369,7 @@ fn a_storm_of_wakes_loses_none(bench: &mut Bench) {
     storm(bench, 8, 400);
 }
 
-/// One thread that answers at once hits the moment at which the sleeper falls asleep far more often than many.
+/// A single thread that wakes again at once hits the moment before the ring sleeps far more often than many threads do.
 fn wakes_in_the_moment_of_falling_asleep_count(bench: &mut Bench) {
     storm(bench, 1, 5000);
 }
@@ -384,7 +384,7 @@ fn storm(bench: &mut Bench, threads: u64, rounds: u64) {
                 for _ in 0..rounds {
                     let mine = announced.fetch_add(1, Ordering::Relaxed) + 1;
                     waker.wake();
-                    // With everybody waiting here, a single lost wake-up stops the test.
+                    // All waking threads wait here, so a single lost wake-up makes the test hang.
                     while seen.load(Ordering::Relaxed) < mine {
                         std::hint::spin_loop();
                         if threads > 1 {
@@ -427,7 +427,7 @@ fn wakes_and_writes_do_not_disturb_each_other(bench: &mut Bench) {
     noise.join().unwrap();
 }
 
-/// Reads that no kernel knows how to do.
+/// A source that is not a file, so the kernel cannot read it.
 struct Fixed(PathBuf);
 
 impl ReadAt for Fixed {

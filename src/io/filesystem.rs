@@ -1,7 +1,8 @@
 //! Differences between file systems that affect durability or the reservation of space.
 //!
-//! On Btrfs, NOCOW also turns off its checksums, which Comb's own replace. Before Linux 6.1, and on unknown file
-//! systems, each write gets an explicit fdatasync.
+//! On Btrfs, Comb sets NOCOW on its files. That also turns off the checksums of Btrfs, which Comb's own checksums
+//! replace. On Btrfs before Linux 6.1, and on any file system other than Btrfs, ext2 to ext4 and XFS, each write gets
+//! an explicit fdatasync.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -40,8 +41,8 @@ impl FileSystem {
         }
     }
 
-    /// How a direct write is made durable on a kernel with this `uname -r`. `RWF_DSYNC` is used only where it is known to
-    /// work: Btrfs before Linux 6.1 can skip its sync (fixed by kernel commit 8184620ae212).
+    /// Chooses how a direct write is made durable; `kernel_release` is the output of `uname -r`. `RWF_DSYNC` is used
+    /// only where it is known to work: Btrfs before Linux 6.1 can skip its sync (fixed by kernel commit 8184620ae212).
     pub(super) fn direct_sync_mode(self, kernel_release: &str) -> SyncMode {
         let mut numbers =
             kernel_release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
@@ -82,8 +83,8 @@ pub(super) fn allocate_zeroed(file: BorrowedFd<'_>, bytes: u64) -> rustix::io::R
 
 /// On Btrfs, sets NOCOW on a directory or an empty file, so that overwriting preallocated blocks needs no free space.
 ///
-/// Btrfs ignores the request for a file that has data. That is logged once, and is no error: such a file works until the
-/// disk is full.
+/// Btrfs ignores the request for a file that has data. That is logged once but is not an error, because such a file
+/// works until the disk is full.
 pub(super) fn disable_copy_on_write(file: impl AsFd, path: &Path) {
     static WARNING: Once = Once::new();
     let is_btrfs = fstatfs(&file).is_ok_and(|stat| FileSystem::of(&stat) == FileSystem::Btrfs);

@@ -1,16 +1,11 @@
-//! Files and directories of the operating system, with blocking calls.
-//!
-//! Purpose: what starts, prepares, recovers and reads the data directory; also the open files that both rings
-//! write to.
+//! The implementation of `Fs` for the operating system, and the open files that both I/O backends write to.
 //!
 //! Invariants:
-//! - Where the file system can, files bypass the page cache, unless they are opened for cached reads: what is read is what the medium holds, and what a
-//!   failed write or sync left in memory is never served. Elsewhere a file's clean pages are dropped when it is
-//!   opened, which is the next best thing.
+//! - Files bypass the page cache if the file system supports direct I/O, unless they are opened with
+//!   `OpenMode::Cached`. Reads thus return what is on the disk, and never data that a failed write or sync left in
+//!   memory. Without direct I/O, a file's clean pages are dropped when it is opened.
 //! - Every error names the path.
 //! - Only `replace` replaces an existing file.
-//!
-//! Must not: know names or layouts of the data directory.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -33,13 +28,13 @@ use super::{
 };
 use crate::sorted::SharedSort as _;
 
-/// Permissions of a new file: nothing for others.
+/// The permissions of a new file, which give other users no access.
 const FILE_MODE: u32 = 0o640;
 
 /// Permissions of a new directory.
 const DIRECTORY_MODE: u32 = 0o750;
 
-/// A read of more than this is compared with the file's length before memory is taken for it.
+/// A larger read is checked against the file's length before its buffer is allocated.
 const CHECKED_READ_BYTES: usize = 1 << 20;
 
 /// The operating system's file system.
@@ -51,10 +46,10 @@ pub struct OsFs {
 }
 
 impl OsFs {
-    /// Finds out whether the file system of `dir`, an existing directory, takes direct I/O. Leaves nothing behind.
+    /// Probes whether the file system of `dir`, an existing directory, supports direct I/O. No file is left behind.
     ///
     /// # Errors
-    /// When no file can be made in `dir`, with the path in the text.
+    /// No file can be created in `dir`. The text includes the path.
     pub fn new(dir: &Path) -> io::Result<OsFs> {
         let direct = takes_direct(dir).map_err(|error| with_path(&error, "trying direct I/O in", dir))?;
         let stat = rustix::fs::statfs(dir)
@@ -74,13 +69,14 @@ impl OsFs {
         Ok(OsFs { reclaimer: Some(Reclaimer::default()), ..OsFs::new(dir)? })
     }
 
-    /// Always through the page cache.
+    /// Creates a file system whose reads and writes always use the page cache.
     #[must_use]
     pub fn buffered() -> OsFs {
         OsFs { direct: false, sync: SyncMode::LinkedFsync, reclaimer: None }
     }
 
-    /// For reading the medium without first probing the file system; `open` falls back if direct I/O is unsupported.
+    /// Creates a file system that reads from the disk, without probing it first. `open` falls back to the page cache if
+    /// direct I/O is unsupported.
     pub(crate) fn uncached() -> OsFs {
         OsFs { direct: true, sync: SyncMode::LinkedFsync, reclaimer: None }
     }
@@ -91,7 +87,7 @@ impl OsFs {
         self.direct
     }
 
-    /// How writes on this file system are best made durable by a ring.
+    /// The fastest safe way for a ring to make writes durable on this file system.
     #[must_use]
     pub fn sync_mode(&self) -> SyncMode {
         self.sync
@@ -105,25 +101,25 @@ impl OsFs {
     }
 }
 
-/// An open file, with direct I/O where that is possible.
+/// An open file, which uses direct I/O if possible.
 #[derive(Debug)]
 pub struct DirectFile {
     file: File,
     path: PathBuf,
     direct: bool,
-    /// Bytes that are written at once where nobody waits for them.
+    /// The current chunk size for background writes; see `CHUNK_BYTES`.
     chunk_bytes: AtomicUsize,
 }
 
-/// Where nobody waits for a write it goes in pieces: on a slow disk a commit waits for all of a write that is under way, and behind
-/// pieces of a megabyte the slowest hundredth of single pushes took 7 ms where it takes 2.
+/// Minimum size of the chunks into which background writes are split. On a slow disk, a commit waits for the whole
+/// write that is in progress. With chunks of 1 MiB, the 99th percentile of single pushes was 7 ms instead of 2 ms.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A piece that takes longer than this does not do so for its length. The next one is twice as long, so that what has to be prepared
-/// in time is; behind one that takes less it is shorter again.
+/// If a chunk takes longer than this, the cause is the disk's latency and not the chunk's size. The chunk size then
+/// doubles, so that files are still prepared in time. After a faster chunk, it halves.
 const SLOW_CHUNK: Duration = Duration::from_millis(4);
 
-/// What a blocking write does for durability.
+/// Whether and how a blocking write is made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Durable {
     Not,
@@ -144,7 +140,7 @@ impl DirectFile {
     /// Writes all of `data` and makes it durable, as `Ring::write_sync` does.
     pub(super) fn write_sync_at(&self, position: u64, data: &AlignedBuf, mode: SyncMode) -> io::Result<()> {
         match self.write(position, data, Durable::As(mode)) {
-            // Not every file knows the flag; a sync of its own does the same.
+            // Some files do not support `RWF_DSYNC`. A separate fdatasync gives the same guarantee.
             Err(error) if mode == SyncMode::WriteDsync && error.kind() == io::ErrorKind::Unsupported => {
                 self.write(position, data, Durable::As(SyncMode::LinkedFsync))
             }
@@ -179,7 +175,8 @@ impl DirectFile {
                     match sync {
                         SyncMethod::InWrite => progress.write_ended(written),
                         SyncMethod::Linked => {
-                            // Answers like a linked pair would.
+                            // Report the results as io_uring would for a linked pair: the sync is cancelled unless the
+                            // write was complete.
                             let whole = written == Ok(rest.len());
                             progress.write_ended(written);
                             progress.sync_ended(if whole { self.sync_once() } else { Err(Errno::CANCELED) })
@@ -209,7 +206,7 @@ impl DirectFile {
         rustix::fs::fdatasync(&self.file)
     }
 
-    /// Reads until `wanted` bytes from `position` are there or the file ends.
+    /// Reads `wanted` bytes at `position`, or fewer if the file ends.
     fn read_up_to(&self, position: u64, wanted: usize) -> Result<AlignedBuf, Errno> {
         let mut buf = AlignedBuf::with_capacity(wanted);
         let mut furthest = 0;
@@ -222,15 +219,15 @@ impl DirectFile {
                 Err(Errno::INTR) => continue,
                 Err(errno) => return Err(errno),
             };
-            // SAFETY: the system call initialised the first `read` bytes of the room.
+            // SAFETY: the system call has initialised the first `read` bytes of the unused capacity.
             unsafe { buf.advance(read) };
             if read == 0 || (self.direct && buf.len() <= furthest) {
                 break;
             }
             furthest = buf.len();
             if self.direct && buf.len() < wanted {
-                // A direct read has to start on a block. One that stops inside a block is at the end of the file
-                // or was interrupted; asking for that block again tells which.
+                // A direct read must start on a block boundary. A read that stops inside a block has either reached the
+                // end of the file or was interrupted; reading that block again shows which.
                 buf.truncate(buf.len() - buf.len() % BLOCK_BYTES);
             }
         }
@@ -334,15 +331,16 @@ impl Fs for OsFs {
         if self.direct && !cached {
             match open(OFlags::DIRECT) {
                 Ok(fd) => return Ok(DirectFile::new(fd.into(), path, true)),
-                // Another file system may be mounted further down. Not when creating: the refusal can leave the
-                // name behind, and a second attempt would find it.
+                // Fall back to the page cache, because a subdirectory may be on a file system without direct I/O. This
+                // is not done when creating: the failed call can leave the file behind, and a second attempt would find
+                // it.
                 Err(Errno::INVAL | Errno::OPNOTSUPP) if mode != OpenMode::Create => {}
                 Err(errno) => return Err(fail(errno)),
             }
         }
         let fd = open(OFlags::empty()).map_err(fail)?;
         if !cached {
-            // Only advice: on a failure the pages stay.
+            // This is only advice, so a failure is ignored.
             let _ = rustix::fs::fadvise(&fd, 0, None, Advice::DontNeed);
         }
         Ok(DirectFile::new(fd.into(), path, false))
@@ -363,7 +361,7 @@ impl Fs for OsFs {
             let entry = entry.map_err(fail)?;
             let meta = match entry.metadata() {
                 Ok(meta) => meta,
-                // Removed since the directory was read.
+                // The file was removed after the directory was read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(with_path(&error, "listing", &entry.path())),
             };
@@ -387,7 +385,8 @@ impl Fs for OsFs {
         let fail = |error: io::Error| with_path(&error, &format!("renaming {} to", from.display()), to);
         match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
             Ok(()) => Ok(()),
-            // Some file systems cannot; nobody else makes names here, so looking first is as good.
+            // Some file systems lack `RENAME_NOREPLACE`. Checking first is equivalent, because no other process creates
+            // files in the data directory.
             Err(Errno::INVAL | Errno::NOSYS) => match to.symlink_metadata() {
                 Ok(_) => Err(fail(io::ErrorKind::AlreadyExists.into())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -421,7 +420,7 @@ impl Fs for OsFs {
     }
 }
 
-/// Refuses a write that is not whole blocks.
+/// Rejects a write whose position or length is not a multiple of the block size.
 pub(super) fn check_aligned(position: u64, bytes: usize) -> io::Result<()> {
     if position.is_multiple_of(BLOCK_BYTES as u64) && bytes.is_multiple_of(BLOCK_BYTES) {
         return Ok(());
@@ -432,7 +431,7 @@ pub(super) fn check_aligned(position: u64, bytes: usize) -> io::Result<()> {
     ))
 }
 
-/// Whether a file in `dir` can be written and read past the page cache. A full disk does not decide it.
+/// Whether a file in `dir` can be written and read with direct I/O. The probe also works on a full disk.
 fn takes_direct(dir: &Path) -> io::Result<bool> {
     let mode = Mode::from_raw_mode(FILE_MODE);
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::DIRECT;
@@ -441,11 +440,11 @@ fn takes_direct(dir: &Path) -> io::Result<bool> {
         Ok(fd) => fd,
         Err(Errno::INVAL) => return Ok(false),
         Err(Errno::NOSPC | Errno::DQUOT) => return opens_direct(dir),
-        // No unnamed files here (an old kernel says EISDIR): a named one, removed at once.
+        // `O_TMPFILE` is unsupported here (an old kernel returns EISDIR), so create a named file and remove it at once.
         Err(Errno::OPNOTSUPP | Errno::ISDIR | Errno::NOENT) => {
             let path = dir.join(format!(".direct-io-probe.{}", std::process::id()));
             let made = retry_on_intr(|| rustix::fs::open(&path, flags | OFlags::CREATE, mode));
-            // A refused O_DIRECT can leave the name behind, so it is removed either way.
+            // A failed open with `O_DIRECT` can leave the file behind, so it is removed in either case.
             let _ = std::fs::remove_file(&path);
             match made {
                 Ok(fd) => fd,
@@ -470,7 +469,7 @@ fn takes_direct(dir: &Path) -> io::Result<bool> {
     }
 }
 
-/// The same, as far as a file tells that is in `dir` already: for a disk that is too full for another one.
+/// Like `takes_direct`, but opens an existing file in `dir`, because the disk is too full for a new one.
 fn opens_direct(dir: &Path) -> io::Result<bool> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -9,11 +9,12 @@ use rustix::time::{ClockId, clock_gettime};
 
 type IdleJob = Box<dyn FnOnce() + Send>;
 
-/// While it competes with other threads, the thread takes one core divided by a number in this range.
+/// While other threads need the CPU, this thread uses between 1/`DIVISOR_MAX` and 1/`DIVISOR_MIN` of a core.
 const DIVISOR_MIN: u32 = 5;
 const DIVISOR_MAX: u32 = 80;
 
-/// The thread starts with the first job. Nothing joins it, because it can starve; a job must hold no lock or file.
+/// A thread with idle priority, which starts with its first job. It can starve, so it is never joined, and a job must
+/// not hold a lock or a file.
 pub(crate) struct IdleThread {
     name: &'static str,
     jobs: OnceCell<mpsc::Sender<IdleJob>>,
@@ -51,7 +52,7 @@ impl IdleThread {
             }
         };
         let (done, result) = mpsc::channel();
-        // If the thread has ended, `done` is dropped.
+        // If the thread has ended, the job and its sender `done` are dropped, which ends the wait below.
         drop(jobs.send(Box::new(move || drop(done.send(job())))));
         loop {
             match result.recv_timeout(Duration::from_millis(50)) {
@@ -69,9 +70,9 @@ fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// The pause after a job. One that got less than half of a core has run in the short gaps of busy threads, which slows
-/// them down even at idle priority. Each such job halves the thread's share of a core, and each other job doubles it, so
-/// that only a lasting load causes long pauses.
+/// Computes the pause after a job. A job that got less than half of a core has run in the short gaps of busy threads,
+/// which slows them down even at idle priority. Each such job halves the thread's share of a core, and each other job
+/// doubles it, so that only a lasting load causes long pauses.
 fn rest(divisor: &mut u32, cpu: Duration, elapsed: Duration) -> Duration {
     if elapsed <= 2 * cpu {
         *divisor = (*divisor / 2).max(DIVISOR_MIN);

@@ -8,7 +8,7 @@ use crate::types::WallTime;
 
 pub(crate) struct FileInfo {
     pub(crate) name: String,
-    /// Allocated space.
+    /// The disk space that is allocated to the file.
     pub(crate) bytes: u64,
     pub(crate) modified: WallTime,
 }

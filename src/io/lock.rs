@@ -1,11 +1,8 @@
-//! One process per data directory.
+//! Ensures that only one process uses a data directory, with an `flock` on the file `LOCK`.
 //!
-//! Invariants:
-//! - The lock belongs to the open file, not to its content or its existence: the kernel drops it with the process,
-//!   however that ended, so there is no such thing as a stale one.
-//! - Taking it needs no free space.
-//!
-//! Must not: remove the file. A successor could lock the removed one while a third process makes a new one.
+//! The kernel releases the lock when the process ends in any way, so a lock is never stale. Locking an existing file
+//! needs no free space. The file is never removed: otherwise one process could lock the removed file while another
+//! creates and locks a new one.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -20,11 +17,11 @@ use super::{path_in, with_path};
 
 const NAME: &str = "LOCK";
 
-/// Whoever only asks for the holder has the lock for an instant, so a start tries a few times before it gives up.
+/// The number of attempts to take the lock. One is not enough, because `lock_holder` holds the lock for an instant.
 const TRIES: u32 = 10;
 const BETWEEN_TRIES: Duration = Duration::from_millis(10);
 
-/// Bytes of the process id in the file, padded, so that a shorter number leaves nothing of a longer one.
+/// The length to which the process id in the file is padded, so that a shorter id overwrites all of a longer one.
 const PID_BYTES: usize = 20;
 
 /// Holds a data directory for this process until it is dropped.
@@ -34,7 +31,8 @@ pub struct LockGuard {
 }
 
 impl Drop for LockGuard {
-    /// Closing is not enough: a child process that is being spawned shares the lock until it calls `exec`.
+    /// Unlocks explicitly. Closing the file is not enough, because a child process shares the lock until it calls
+    /// `exec`.
     fn drop(&mut self) {
         let _ = flock(&self.file, FlockOperation::Unlock);
     }
@@ -44,8 +42,8 @@ impl LockGuard {
     /// Takes the lock of `dir`, an existing directory.
     ///
     /// # Errors
-    /// `WouldBlock` when another process has it; the text names the directory and that process. Otherwise what
-    /// the operating system said, with the path.
+    /// `WouldBlock` if another process holds the lock; the text names the directory and that process. Otherwise the
+    /// error of the operating system, with the path.
     pub fn acquire(dir: &Path) -> io::Result<LockGuard> {
         let path = path_in(dir, NAME);
         let file = OpenOptions::new()
@@ -79,7 +77,7 @@ impl LockGuard {
             }
             Err(errno) => return Err(with_path(&io::Error::from(errno), "locking", &path)),
         }
-        // The number only serves the other process's error text, so a full disk is no reason to stop.
+        // The process id is used only in other processes' error messages, so a full disk must not prevent the start.
         let pid = format!("{:<width$}\n", std::process::id(), width = PID_BYTES - 1);
         if let Err(error) = file.write_all_at(pid.as_bytes(), 0) {
             tracing::warn!(path = %path.display(), %error, "cannot write the process id to the lock file");
@@ -88,10 +86,10 @@ impl LockGuard {
     }
 }
 
-/// The process that has `dir` locked, as the file names it. Makes no file and keeps no lock.
+/// Returns the id of the process that has locked `dir`, if there is one. It creates no file and keeps no lock.
 ///
 /// # Errors
-/// What the operating system said, with the path: it cannot be told then.
+/// The lock file cannot be opened or tested. The text includes the path.
 pub fn lock_holder(dir: &Path) -> io::Result<Option<String>> {
     let path = path_in(dir, NAME);
     let file = match File::open(&path) {
@@ -100,7 +98,7 @@ pub fn lock_holder(dir: &Path) -> io::Result<Option<String>> {
         Err(error) => return Err(with_path(&error, "opening", &path)),
     };
     match retry_on_intr(|| flock(&file, FlockOperation::NonBlockingLockShared)) {
-        Ok(()) => Ok(None), // given back when the file is closed
+        Ok(()) => Ok(None), // Closing the file releases the lock.
         Err(Errno::WOULDBLOCK) => Ok(Some(holder(&file))),
         Err(errno) => Err(with_path(&io::Error::from(errno), "checking the lock of", &path)),
     }

@@ -1,12 +1,11 @@
-//! Reads of an immutable file through a memory mapping, with positional reads as the fallback.
+//! Reads an immutable file through a memory mapping, with positional reads as the fallback. A page fault can block, so
+//! the storage thread must not use this.
 //!
 //! Invariants:
 //! - Bytes are copied out of the mapping, so a checksum that the caller verified stays valid when the file changes.
 //! - A truncated or unreadable file gives an error. A chunk is faulted in with `MADV_POPULATE_READ` before its first
 //!   use; `bus_error` covers pages that become unreadable later.
 //! - Mapped pages count as resident memory of the process, so all files share a `MapBudget`.
-//!
-//! Must not: be used by the storage thread.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +25,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(crate) struct MapBudget {
     chunks_max: usize,
     chunks: AtomicUsize,
-    /// Reads that were positional because the budget was exhausted.
+    /// The number of reads that bypassed the mapping because the budget was exhausted.
     misses: AtomicUsize,
 }
 
@@ -57,7 +56,7 @@ impl MapBudget {
 struct Mapping {
     map: MmapRaw,
     populated: Box<[AtomicBool]>,
-    /// A fault replaced the mapping with zeros.
+    /// Whether a failed page fault has replaced the mapping with zeros.
     broken: AtomicBool,
     budget: Arc<MapBudget>,
 }
@@ -86,7 +85,8 @@ impl Mapping {
                 return Ok(None);
             }
             populated.store(true, Relaxed);
-            // One device request for the chunk instead of one per page. Without it the read is only slower.
+            // This advice reads the chunk with one device request instead of one per page. If it fails, the read is
+            // only slower.
             let _ = self.map.advise_range(Advice::WillNeed, start, length);
             self.map.advise_range(Advice::PopulateRead, start, length)?;
         }
@@ -124,7 +124,7 @@ impl<File: FsFile> MappedFile<File> {
         MappedFile { mapping: budget.and_then(|budget| Mapping::new(&file, budget)), file }
     }
 
-    /// Returns the pages that are faulted in to the budget. They stay in the page cache.
+    /// Unmaps the pages that are faulted in, and returns their share of the budget. They stay in the page cache.
     pub(crate) fn release(&self) {
         self.mapping.iter().for_each(Mapping::release);
     }

@@ -1,10 +1,10 @@
-//! Memory that was freed, and that the process still has.
+//! Returns freed memory to the operating system.
 //!
-//! The allocator of the C library keeps what was freed for the next one who asks: after a burst that may be most of the
-//! process. So large blocks are told apart from the heap, where they come and go by themselves, and the heap is trimmed
-//! now and then. `docs/adr/0015-memory-comes-back.md` has the figures.
+//! The C library's allocator keeps freed memory for reuse, and after a burst that can be most of the process's memory.
+//! Large blocks are therefore mapped separately, so that freeing one unmaps it, and the heap is trimmed periodically.
+//! `docs/adr/0015-memory-comes-back.md` has the measurements.
 //!
-//! Must not: be needed. With another C library all of it does nothing.
+//! Correctness does not depend on this module. The heap settings and the trimming apply only to glibc.
 
 use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub(crate) fn release_thread_memory() {
 /// A thread without work returns its free memory at this interval.
 pub(crate) const IDLE_RELEASE: Duration = Duration::from_secs(5);
 
-/// Waits for a thread's next job. Other threads free its results later, and only it can return that memory, so it
-/// does that several times before it sleeps for good.
+/// Waits for a thread's next job, and meanwhile releases the thread's free memory. Other threads free its results
+/// later, but only this thread can return that memory, so it does so several times before it blocks indefinitely.
 pub(crate) fn receive_job<T>(jobs: &mpsc::Receiver<T>) -> Option<T> {
     for _ in 0..6 {
         match jobs.recv_timeout(IDLE_RELEASE) {
@@ -37,10 +37,11 @@ pub(crate) fn receive_job<T>(jobs: &mpsc::Receiver<T>) -> Option<T> {
     jobs.recv().ok()
 }
 
-/// Blocks of at least so many bytes are mapped one by one, and given back when they are freed.
+/// Allocations of at least this size get their own mapping, which is unmapped when they are freed.
 const MAPPED_BYTES: i32 = 1 << 20;
 
-/// The end of a heap is given back at once when so much of it is free; the rest is left to `trim_heap`.
+/// The allocator shrinks a heap as soon as this many bytes at its end are free. Other free memory is left to
+/// `trim_heap`.
 const END_BYTES: i32 = 256 << 10;
 
 #[cfg(target_env = "gnu")]
@@ -49,14 +50,14 @@ mod heap {
     const END: i32 = -1;
     const MAPPED: i32 = -3;
 
-    // SAFETY: so they are declared in `malloc.h`.
+    // SAFETY: these signatures match the declarations in `malloc.h`.
     unsafe extern "C" {
         fn mallopt(parameter: i32, value: i32) -> i32;
         fn malloc_trim(pad: usize) -> i32;
     }
 
     pub(super) fn set(mapped_bytes: i32, end_bytes: i32) {
-        // SAFETY: both only set a number of the allocator, which it reads at its next decision.
+        // SAFETY: both calls only set a parameter of the allocator.
         unsafe {
             mallopt(MAPPED, mapped_bytes);
             mallopt(END, end_bytes);
@@ -64,7 +65,7 @@ mod heap {
     }
 
     pub(super) fn trim() {
-        // SAFETY: it takes the allocator's own locks and touches nothing but what is free.
+        // SAFETY: `malloc_trim` takes the allocator's own locks and touches only free memory.
         unsafe {
             malloc_trim(0);
         }
@@ -77,27 +78,28 @@ mod heap {
     pub(super) fn trim() {}
 }
 
-/// Tells the allocator how to treat large blocks; to be called once, at start.
+/// Makes the allocator map large blocks separately from the heap. Call it once, at startup.
 pub fn keep_large_blocks_apart() {
     heap::set(MAPPED_BYTES, END_BYTES);
 }
 
-/// Blocks of each size that the allocator keeps for a thread, how many sizes there are, and the step between them.
+/// The layout of glibc's per-thread cache: blocks per size class, number of size classes, and bytes between classes.
 const KEPT: (usize, usize, usize) = (7, 64, 16);
 
-/// Frees the small blocks that the allocator keeps for this thread. After a burst they lie far apart in memory that is free
-/// otherwise, and each holds a page or two of it.
+/// Empties the allocator's cache of small blocks for this thread. After a burst, these blocks are scattered over
+/// otherwise free memory, and each keeps one or two pages resident.
 pub fn free_kept_blocks() {
     if let Some(release) = RELEASE.get() {
         return release();
     }
     let (each, sizes, step) = KEPT;
     let kept: Vec<Vec<u8>> = (0..sizes * each).map(|n| Vec::with_capacity(24 + n / each * step)).collect();
-    // Whoever goes on keeps what it frees, so they go with a thread that ends. Without one nothing changes.
+    // Blocks freed on this thread would return to its cache, so a short-lived thread frees them. A failure to start it
+    // is harmless.
     let _ = spawn("memory", move || drop(kept));
 }
 
-/// Gives back what is free of the heap. Whoever allocates meanwhile may wait for a moment.
+/// Returns the heap's free pages to the operating system. Other threads that allocate meanwhile may block briefly.
 pub fn trim_heap() {
     release_thread_memory();
     heap::trim();

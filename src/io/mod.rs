@@ -1,16 +1,15 @@
-//! The only place that touches a file, a clock, randomness or a thread.
+//! The interface to the operating system: files, asynchronous I/O, clocks, randomness and threads.
 //!
-//! Purpose: one narrow seam between the daemon and the operating system, so that the code above it runs
-//! unchanged on io_uring (`uring`), on plain threads (`threads`) and, later, on a simulated disk (`sim`).
+//! The layers above use the traits [`Fs`], for blocking file operations, and [`Ring`], for the asynchronous I/O of the
+//! storage thread. They therefore run unchanged on io_uring (`uring`), on a thread pool (`threads`) and on a simulated
+//! disk (`sim`). This module does not interpret the data.
 //!
 //! Invariants:
-//! - Buffers are owned by an operation until its completion was reported; a caller that goes away cannot free one.
-//! - `Ring::write_sync` completes successfully only when every byte was written *and* a data sync issued after
-//!   the last byte has succeeded. Short writes, EINTR and EAGAIN are finished inside; a failed write or sync is
-//!   reported once and never retried.
-//! - A file's name is durable only after `Fs::sync_dir` of its directory.
-//!
-//! Must not: know what the bytes mean.
+//! - [`Ring::write_sync`] succeeds only when every byte has been written and is durable, through a later fdatasync or
+//!   through `RWF_DSYNC`. Short writes, EINTR and EAGAIN are retried internally (`progress`).
+//! - A failed write or sync is reported once and never retried, because the kernel may have discarded the data.
+//! - An operation owns its buffer until it completes, so a caller cannot free memory that the kernel is using.
+//! - A file's name is durable only after [`Fs::sync_dir`] on its directory.
 
 mod backend;
 pub(crate) mod background;
@@ -70,17 +69,17 @@ pub use wake::Waker;
 
 pub use crate::types::BLOCK_BYTES;
 
-/// How `Fs::open` opens.
+/// The access mode for `Fs::open`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Existing file, reads only.
+    /// Opens an existing file for reading.
     Read,
-    /// Existing file, reads only, through the page cache: for what is read again and again, and checked by who reads it.
-    /// What the medium holds shows only without it.
+    /// Opens an existing file for reading through the page cache. Use it for data that is read repeatedly and verified
+    /// by the reader. Cached pages may differ from what is on the disk.
     Cached,
-    /// Existing file, reads and writes.
+    /// Opens an existing file for reading and writing.
     Write,
-    /// New file, reads and writes; an existing one is an error (`AlreadyExists`).
+    /// Creates a file for reading and writing. Fails with `AlreadyExists` if the file exists.
     Create,
 }
 
@@ -98,13 +97,13 @@ pub struct Entry {
 /// Fills a buffer from a position if that needs no device read, and returns whether it did.
 pub type CachedRead<'a> = dyn FnMut(u64, &mut [u8]) -> bool + 'a;
 
-/// Something that can be read by position from any thread: what a pop's answer holds while it is being written.
+/// A source of bytes that any thread can read by position. A pop holds one while its response is being built.
 pub trait ReadAt: Send + Sync + 'static {
-    /// Reads exactly `bytes` bytes at `position`; `UnexpectedEof` if the file ends before. Any alignment.
-    /// Reads the medium where the file system allows it (direct I/O), never a page that a failed sync left behind.
+    /// Reads exactly `bytes` bytes at `position`, with any alignment. With direct I/O, it reads from the disk, and
+    /// never returns a cached page that a failed sync left behind.
     ///
     /// # Errors
-    /// What the operating system said, with the path in the text.
+    /// `UnexpectedEof` if the file is too short, or the error of the operating system. The text includes the path.
     fn read_at(&self, position: u64, bytes: usize) -> io::Result<Bytes>;
 
     /// Calls `reads` once with a function that reads from the page cache. A miss starts a device read in the
@@ -123,33 +122,35 @@ pub trait ReadAt: Send + Sync + 'static {
         false
     }
 
-    /// Discards a local cache of remote bytes, after they failed a checksum. Returns whether there is one.
+    /// Discards the locally cached copy of remote bytes after a checksum failure. Returns whether this source has such
+    /// a cache.
     fn discard_cached(&self) -> bool {
         false
     }
 
-    /// The path, for error texts.
+    /// The path of the file, for error messages.
     fn path(&self) -> &Path;
 }
 
-/// An open file, blocking operations. Used at start and by maintenance, never by a running storage thread.
+/// An open file with blocking operations, for startup and background threads. The running storage thread uses a
+/// [`Ring`] instead.
 pub trait FsFile: ReadAt {
-    /// Length in bytes.
+    /// Returns the length of the file in bytes.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn bytes(&self) -> io::Result<u64>;
 
     /// Writes all of `data` at `position`; both the position and the length are multiples of `BLOCK_BYTES`.
     ///
     /// # Errors
-    /// What the operating system said; some bytes may have been written.
+    /// The error of the operating system; some bytes may have been written.
     fn write_at(&self, position: u64, data: &AlignedBuf) -> io::Result<()>;
 
-    /// Makes earlier writes durable (data and what is needed to read it back).
+    /// Makes earlier writes durable, together with the metadata that is needed to read them (fdatasync).
     ///
     /// # Errors
-    /// What the operating system said. Never retry: earlier writes may be gone.
+    /// The error of the operating system. Never retry: earlier writes may be lost even if a second sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
 
     /// Reserves space for the first `bytes` bytes and makes them read as zeros, without writing them. `sync_data` makes
@@ -161,7 +162,7 @@ pub trait FsFile: ReadAt {
         Ok(false)
     }
 
-    /// If this reads the contents of an offloaded file, the log that wrote them.
+    /// If this file's contents are read from the archive, the id of the log that wrote them.
     fn offloaded_by(&self) -> Option<crate::types::LogId> {
         None
     }
@@ -172,36 +173,37 @@ pub trait FsFile: ReadAt {
     }
 }
 
-/// The file system, blocking operations.
+/// A file system with blocking operations.
 pub trait Fs: Clone + Send + Sync + 'static {
-    /// An open file.
+    /// The type of its open files.
     type File: FsFile;
 
-    /// Opens a file. Each call makes an open file description of its own.
+    /// Opens a file. Each call creates a separate open file description.
     ///
     /// # Errors
-    /// What the operating system said, with the path in the text.
+    /// The error of the operating system, with the path in its text.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
 
-    /// Creates a directory and its parents; an existing one is fine.
+    /// Creates a directory and its missing parents. It is not an error if the directory exists.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
     /// The entries of a directory, sorted by name.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
 
-    /// Renames a file, replacing nothing: an existing target is an error.
+    /// Renames a file. Fails if the target exists.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Renames a file over an existing one, atomically. Without it, segments are not compressed.
+    /// Atomically renames a file over an existing one. If an implementation does not support this, segments are not
+    /// compressed.
     ///
     /// # Errors
     /// The error of the operating system, or `Unsupported`.
@@ -212,73 +214,75 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Removes a file.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Names that a file has: one, unless somebody linked it.
+    /// Returns the number of hard links to a file.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn links(&self, path: &Path) -> io::Result<u64>;
 
-    /// Makes created, renamed and removed names of a directory durable.
+    /// Makes the creation, renaming and removal of files in a directory durable.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Bytes that an unprivileged writer could still store on the file system of `path`.
     ///
     /// # Errors
-    /// What the operating system said.
+    /// The error of the operating system.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
 }
 
-/// The end of one operation of a `Ring`.
+/// The result of one operation of a `Ring`.
 #[derive(Debug)]
 pub struct Completion {
-    /// What the submitter passed.
+    /// The token that was passed when the operation was queued.
     pub token: u64,
-    /// `Ok(None)`: written in full and synced. `Ok(Some(bytes))`: read. `Err`: the first failure, with the path.
+    /// `Ok(None)` for a write that is complete and durable, and `Ok(Some(bytes))` for a read. An error includes the
+    /// path.
     pub result: io::Result<Option<Bytes>>,
 }
 
-/// Completion-style operations of the storage thread. One owner, one thread.
+/// The asynchronous I/O of the storage thread. Operations are queued, submitted together, and complete in any order.
+/// Only one thread may use a ring.
 pub trait Ring {
-    /// An open file; the same type that the file system hands out.
+    /// The type of open files that the corresponding [`Fs`] returns.
     type File: FsFile;
 
-    /// Queues: write all of `data` at `position`, then a data sync of the file. Position and length are multiples
-    /// of `BLOCK_BYTES`. At most `capacity` operations may be unfinished.
+    /// Queues a write of all of `data` at `position`, which completes only when the data is durable. Position and
+    /// length must be multiples of `BLOCK_BYTES`. An operation beyond the ring's capacity completes with an error.
     fn write_sync(&mut self, file: &Arc<Self::File>, position: u64, data: Arc<AlignedBuf>, token: u64);
 
-    /// Queues a read of exactly `bytes` bytes at `position`, any alignment.
+    /// Queues a read of exactly `bytes` bytes at `position`, with any alignment.
     fn read(&mut self, file: &Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64);
 
-    /// Hands everything queued to the kernel in one system call.
+    /// Starts all queued operations. With io_uring, all writes take one system call.
     ///
     /// # Errors
-    /// Only when the ring itself is unusable; treat it as a failed write of everything queued.
+    /// The ring is unusable. Treat this as a failure of every queued write.
     fn submit(&mut self) -> io::Result<()>;
 
-    /// Appends finished operations to `out`. Waits until one finishes, the waker is called, or `timeout` passes
-    /// (`None`: no limit; zero: do not wait). May return with nothing.
+    /// Appends finished operations to `out`. Waits until one finishes, the waker is called, or `timeout` passes; `None`
+    /// means no limit, and zero means no wait. It may return without any completion.
     ///
     /// # Errors
-    /// Only when the ring itself is unusable.
+    /// The ring is unusable.
     fn wait(&mut self, timeout: Option<Duration>, out: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// Ends a `wait` from any thread, now or the next time it is called.
+    /// Returns a waker with which any thread can end the current or the next `wait`.
     fn waker(&self) -> Waker;
 
-    /// Name for logs and `/health`: `uring` or `threads`.
+    /// The name of the backend for logs and `/health`, such as `uring` or `threads`.
     fn name(&self) -> &'static str;
 }
 
-/// Removes a file that may not be there.
+/// Removes a file if it exists.
 ///
 /// # Errors
-/// What the operating system said.
+/// The error of the operating system.
 pub(crate) fn remove_if_there<F: Fs>(fs: &F, path: &Path) -> io::Result<()> {
     match fs.remove(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -308,7 +312,7 @@ fn ring_is_full(capacity: usize) -> io::Error {
     )
 }
 
-/// A path inside a data directory; names come from our own formatters only, never from a client.
+/// Joins a directory and a file name. The name is not checked, so it must never come from a client.
 #[must_use]
 pub fn path_in(dir: &Path, name: &str) -> PathBuf {
     dir.join(name)

@@ -1,8 +1,9 @@
 //! The file `ORIGIN`, which shows whether a data directory is a copy.
 //!
-//! It contains its own inode number and birth time, and the path of its directory. A copy of the file has another birth time, so
-//! it no longer describes itself. A daemon replaces the file whenever it has been opened, so a copy that is later written over
-//! it in place is noticed too. A snapshot of a whole file system keeps both values and cannot be recognized.
+//! It contains its own inode number and birth time, and the path of its directory. A copy of the file has another birth
+//! time, so it no longer describes itself. A daemon replaces the file whenever it has been opened, so a copy that is
+//! later written over it in place is noticed too. A snapshot of a whole file system keeps both values and cannot be
+//! recognized.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -28,7 +29,7 @@ const INTERVAL: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
 /// The minimum time between two replacements.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
-/// Writers share the temporary file.
+/// Serializes writers, because they all use the same temporary file.
 static WRITING: Mutex<()> = Mutex::new(());
 
 /// What the file says about its directory.
@@ -49,18 +50,19 @@ fn identity(file: &Metadata) -> (u64, u128) {
 
 pub(crate) fn read(directory: &Path) -> Origin {
     let parse = || {
-        // One descriptor serves for both, because a daemon may replace the file meanwhile.
+        // Read the content and the metadata through one descriptor, because a daemon may replace the file meanwhile.
         let (mut file, mut content) = (File::open(directory.join(NAME)).ok()?, Vec::new());
         let (inode, born) = identity(&file.read_to_end(&mut content).and_then(|_| file.metadata()).ok()?);
         let mut fields = content.strip_suffix(b"\n")?.splitn(3, |byte| *byte == b' ');
         let mut number = || str::from_utf8(fields.next()?).ok()?.parse::<u128>().ok();
         let (then_inode, then_born) = (number()?, number()?);
-        // Some file systems number their inodes anew at each mount, so the birth time decides if there is one.
+        // Some file systems renumber their inodes at each mount, so the birth time decides if it is available.
         let is_same = if born > 0 && then_born > 0 { born == then_born } else { then_inode == inode.into() };
         let source = Path::new(OsStr::from_bytes(fields.next()?));
         let is_moved =
             || directory.canonicalize().is_ok_and(|own| own != source) && source.join(NAME).exists();
-        // The clock of birth times is coarse, so a copy that is made at once can have the same one.
+        // Birth times are coarse, so an immediate copy can have the same one. It is recognized by its different inode
+        // and path.
         Some(match is_same && (then_inode == inode.into() || !is_moved()) {
             true => Origin::Original,
             false => Origin::CopyOf(source.to_owned()),
@@ -77,7 +79,7 @@ pub fn write(directory: &Path, source: Option<&Path>) -> io::Result<()> {
     let (path, temporary) = (directory.join(NAME), directory.join(NAME).with_extension("tmp"));
     let _only_writer = WRITING.lock();
     let replace = || {
-        // A leftover could itself be a copy, or belong to another user.
+        // Do not reuse a leftover temporary file, which could itself be a copy or belong to another user.
         let _ = std::fs::remove_file(&temporary);
         let mut file = File::options().write(true).create_new(true).mode(0o640).open(&temporary)?;
         let (inode, born) = if source.is_some() { (0, 0) } else { identity(&file.metadata()?) };
@@ -85,7 +87,8 @@ pub fn write(directory: &Path, source: Option<&Path>) -> io::Result<()> {
         file.write_all(
             &[format!("{inode} {born} ").as_bytes(), origin.as_os_str().as_bytes(), b"\n"].concat(),
         )?;
-        // `rsync` skips a file whose size and second of modification are unchanged.
+        // Advance the modification time by at least a second, because `rsync` skips a file whose size and time are
+        // unchanged.
         if let Ok(previous) = path.metadata().and_then(|previous| previous.modified()) {
             let _ = file.set_modified(SystemTime::now().max(previous + Duration::from_secs(1)));
         }
@@ -96,7 +99,7 @@ pub fn write(directory: &Path, source: Option<&Path>) -> io::Result<()> {
     replace().map_err(|error| super::with_path(&error, "writing", &path))
 }
 
-/// Replaces the file of an original. `before_writing` runs after this function has opened the old file.
+/// Replaces the file if the directory is an original. `before_writing` runs after this function has read the old file.
 pub(crate) fn renew(directory: &Path, before_writing: impl FnOnce()) {
     let is_original = read(directory) == Origin::Original;
     before_writing();
@@ -105,14 +108,14 @@ pub(crate) fn renew(directory: &Path, before_writing: impl FnOnce()) {
     }
 }
 
-/// A thread that replaces the file after someone has opened it. The thread ends when this is dropped.
+/// A thread that replaces the file whenever a process has opened it. The thread ends when this is dropped.
 pub(crate) struct Renewal {
     stop: io::PipeWriter,
     thread: JoinHandle<()>,
 }
 
 impl Renewal {
-    /// Logs a failure, which must not prevent a start.
+    /// Starts the thread. A failure is only logged, because it must not prevent the daemon from starting.
     pub(crate) fn start(directory: &Path) -> Option<Renewal> {
         let watch = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)
             .and_then(|watch| inotify::add_watch(&watch, directory, inotify::WatchFlags::OPEN).map(|_| watch))
@@ -142,7 +145,8 @@ fn keep_renewing(directory: &Path, watch: Option<&OwnedFd>, stopped: &io::PipeRe
         events.extend(watch.map(|watch| PollFd::new(watch, PollFlags::IN)));
         let is_due = poll(&mut events, Some(&INTERVAL)) == Ok(0);
         if is_due || watch.is_some_and(was_opened) {
-            // The waiting events, including that of this thread's own read, concern the old file.
+            // Discard the pending events, including the one for this thread's own read, because they concern the old
+            // file.
             renew(directory, || watch.into_iter().for_each(|watch| _ = was_opened(watch)));
         }
         if poll(&mut [PollFd::new(stopped, PollFlags::IN)], Some(&PAUSE)) == Ok(1) {

@@ -25,8 +25,8 @@ pub(crate) fn prefetch(file: BorrowedFd<'_>, range: Range<u64>) {
     }
 }
 
-/// Maximum number of segments, and of index files, that are kept open for reading. A pop of one partition can touch every
-/// segment, so it grows with the process's limit of open files.
+/// Maximum number of segments, and of index files, that are kept open for reading. A pop of one partition can touch
+/// every segment, so the number grows with the process's limit of open files.
 pub(crate) fn open_files_max() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     (limit.unwrap_or(u64::MAX) / 32).clamp(64, 4096) as usize

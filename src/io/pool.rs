@@ -1,15 +1,13 @@
-//! Worker threads that do blocking operations and report them to one waiting thread.
+//! Worker threads that run blocking I/O operations and report their results to one waiting thread.
 //!
-//! Purpose: all operations of the `threads` back end, and the reads of the `uring` back end, whose sources are
-//! arbitrary `ReadAt`s that the kernel knows nothing of.
+//! The pool runs all operations of the `threads` backend. It also runs the reads of the `uring` backend, because a
+//! `ReadAt` need not be a file that the kernel can read. Jobs are independent of each other, and are never merged.
 //!
 //! Invariants:
-//! - A job owns its file and its buffer until its result is in the done list.
-//! - A result is in the done list before the waker is called, so a woken sleeper finds it.
-//! - Dropping the pool finishes every job that was handed over, then ends the threads.
-//! - Queue and done list are bounded by the capacity of the ring that owns the pool.
-//!
-//! Must not: reorder or merge anything; jobs are independent of each other.
+//! - A job owns its file and its buffer until it has finished.
+//! - A result is added to `done` before the waker is called, so the woken thread finds it.
+//! - Dropping the pool finishes every submitted job, and then ends the threads.
+//! - The capacity of the ring that owns the pool limits the number of jobs and results.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,9 +19,9 @@ use crate::sync::Mutex;
 
 /// One blocking operation.
 pub(super) enum IoJob {
-    /// Write, sync, report.
+    /// Writes `data` and makes it durable.
     WriteSync { file: Arc<DirectFile>, position: u64, data: Arc<AlignedBuf>, mode: SyncMode, token: u64 },
-    /// Read, report.
+    /// Reads `bytes` bytes.
     Read { file: Arc<dyn ReadAt>, position: u64, bytes: usize, token: u64 },
 }
 
@@ -40,14 +38,15 @@ impl IoJob {
     }
 }
 
-/// The threads and what they share with the owner.
+/// A fixed number of worker threads with a shared job queue.
 pub(super) struct IoPool {
     shared: Arc<PoolState>,
     threads: Vec<JoinHandle<()>>,
 }
 
 struct PoolState {
-    /// A panic elsewhere leaves these lists valid, since each change of them is one call.
+    /// Jobs that have not started. Each change is a single call, so a panic in another thread cannot leave the queue
+    /// invalid.
     todo: Mutex<JobQueue>,
     work: Condvar,
     done: Mutex<Vec<Completion>>,
@@ -79,7 +78,7 @@ impl IoPool {
         Ok(pool)
     }
 
-    /// Hands over jobs, leaving `jobs` empty.
+    /// Submits the jobs to the workers, and leaves `jobs` empty.
     pub(super) fn hand_over(&self, jobs: &mut Vec<IoJob>) {
         if jobs.is_empty() {
             return;
@@ -93,7 +92,7 @@ impl IoPool {
         }
     }
 
-    /// Moves finished operations to `out` and says how many.
+    /// Moves the results of finished jobs to `out`, and returns their number.
     pub(super) fn take_done(&self, out: &mut Vec<Completion>) -> usize {
         let mut done = self.shared.done.lock();
         let taken = done.len();
@@ -107,7 +106,7 @@ impl Drop for IoPool {
         self.shared.todo.lock().closing = true;
         self.shared.work.notify_all();
         for thread in self.threads.drain(..) {
-            // A panicked worker has said so itself, and there is nobody left to tell.
+            // A worker's panic has already been printed, so the error is ignored.
             let _ = thread.join();
         }
     }

@@ -1,4 +1,4 @@
-//! Asks the operating system what a start would be allowed to do, and changes nothing.
+//! Checks whether the daemon would have the permissions and the port that it needs to start, without changing anything.
 
 use std::io;
 use std::path::Path;

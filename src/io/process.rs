@@ -1,29 +1,29 @@
-//! What the kernel says about this process and its files.
-//!
-//! Must not: judge; a number that cannot be read is 0 or missing.
+//! Reads the resource usage and the limits of this process from the kernel. A value that cannot be read is reported as
+//! 0 or `None`.
 
 use std::path::Path;
 
-/// CPU time and memory.
+/// The CPU time and the memory that this process uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// CPU time spent in the daemon itself, in microseconds.
+    /// CPU time in user mode, in microseconds.
     pub user_us: u64,
-    /// CPU time that the kernel spent for it, in microseconds.
+    /// CPU time in kernel mode, in microseconds.
     pub system_us: u64,
-    /// Memory that it has, in bytes.
+    /// Resident memory, in bytes.
     pub resident_bytes: u64,
-    /// The part of that which is no cached file: what counts against a limit.
+    /// The resident memory that is not backed by files. This is the part that counts against the memory limit.
     pub anonymous_bytes: u64,
 }
 
 impl Usage {
-    /// As of now.
+    /// Reads the current usage from `/proc`.
     #[must_use]
     pub fn now() -> Usage {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
         let (stat, memory) = (read("stat"), read("statm"));
-        // The name in parentheses may hold anything; behind it are numbers, of which the 12th and 13th are the times.
+        // The process name in parentheses may contain any character. The CPU times are the 12th and 13th fields after
+        // it.
         let times = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
         let number = |text: &str, at: usize| -> u64 {
             text.split_ascii_whitespace().nth(at).and_then(|text| text.parse().ok()).unwrap_or(0)
@@ -40,8 +40,8 @@ impl Usage {
     }
 }
 
-/// Bytes of memory that this process may use: what its control groups (of either version) allow, or what the machine
-/// has.
+/// Returns the bytes of memory that this process may use: the lowest of its cgroup limits (version 1 or 2) and the
+/// machine's memory.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
     memory_limit_from(|path| std::fs::read_to_string(path).ok())
@@ -61,7 +61,7 @@ fn memory_limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| memory_total(&text));
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let limits = groups.lines().flat_map(|line| {
-        // number:controllers:path; version 2 has no controllers there.
+        // The format is `number:controllers:path`. In cgroup version 2, the controllers are empty.
         let (controllers, path) = line.split_once(':').and_then(|(_, rest)| rest.split_once(':'))?;
         let (root, files): (_, &[&str]) = match controllers {
             // Above `memory.high` the kernel throttles the process almost to a halt.
@@ -71,7 +71,8 @@ fn memory_limit_from(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             }
             _ => return None,
         };
-        // A limit further up counts as well. A container may see its own group as the root, whatever the path says.
+        // The limits of ancestor cgroups apply too. In a container, the process's own cgroup may be mounted as the
+        // root, whatever the path says.
         let within = Path::new(path.trim_start_matches('/')).ancestors();
         let paths = within.flat_map(|dir| files.iter().map(move |file| Path::new(root).join(dir).join(file)));
         // Version 1 also reports the limits of the parents that a container cannot see, such as that of an ECS task.
@@ -92,7 +93,7 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Files below a directory, and the bytes that they take on the disk.
+/// Returns the number of files in a directory tree, and the bytes that they occupy on the disk.
 #[must_use]
 pub fn disk_usage(dir: &Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt as _;
@@ -100,7 +101,7 @@ pub fn disk_usage(dir: &Path) -> (u64, u64) {
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-            // What is removed meanwhile is not there.
+            // An entry that was removed during the listing is skipped.
             match entry.metadata() {
                 Ok(found) if found.is_dir() => dirs.push(entry.path()),
                 Ok(found) => {

@@ -1,17 +1,16 @@
-//! What to do next with a write that wants to be durable, whatever the kernel has answered so far.
+//! The state machine that decides when a write is durable, and what to do after each result from the kernel.
 //!
-//! Purpose: the decisions of short writes, interruptions, broken links and failures, apart from any system
-//! call, so that both back ends share them and a test can feed them any sequence of results.
+//! A write can be short or interrupted, and then the sync that is linked to it is cancelled. `WriteProgress` takes each
+//! result and returns the next `WriteStep`: write the remainder, sync again, or finish. It makes no system calls, so
+//! both backends and the simulator share it, and tests can feed it any sequence of results.
 //!
 //! Invariants:
-//! - `WriteStep::Done` only when every byte was written and, with `SyncMethod::Linked`, a sync that started after the last
-//!   write's end has succeeded.
-//! - A failed write or sync ends the operation; nothing is issued after it. Only EINTR, EAGAIN, short writes and
-//!   a sync that its broken link cancelled go on, and only `MAX_STALLS` times in a row without progress.
-//! - A step is given only when every result that was outstanding has been reported, so buffers are free to go
-//!   with `Done` and `Failed`.
-//!
-//! Must not: make system calls.
+//! - `WriteStep::Done` is returned only when every byte has been written and, with `SyncMethod::Linked`, a sync that
+//!   started after the end of the last write has succeeded.
+//! - A failed write or sync ends the operation. Only EINTR, EAGAIN, short writes and cancelled syncs are retried, and
+//!   at most `MAX_STALLS` times without progress.
+//! - The next step is returned only after all outstanding results have arrived, so the buffer may be freed after `Done`
+//!   or `Failed`.
 
 use std::io;
 
@@ -19,52 +18,54 @@ use rustix::io::Errno;
 
 use super::BLOCK_BYTES;
 
-/// Results without progress in a row after which an operation gives up.
+/// An operation fails after this many consecutive attempts without progress.
 const MAX_STALLS: u16 = 100;
 
-/// What makes the bytes durable.
+/// How the written bytes become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncMethod {
-    /// A data sync behind each write: a write is answered by two results, the sync's usually second.
+    /// An fdatasync follows each write. Each attempt therefore has two results, and that of the sync usually comes
+    /// second.
     Linked,
-    /// The write itself (or nothing at all): a write is answered by one result.
+    /// No separate sync is issued, because the write uses `RWF_DSYNC` or need not be durable. Each attempt has one
+    /// result.
     InWrite,
 }
 
-/// What to do next.
+/// What the backend must do next for a write.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WriteStep {
-    /// Results are outstanding.
+    /// Wait for the outstanding results.
     Wait,
-    /// Write the bytes from here to the end; with `SyncMethod::Linked`, with a sync linked behind.
+    /// Write the rest of the buffer. With `SyncMethod::Linked`, follow the write with a sync.
     Write {
-        /// Bytes to leave out at the front; a multiple of `BLOCK_BYTES`.
+        /// The offset in the buffer at which to continue; a multiple of `BLOCK_BYTES`.
         from: usize,
     },
-    /// Only sync.
+    /// Issue a sync without a write.
     Sync,
-    /// Finished.
+    /// Report success.
     Done,
-    /// Failed for good.
+    /// Report this failure, and do not retry.
     Failed(WriteFailure),
 }
 
 /// Why an operation failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WriteFailure {
-    /// What the operating system said to the write.
+    /// The write returned this error.
     Write(Errno),
-    /// What the operating system said to the sync.
+    /// The sync returned this error.
     Sync(Errno),
-    /// Neither an error nor progress, too often.
+    /// `MAX_STALLS` attempts made no progress.
     Stalled {
-        /// Bytes that were written.
+        /// The number of bytes that had been written.
         written: usize,
     },
 }
 
 impl WriteFailure {
-    /// The error to report.
+    /// Converts the failure to an I/O error.
     pub(super) fn error(&self) -> io::Error {
         match self {
             WriteFailure::Write(errno) | WriteFailure::Sync(errno) => io::Error::from(*errno),
@@ -75,7 +76,7 @@ impl WriteFailure {
         }
     }
 
-    /// What was being done, for the error's text.
+    /// The action that failed, for the error message.
     pub(super) fn doing(&self) -> &'static str {
         match self {
             WriteFailure::Write(_) | WriteFailure::Stalled { .. } => "writing",
@@ -84,7 +85,7 @@ impl WriteFailure {
     }
 }
 
-/// One write on its way.
+/// The progress of one write, across all of its attempts.
 #[derive(Debug)]
 pub(super) struct WriteProgress {
     length: usize,
@@ -93,13 +94,14 @@ pub(super) struct WriteProgress {
     outstanding: u8,
     write_result: Option<Result<usize, Errno>>,
     sync_result: Option<Result<(), Errno>>,
-    /// The sync may have run before its write ended: its success proves nothing.
+    /// Whether the sync may have started before its write ended. Its success then proves nothing, and another sync is
+    /// needed.
     distrust_sync: bool,
     stalls: u16,
 }
 
 impl WriteProgress {
-    /// A write of `length` bytes, a multiple of `BLOCK_BYTES`, and its first step.
+    /// Starts a write of `length` bytes, a multiple of `BLOCK_BYTES`, and returns its first step.
     pub(super) fn start(length: usize, sync: SyncMethod) -> (WriteProgress, WriteStep) {
         let mut progress = WriteProgress {
             length,
@@ -115,31 +117,32 @@ impl WriteProgress {
         (progress, step)
     }
 
-    /// The result of a write.
+    /// Records the result of a write, and returns the next step.
     pub(super) fn write_ended(&mut self, result: Result<usize, Errno>) -> WriteStep {
         self.distrust_sync |= self.sync_result.is_some();
         self.write_result = Some(result);
         self.ended()
     }
 
-    /// The result of a sync.
+    /// Records the result of a sync, and returns the next step.
     pub(super) fn sync_ended(&mut self, result: Result<(), Errno>) -> WriteStep {
         self.sync_result = Some(result);
         self.ended()
     }
 
-    /// Says that the kernel may have taken the write without the sync linked to it.
+    /// Records that the kernel may have accepted the write separately from its linked sync, so that their order is not
+    /// guaranteed.
     pub(super) fn link_in_doubt(&mut self) {
         self.distrust_sync |= self.outstanding > 0;
     }
 
-    /// Whether the kernel still owes a result, so that the buffer has to stay.
+    /// Whether a result is still outstanding, so that the buffer must not be freed.
     pub(super) fn is_outstanding(&self) -> bool {
         self.outstanding > 0
     }
 
     fn ended(&mut self) -> WriteStep {
-        debug_assert!(self.outstanding > 0, "a result that nobody asked for");
+        debug_assert!(self.outstanding > 0, "a result arrived although none was outstanding");
         self.outstanding = self.outstanding.saturating_sub(1);
         if self.outstanding > 0 {
             return WriteStep::Wait;
@@ -148,7 +151,7 @@ impl WriteProgress {
         if let Some(Err(errno)) = sync
             && !is_transient(errno)
         {
-            // The write's own failure is the better explanation of the two.
+            // If both failed, report the error of the write, which is more likely to be the cause.
             return match self.write_result.take() {
                 Some(Err(write)) if !is_transient(write) => WriteStep::Failed(WriteFailure::Write(write)),
                 _ => WriteStep::Failed(WriteFailure::Sync(errno)),
@@ -162,7 +165,7 @@ impl WriteProgress {
             Some(Ok(bytes)) => {
                 let total = self.written.saturating_add(bytes);
                 if total < self.length {
-                    // A short write may end anywhere; the next one has to start on a block again.
+                    // A short write may end anywhere, but direct I/O must resume on a block boundary.
                     let whole = total - total % BLOCK_BYTES;
                     let progressed = whole > self.written;
                     self.written = whole;
@@ -216,8 +219,8 @@ impl WriteProgress {
     }
 }
 
-/// Whether a result says nothing about the disk: it was interrupted, would have blocked, or was never started
-/// because the write before it in the link fell short.
+/// Whether an error is no sign of a disk failure: the call was interrupted, would have blocked, or was cancelled
+/// because the write linked before it did not complete.
 fn is_transient(errno: Errno) -> bool {
     matches!(errno, Errno::INTR | Errno::AGAIN | Errno::CANCELED)
 }

@@ -16,13 +16,13 @@ use super::filesystem::FileSystem;
 use crate::sync::Mutex;
 
 const STEP_BYTES: u64 = 2 << 20;
-/// Each waiting file takes a descriptor.
+/// Maximum number of deleted files that wait to be freed. Each uses a file descriptor.
 const FILES_MAX: usize = 64;
-/// The free space must be this many times the bytes that wait.
+/// A file is freed gradually only if the disk's free space is at least this many times the bytes waiting to be freed.
 const FREE_FACTOR: u64 = 8;
-/// Time for an `open` that still found the name to return.
+/// Delay before the first truncation, so that a concurrent `open` that still found the file's name has returned.
 const DELAY: Duration = Duration::from_millis(500);
-/// Time for readers to close the file. After that, the last of them frees it.
+/// Maximum time to wait for readers to close the file. After that, the kernel frees it when the last reader closes it.
 const READERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// From `asm-generic/fcntl.h`; `libc` does not name it on every target.
 const F_SETSIG: libc::c_int = 10;
@@ -40,7 +40,8 @@ struct Deleted {
 pub(super) struct Reclaimer(Arc<Mutex<VecDeque<Arc<Deleted>>>>);
 
 impl Reclaimer {
-    /// Takes over the file at `path`, which `unlink` removes or replaces.
+    /// Calls `unlink`, which removes or replaces the file at `path`. A large file is kept open, and its blocks are
+    /// freed gradually.
     pub(super) fn delete(&self, path: &Path, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let held = self.hold(path);
         unlink()?;
@@ -60,7 +61,7 @@ impl Reclaimer {
         here.filter_map(|deleted| deleted.file.metadata().ok()).map(|meta| meta.blocks() * 512).sum()
     }
 
-    /// Opens a file that is worth freeing in steps, if the disk can wait for its space.
+    /// Opens the file if it is large enough to be freed gradually and its space is not urgently needed.
     fn hold(&self, path: &Path) -> Option<Deleted> {
         let meta = path.symlink_metadata().ok()?;
         if !meta.is_file()
@@ -72,7 +73,7 @@ impl Reclaimer {
         }
         let stat = rustix::fs::statfs(path).ok()?;
         let free = stat.f_bavail.saturating_mul(u64::try_from(stat.f_frsize).ok()?);
-        // On stacked and network file systems, a lease does not reveal every reader.
+        // On stacked and network file systems, a file lease (`F_SETLEASE`) does not detect every reader.
         if FileSystem::of(&stat) != FileSystem::InPlace
             || self.pending_bytes(path) + meta.len() > free / FREE_FACTOR
         {
@@ -95,7 +96,7 @@ impl Reclaimer {
             while deleted.since.elapsed() < READERS_TIMEOUT && deleted.check_unused().is_err() {
                 std::thread::sleep(DELAY);
             }
-            // Commits get the disk for at least half of the time.
+            // Sleep as long as each truncation took, so that commits get the disk for at least half of the time.
             if let Err(error) = deleted.shrink(std::thread::sleep) {
                 tracing::debug!(directory = ?deleted.directory, "a deleted file is freed in one step: {error}");
             }
@@ -107,7 +108,7 @@ impl Reclaimer {
 }
 
 impl Deleted {
-    /// Calls `pause` after each step, with the time that the step took.
+    /// Truncates the file step by step. After each step, it calls `pause` with the time that the step took.
     fn shrink(&self, mut pause: impl FnMut(Duration)) -> io::Result<()> {
         File::open(&self.directory)?.sync_all()?;
         let meta = self.file.metadata()?;
@@ -123,9 +124,11 @@ impl Deleted {
         Ok(())
     }
 
-    /// The kernel grants a write lease only if this is the file's only open description, in any process.
+    /// Fails if any process has the file open or mapped. The kernel grants a write lease only to a file's sole open
+    /// description.
     fn check_unused(&self) -> io::Result<()> {
-        // Opening the file through /proc during the lease sends a signal. SIGURG is ignored; the default, SIGIO, is fatal.
+        // Opening the file through /proc during the lease sends this process a signal. Use SIGURG, which is ignored,
+        // because the default, SIGIO, is fatal.
         let calls =
             [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
         for (command, argument) in calls {

@@ -1,4 +1,4 @@
-//! What reading from another machine needs: an error that is not corruption, and a disposable file for a cache.
+//! Support for reading offloaded data: an error that differs from corruption, and a temporary file for the cache.
 
 use std::fs::File;
 use std::io;

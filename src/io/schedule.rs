@@ -1,6 +1,6 @@
 //! Hints to the kernel's scheduler. They need no privilege, and nothing depends on them.
 
-/// The shortest slice that the kernel accepts.
+/// The shortest time slice that the kernel accepts, in nanoseconds.
 const SLICE_NS: u64 = 100_000;
 
 /// Asks for short time slices for the calling thread. Its share of the CPU stays the same, but since Linux 6.12 it runs

@@ -1,6 +1,7 @@
-//! The file beside a data directory that says that a shard belongs there (`docs/adr/0105`).
+//! The marker file beside a data directory, which records that the directory belongs to a shard (`docs/adr/0105`).
 //!
-//! It is outside the directory, so that it is still there if the directory is empty because its volume is missing.
+//! The file is outside the directory, so that it still exists if the directory is empty because its volume is not
+//! mounted.
 
 use std::fs::File;
 use std::io::{self, Write as _};

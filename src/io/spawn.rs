@@ -1,4 +1,4 @@
-//! Threads, and the one directory that is made before a file system is chosen for it.
+//! Helpers for startup: spawning threads, raising the limit of open files, and creating the data directory.
 
 use std::io;
 use std::path::Path;
@@ -10,17 +10,17 @@ use super::with_path;
 /// Starts a named thread.
 ///
 /// # Errors
-/// The operating system has none to give.
+/// The operating system cannot create another thread.
 pub fn spawn<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    // With a trait object, all threads share the code that starts them.
+    // The closure is boxed, so that the standard library's spawning code is not compiled again for every caller.
     std::thread::Builder::new().name(name.to_owned()).spawn(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
 }
 
-/// Raises the soft limit of open files to the hard one: every connection is one, and the usual soft limit is
-/// 1024. The limit now, if there is one. A limit that cannot be raised is left as it is.
+/// Raises the soft limit of open files to the hard limit, because each connection needs a descriptor and the usual soft
+/// limit is 1024. If that fails, the limit stays unchanged. Returns the resulting limit, or `None` if it is unlimited.
 #[must_use]
 pub fn raise_file_limit() -> Option<u64> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -34,10 +34,10 @@ pub fn raise_file_limit() -> Option<u64> {
     }
 }
 
-/// Creates a data directory and its parents if they are not there, and makes their names durable.
+/// Creates a data directory and its missing parents, and makes their names durable.
 ///
 /// # Errors
-/// What the operating system said, with the path.
+/// The error of the operating system, with the path.
 pub fn create_data_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -53,7 +53,7 @@ pub fn create_data_dir(path: &Path) -> io::Result<()> {
     for parent in absolute.ancestors().skip(1).take(missing) {
         let synced = std::fs::File::open(parent).and_then(|dir| dir.sync_all());
         match synced {
-            // A parent that may not be read is older than this process.
+            // An unreadable parent was not created by this process, so neither it nor its ancestors are synced.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             other => other.map_err(|error| with_path(&error, "cannot sync", parent))?,
         }

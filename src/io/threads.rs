@@ -1,10 +1,7 @@
-//! The back end without io_uring: threads with positional writes and data syncs.
+//! The I/O backend for systems without io_uring: worker threads that call `pwrite` and `fdatasync`.
 //!
-//! Purpose: the same guarantees where io_uring is not to be had.
-//!
-//! Invariants: those of `Ring`. Operations run in any order, each on one worker thread from start to end.
-//!
-//! Must not: differ from `uring` in anything that a caller can observe but speed and name.
+//! It gives the same guarantees as `uring`, and differs only in speed and name. Each operation runs on one worker
+//! thread from start to end, and operations complete in any order.
 
 use std::io;
 use std::sync::Arc;
@@ -17,13 +14,13 @@ use super::fs::check_aligned;
 use super::pool::{IoJob, IoPool};
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, Ring, SyncMode, Waker, ring_is_full, with_path};
 
-/// Fewest worker threads: two group commits of two files each.
+/// Minimum number of worker threads: enough for two group commits that write two files each.
 const MIN_WORKERS: usize = 4;
 
-/// Most worker threads; more operations than that wait for a free one.
+/// Maximum number of worker threads. Further operations wait for a free thread.
 const MAX_WORKERS: usize = 16;
 
-/// A `Ring` on worker threads.
+/// A `Ring` that runs its operations on worker threads.
 pub struct ThreadsRing {
     pool: IoPool,
     waker: Waker,
@@ -31,16 +28,16 @@ pub struct ThreadsRing {
     capacity: usize,
     unfinished: usize,
     queued: Vec<IoJob>,
-    /// Refused before they were queued.
+    /// The errors of operations that were rejected instead of queued. The next `wait` returns them.
     undelivered: Vec<Completion>,
 }
 
 impl ThreadsRing {
-    /// Starts the worker threads. At most `capacity` operations (at least 1) may be unfinished; one more is
-    /// completed with an error and not done.
+    /// Starts the worker threads. At most `capacity` operations (at least 1) may be unfinished; any further one
+    /// completes with an error without being executed.
     ///
     /// # Errors
-    /// When the process may not start threads or open a file descriptor.
+    /// The process cannot start threads or open a file descriptor.
     pub fn new(capacity: usize, mode: SyncMode) -> io::Result<ThreadsRing> {
         let capacity = capacity.max(1);
         let waker = Waker::new()?;
@@ -70,7 +67,7 @@ impl ThreadsRing {
         self.unfinished -= self.pool.take_done(out);
     }
 
-    /// Blocks until the eventfd is readable or the time is up, and empties it.
+    /// Blocks until the eventfd is readable or the timeout passes, and resets its counter.
     fn sleep(&self, timeout: Option<Duration>) -> io::Result<()> {
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         let mut fds = [PollFd::from_borrowed_fd(self.waker.eventfd(), PollFlags::IN)];
@@ -146,7 +143,7 @@ impl Ring for ThreadsRing {
 
 impl Drop for ThreadsRing {
     fn drop(&mut self) {
-        // The pool finishes what it was given before its threads end.
+        // Submit the queued jobs, which the pool finishes before its threads end.
         self.pool.hand_over(&mut self.queued);
     }
 }

@@ -1,18 +1,21 @@
-//! The io_uring back end.
+//! The io_uring backend. All writes and syncs of a group commit are submitted with one system call, and one system call
+//! waits for completions, a timeout and wake-ups from other threads.
 //!
-//! Purpose: one group commit, several writes and syncs, is one system call; so is waiting for all of them, for a
-//! timeout and for other threads.
+//! A write becomes durable in one of two ways (`SyncMode`). Either it has the flag `RWF_DSYNC`, and the kernel
+//! completes it only when the data is on stable storage. Or it is submitted together with an fdatasync and the flag
+//! `IO_LINK`, and the kernel starts the sync only after the write has fully succeeded. `WriteProgress` checks every
+//! result, repeats the remainder of a short write, and reports success only after the final sync. If the kernel accepts
+//! only part of the submission queue, a link may have been broken, so every pending sync is repeated. Reads run on a
+//! separate thread (`pool`).
 //!
-//! Invariants, besides those of `Ring`:
-//! - A write goes out with its data sync linked behind it, or syncs itself; both results are looked at (see
-//!   `progress`). The kernel takes pairs apart only when it takes just a part of what is queued; then no sync of
-//!   that moment is trusted.
-//! - The slab owns file and buffer of an operation until the kernel has reported everything it owes for it.
-//!   Dropping the ring waits for that; if waiting is impossible the memory is leaked rather than freed.
-//! - The ring is used by the thread that built it: the kernel is promised one issuer, and the type is not `Send`.
-//! - The completion queue cannot overflow: there is room for every result of a full slab and of the waker.
+//! Invariants:
+//! - `slots` owns the file and the buffer of a write until all of its results have arrived. Dropping the ring waits for
+//!   them; if it cannot wait, it leaks the memory instead of freeing it.
+//! - Only the thread that created the ring uses it. The kernel is told so, and the type is not `Send`.
+//! - The queues cannot overflow, because they have two entries for every slot and one for the waker.
 //!
-//! Must not: poll in the kernel (SQPOLL), drain, or use hard links, which would turn errors into delays.
+//! `SQPOLL`, `IO_DRAIN` and `IO_HARDLINK` are deliberately not used. A hard link would run the sync even after a failed
+//! write.
 
 use std::io;
 use std::marker::PhantomData;
@@ -29,37 +32,39 @@ use super::pool::{IoJob, IoPool};
 use super::progress::{SyncMethod, WriteProgress, WriteStep};
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, Ring, SyncMode, Waker, ring_is_full, with_path};
 
-/// Most bytes of one write entry; the kernel's own limit is just below 2 GiB.
+/// Maximum size of one write entry. The kernel's own limit is just below 2 GiB.
 const MAX_WRITE_BYTES: usize = 1 << 30;
 
-/// Largest capacity: two entries each, and some, stay below the kernel's 32768.
+/// Maximum number of unfinished operations. With two entries each and one for the waker, the queue stays within the
+/// kernel's limit of 32768 entries.
 const MAX_CAPACITY: usize = 8192;
 
-/// Failures to hand over in a row that are taken for temporary.
+/// Maximum number of consecutive attempts to submit the queue before the ring counts as unusable.
 const MAX_RETRIES: usize = 100;
 
-/// What a result belongs to; the low bits of its user data. The rest is the slab's index.
+/// The number of low bits in an entry's user data that hold its kind. The remaining bits are the index into `slots`.
 const KIND_BITS: u32 = 2;
 const KIND_WRITE: u64 = 0;
 const KIND_SYNC: u64 = 1;
 const KIND_WAKE: u64 = 2;
 const KIND_NOP: u64 = 3;
 
-/// A `Ring` on io_uring. Built, used and dropped by one thread.
+/// A `Ring` that uses io_uring. It must be created, used and dropped on one thread.
 pub struct UringRing {
     ring: IoUring,
     mode: SyncMode,
     waker: Waker,
-    /// Where the kernel puts the eventfd's counter.
+    /// The buffer into which the kernel reads the eventfd's counter.
     wake_counter: Box<[u8; 8]>,
     wake_read_pending: bool,
+    /// The unfinished writes. `free` lists the indices of the empty slots.
     slots: Vec<Option<UringWrite>>,
     free: Vec<usize>,
-    /// Writes and reads.
+    /// The number of unfinished writes and reads.
     unfinished: usize,
-    /// Refused before they were queued, or ended while handing over.
+    /// Completions that the next `wait` returns: those of rejected operations, and those collected during a submission.
     undelivered: Vec<Completion>,
-    /// One thread for reads, started by the first.
+    /// The thread for reads, which the first read starts.
     reader: Option<IoPool>,
     reads: Vec<IoJob>,
     _one_thread: PhantomData<*const ()>,
@@ -74,12 +79,12 @@ struct UringWrite {
 }
 
 impl UringRing {
-    /// Sets up a ring and tries it. At most `capacity` operations (1..=8192) may be unfinished; one more is
-    /// completed with an error and not done. Call it on the thread that will use the ring.
+    /// Sets up a ring and tests it. At most `capacity` operations (1..=8192) may be unfinished; any further one
+    /// completes with an error without being executed. Call it on the thread that will use the ring.
     ///
     /// # Errors
-    /// What the kernel said (ENOSYS, EPERM and ENOMEM are the usual reasons not to have io_uring), `Unsupported`
-    /// when it is too old (before 5.11). The caller falls back to threads.
+    /// The kernel's error, usually ENOSYS, EPERM or ENOMEM, or `Unsupported` before Linux 5.11. The caller can then
+    /// fall back to threads.
     pub fn new(capacity: usize, mode: SyncMode) -> io::Result<UringRing> {
         let capacity = capacity.clamp(1, MAX_CAPACITY);
         let entries = u32::try_from((2 * capacity + 2).next_power_of_two()).expect("bounded by MAX_CAPACITY");
@@ -101,8 +106,8 @@ impl UringRing {
         Ok(ring)
     }
 
-    /// Asks for what is needed and lets one empty operation pass, since setting up may be allowed where using is
-    /// not.
+    /// Checks that the kernel supports the required operations, and runs one no-op, because a system may allow creating
+    /// a ring but not using it.
     fn self_test(&mut self) -> io::Result<()> {
         let unsupported = |what: &str| {
             io::Error::new(io::ErrorKind::Unsupported, format!("this kernel's io_uring has no {what}"))
@@ -127,23 +132,24 @@ impl UringRing {
         }
     }
 
-    /// Queues entries next to each other. There is always room: every operation has at most two entries queued,
-    /// the waker one.
+    /// Adds adjacent entries to the submission queue. They always fit, because each write has at most two entries
+    /// queued and the waker has one.
     fn push(&mut self, entries: &[squeue::Entry]) {
-        // SAFETY: what the entries point to lives until their results came: buffers and files are in `slots`,
-        // the counter is boxed in `self`, and dropping `self` waits for all of them or leaks them.
+        // SAFETY: the memory that the entries point to outlives their completions. Buffers and files are in `slots`,
+        // the counter is boxed in `self`, and dropping `self` waits for all completions or leaks that memory.
         let pushed = unsafe { self.ring.submission().push_multiple(entries) };
-        pushed.expect("the queue has room for a full slab and the waker");
+        pushed.expect("the queue has entries for every slot and the waker");
     }
 
     fn queue_is_empty(&mut self) -> bool {
         self.ring.submission().is_empty()
     }
 
-    /// Queues what an operation has to do next, or ends it.
+    /// Queues the entries for the next step of the write in slot `index`. If the write has ended, reports it in `out`
+    /// and frees the slot.
     fn issue_step(&mut self, index: usize, step: WriteStep, out: &mut Vec<Completion>) {
         let Some(Some(operation)) = self.slots.get(index) else {
-            debug_assert!(false, "a step of an operation that is not there");
+            debug_assert!(false, "a step refers to an empty slot");
             return;
         };
         let fd = Fd(operation.file.as_fd().as_raw_fd());
@@ -161,7 +167,8 @@ impl UringRing {
                 let write = match self.mode {
                     SyncMode::LinkedFsync => write.build().flags(squeue::Flags::IO_LINK),
                     SyncMode::WriteDsync => {
-                        let dsync = i32::try_from(ReadWriteFlags::DSYNC.bits()).expect("a small flag");
+                        let dsync =
+                            i32::try_from(ReadWriteFlags::DSYNC.bits()).expect("RWF_DSYNC fits in an i32");
                         write.rw_flags(dsync).build()
                     }
                 };
@@ -187,7 +194,7 @@ impl UringRing {
         self.unfinished -= 1;
     }
 
-    /// Takes every result that is there, without a system call.
+    /// Processes all available completions, without entering the kernel.
     fn reap(&mut self, out: &mut Vec<Completion>) {
         out.append(&mut self.undelivered);
         loop {
@@ -203,7 +210,7 @@ impl UringRing {
             }
             let index = usize::try_from(entry.user_data() >> KIND_BITS).unwrap_or(usize::MAX);
             let Some(Some(operation)) = self.slots.get_mut(index) else {
-                debug_assert!(false, "a result of an operation that is not there");
+                debug_assert!(false, "a completion refers to an empty slot");
                 continue;
             };
             let step = match kind {
@@ -217,7 +224,7 @@ impl UringRing {
         }
     }
 
-    /// One system call that hands over the queue and, if asked, waits until there is a result.
+    /// Submits the queue, normally with one system call. With `Some(timeout)`, it also waits for one completion.
     fn enter(&mut self, mut wait: Option<Option<Duration>>) -> io::Result<()> {
         let mut retries = 0;
         loop {
@@ -234,7 +241,7 @@ impl UringRing {
             match entered {
                 Ok(_) if !left_over => return Ok(()),
                 Ok(_) => {
-                    // The cut may have fallen between a write and its sync.
+                    // The kernel accepted only some entries, and may have separated a write from its linked sync.
                     for operation in self.slots.iter_mut().flatten() {
                         operation.progress.link_in_doubt();
                     }
@@ -255,7 +262,8 @@ impl UringRing {
                     ),
                 ));
             }
-            // What keeps the kernel from taking more may be results that nobody took.
+            // The kernel may be rejecting entries because completions have not been collected, so collect them before
+            // retrying.
             let mut ended = Vec::new();
             self.reap(&mut ended);
             self.undelivered.append(&mut ended);
@@ -263,7 +271,7 @@ impl UringRing {
         }
     }
 
-    /// Queues a read of the eventfd, so that a wake-up is a result like any other.
+    /// Queues a read of the eventfd, so that a wake-up arrives as an ordinary completion.
     fn queue_wake_read(&mut self) {
         if self.wake_read_pending {
             return;
@@ -280,7 +288,7 @@ impl UringRing {
         }
     }
 
-    /// Whether there are results that only a system call makes visible.
+    /// Whether the kernel has completions that become visible only after a system call.
     fn has_deferred_completions(&mut self) -> bool {
         let queue = self.ring.submission();
         queue.taskrun() || queue.cq_overflow()
@@ -350,8 +358,8 @@ impl Ring for UringRing {
             let waited = started.elapsed();
             let left = timeout.map(|timeout| timeout.saturating_sub(waited));
             if woken || out.len() > had || left == Some(Duration::ZERO) {
-                // Follow-ups of what was reaped, a rest to write for instance, must not wait for the next call.
-                // A call that found nothing asks the kernel to report what it has held back.
+                // Submit follow-up entries, such as the remainder of a short write, before returning. If there was no
+                // completion, also fetch those that the kernel has deferred.
                 if !self.queue_is_empty() || (out.len() == had && self.has_deferred_completions()) {
                     self.enter(None)?;
                     self.reap(out);
@@ -389,12 +397,12 @@ impl Ring for UringRing {
 
 impl Drop for UringRing {
     fn drop(&mut self) {
-        // Ends the pending read of the eventfd.
+        // Signal the eventfd, so that its pending read completes.
         self.waker.signal();
         let mut out = Vec::new();
         while self.wake_read_pending || self.slots.iter().any(Option::is_some) {
             if self.enter(Some(None)).is_err() {
-                // The kernel may still write to or read from this memory, and nothing can be asked any more.
+                // The ring is unusable, but the kernel may still access this memory, so it must be leaked.
                 std::mem::forget(std::mem::take(&mut self.slots));
                 std::mem::forget(std::mem::take(&mut self.wake_counter));
                 return;
@@ -405,7 +413,7 @@ impl Drop for UringRing {
     }
 }
 
-/// Sets up with the options that spare the kernel interruptions of this thread, as far as it knows them.
+/// Creates the ring with the newest options that the kernel supports for avoiding interruptions of this thread.
 fn build(entries: u32) -> io::Result<IoUring> {
     let attempts: [fn(&mut io_uring::Builder); 3] = [
         |builder| {

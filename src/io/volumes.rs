@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Unlike a device number, an inode number survives a reboot.
+/// Returns the inode number of a path. Unlike a device number, it stays the same across reboots.
 pub(crate) fn inode(path: &Path) -> Option<u64> {
     Some(path.metadata().ok()?.ino())
 }
@@ -18,12 +18,13 @@ pub(crate) fn missing_mount(path: &Path) -> Option<PathBuf> {
     missing_in(&planned.ok()?, &mounted.ok()?, &path)
 }
 
-/// A directory that is bound onto itself is no volume. systemd does that to each of a service's `ReadWritePaths`.
+/// Implements `missing_mount` on the contents of the two tables. A bind mount of a directory onto itself does not count
+/// as a mounted volume; systemd creates one for each of a service's `ReadWritePaths`.
 fn missing_in(planned: &str, mounted: &str, path: &Path) -> Option<PathBuf> {
     let column = |line: &str, at| Some(PathBuf::from(line.split_whitespace().nth(at)?.replace("\\040", " ")));
     let lines = planned.lines().filter(|line| !line.trim_start().starts_with('#'));
     let planned = lines.filter_map(|line| column(line, 1)).filter(|point| path.starts_with(point)).max()?;
-    // The device, the directory within it, and where that appears.
+    // These columns are the device, the mounted directory within it, and the mount point.
     let mounts =
         mounted.lines().filter_map(|line| Some((column(line, 2)?, column(line, 3)?, column(line, 4)?)));
     let is_self_bind = |(device, root, point): &(PathBuf, PathBuf, PathBuf)| {

@@ -1,30 +1,30 @@
-//! Ending the storage thread's wait from other threads.
+//! Lets other threads wake the storage thread, the *sleeper*, while it waits on a `Ring`.
 //!
-//! Purpose: a wake-up that costs one atomic instruction while the sleeper is awake, and one system call when it
-//! sleeps.
+//! A wake-up costs one atomic instruction while the sleeper is awake, and a write to an eventfd while it sleeps. It
+//! carries no data; the waking thread publishes that elsewhere first.
 //!
-//! Why no wake-up is lost. The whole protocol is one atomic word, changed by read-modify-write operations only,
-//! so all threads agree on one order of the changes:
-//! - `wake` swaps in `NOTIFIED` and writes the eventfd only if it replaced `ASLEEP`.
-//! - `arm`, the sleeper's last act before it blocks, changes `AWAKE` to `ASLEEP` and fails on `NOTIFIED`.
-//! - `disarm`, its first act afterwards, swaps in `AWAKE`.
+//! The state is one atomic word. It is changed only by read-modify-write operations, so all threads agree on their
+//! order:
+//! - `wake` swaps in `NOTIFIED`, and writes the eventfd only if the sleeper was asleep.
+//! - `arm`, which the sleeper calls just before it blocks, changes `AWAKE` to `ASLEEP`, and fails on `NOTIFIED`.
+//! - `disarm`, which it calls directly afterwards, swaps in `AWAKE`.
 //!
-//! A `wake` is therefore either ordered before `arm`, which then fails and the sleeper does not block; or between
-//! `arm` and `disarm`, and then the eventfd is written, whose counter stays up until the sleeper reads it, so that
-//! it does not matter whether the sleeper has reached its system call yet; or after `disarm`, and then the next
-//! `arm` fails. What a thread published before `wake` is visible to the sleeper after the `arm` or `disarm` that
-//! saw its `NOTIFIED`, because both are acquire and `wake` is release; two wakers in a row do not break this, as
-//! a read-modify-write continues the release sequence of the value it replaces. For the same reason `wake` must
-//! not skip the swap after a plain load that shows `NOTIFIED`: the load may be ordered before the publication.
+//! No wake-up is lost. If `wake` comes before `arm`, then `arm` fails and the sleeper does not block. If it comes
+//! between `arm` and `disarm`, it writes the eventfd, which stays readable even if the sleeper has not reached its
+//! system call yet. If it comes after `disarm`, the next `arm` fails.
 //!
-//! A sleeper that has nothing to do before the disk answers *dozes*: `nudge` takes what it brings off the number in the word
-//! and wakes at the end of it only. So many small requests cost one wake-up. What was published before a nudge is
-//! visible after `disarm` for the same reason as above. Only who is sure to be woken by something else may doze.
+//! Data published before `wake` is visible after the `arm` or `disarm` that saw `NOTIFIED`, because `wake` releases and
+//! both acquire. A second `wake` does not break this, because a read-modify-write continues the release sequence. For
+//! the same reason, `wake` must not skip its swap when a plain load shows `NOTIFIED`: that load could be ordered before
+//! the publication.
 //!
-//! A waker that is delayed between its swap and its write makes the eventfd readable late. That is one spurious
-//! end of a later wait, which `Ring::wait` hides.
+//! A sleeper that cannot make progress before the disk responds can set a *threshold* with `set_patience`. Each `nudge`
+//! then subtracts its amount of work from the word, and wakes the sleeper only when the threshold is used up, so many
+//! small requests cost one wake-up. Data published before a `nudge` is visible after `disarm`, as above. A threshold is
+//! safe only while another event is certain to end the wait.
 //!
-//! Must not: carry data; whoever wakes has put it elsewhere before.
+//! A thread that is delayed between its swap and its write makes the eventfd readable late. That causes one spurious
+//! wake-up in a later wait, which `Ring::wait` hides.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -37,7 +37,7 @@ use rustix::io::Errno;
 
 const AWAKE: u32 = 0;
 const NOTIFIED: u32 = 1;
-/// And above: how much more it lets come before it gets up.
+/// The sleeper is blocked. Higher values mean the same, and add the amount of work that remains until its threshold.
 const ASLEEP: u32 = 2;
 
 /// Wakes the thread that waits on a `Ring`. Clones wake the same thread.
@@ -47,20 +47,20 @@ pub struct Waker(Arc<WakerState>);
 #[derive(Debug)]
 struct WakerState {
     state: AtomicU32,
-    /// What `arm` adds to `ASLEEP`; the sleeper's own.
+    /// The threshold that `arm` adds to `ASLEEP`. Only the sleeper accesses it.
     threshold: AtomicU32,
     spin_us: AtomicU32,
     eventfd: OwnedFd,
 }
 
 impl Waker {
-    /// A waker whose sleeper is awake. For implementations of `Ring`.
+    /// Creates a waker in the awake state, for an implementation of `Ring`.
     ///
     /// # Errors
-    /// When the process may not open another file descriptor.
+    /// The process cannot open another file descriptor.
     pub fn new() -> io::Result<Waker> {
-        // Blocking on purpose: io_uring would answer EAGAIN at once to a read of a non-blocking one, and the
-        // sleeper reads only when it is readable.
+        // The eventfd must be blocking, because io_uring would fail a read of a non-blocking one with EAGAIN. The
+        // `threads` backend reads it only when it is readable.
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC)?;
         Ok(Waker(Arc::new(WakerState {
             state: AtomicU32::new(AWAKE),
@@ -70,14 +70,15 @@ impl Waker {
         })))
     }
 
-    /// Ends the sleeper's wait, now or the next time it waits.
+    /// Ends the sleeper's current wait, or its next one if it is awake.
     pub fn wake(&self) {
         if self.0.state.swap(NOTIFIED, Ordering::AcqRel) >= ASLEEP {
             self.signal();
         }
     }
 
-    /// Wakes, unless the sleeper dozes and lets this much work (1 at least) wait with what came before.
+    /// Reports `work` units of new work, at least 1. It wakes the sleeper unless the total since it blocked is still
+    /// below its threshold.
     pub fn nudge(&self, work: u32) {
         let doze = |state: u32| match state.checked_sub(ASLEEP) {
             Some(threshold) if threshold > work => Some(ASLEEP + threshold - work),
@@ -88,8 +89,8 @@ impl Waker {
         }
     }
 
-    /// For the sleeper: how much work may come to each of its next waits without ending it. More than 0 only while something
-    /// else is sure to end the wait.
+    /// Sets how much work `nudge` must report during a wait to end it. Only the sleeper calls this. The value may be
+    /// above 0 only while another event is certain to end the wait.
     pub fn set_patience(&self, work: u32) {
         self.0.threshold.store(work, Ordering::Relaxed);
     }
@@ -109,25 +110,27 @@ impl Waker {
         Duration::from_micros(self.0.spin_us.load(Ordering::Relaxed).into()) * if awaits_disk { 2 } else { 1 }
     }
 
-    /// The sleeper announces that it will block on `eventfd`. False: it was woken already and must not block.
+    /// Announces that the sleeper is about to block on the eventfd. Returns `false` if it has already been woken and
+    /// must not block.
     pub(super) fn arm(&self) -> bool {
         let asleep = ASLEEP + self.0.threshold.load(Ordering::Relaxed);
         self.0.state.compare_exchange(AWAKE, asleep, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// The sleeper is awake again. True: it was woken since the last call.
+    /// Marks the sleeper as awake. Returns whether it was woken since the last call.
     pub(super) fn disarm(&self) -> bool {
         self.0.state.swap(AWAKE, Ordering::AcqRel) == NOTIFIED
     }
 
-    /// Becomes readable when an armed sleeper is woken; eight bytes must be read then.
+    /// The eventfd, which becomes readable when an armed sleeper is woken. The sleeper must then read eight bytes from
+    /// it.
     pub(super) fn eventfd(&self) -> BorrowedFd<'_> {
         self.0.eventfd.as_fd()
     }
 
-    /// Makes the eventfd readable whatever the state, so that a pending read of it ends.
+    /// Makes the eventfd readable regardless of the state, so that a pending read of it completes.
     pub(super) fn signal(&self) {
-        // The only other failure is a counter at its maximum, which is as readable as it can be.
+        // The only other possible failure is a counter at its maximum, and the eventfd is then readable already.
         while rustix::io::write(&self.0.eventfd, &1u64.to_ne_bytes()) == Err(Errno::INTR) {}
     }
 }

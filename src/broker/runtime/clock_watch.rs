@@ -1,4 +1,5 @@
-//! Notices steps of the wall clock, reports them, and keeps the clocks' records current (`docs/adr/0060`).
+//! Detects and reports jumps of the wall clock, and keeps the stored relation between the clocks up to date
+//! (`docs/adr/0060`).
 
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
@@ -8,15 +9,15 @@ use crate::format::attribute::steady_clock::{RECORD_BYTES, SINCE_FORMAT};
 use crate::format::row::Space;
 use crate::types::LogTime;
 
-/// While a deadline is pending, an idle daemon compares the clocks at this interval.
+/// While a key or a timer has a deadline, an idle daemon compares the clocks at this interval.
 const CHECK_US: u64 = 1_000_000;
 
-/// Smaller steps and leads are not reported.
+/// Minimum size of a clock jump, or of the lead of stored timestamps over the wall clock, that is reported.
 const REPORTED_US: u64 = 1_000_000;
 
 pub(crate) struct ClockWatch {
     next_check: LogTime,
-    /// The clocks were compared at the start of this step.
+    /// Whether the clocks were already compared at the start of this step.
     pub(super) has_observed: bool,
     is_ahead: bool,
 }
@@ -26,7 +27,8 @@ fn has_deadlines(cx: View<'_>) -> bool {
 }
 
 impl ClockWatch {
-    /// Call it before the commands of a step, so that they compute no age across an unnoticed step.
+    /// Compares the clocks and reports a jump. Call it before the tasks of a step, so that none of them computes an age
+    /// across an undetected jump.
     pub(super) fn observe(&mut self, cx: &mut Staging<'_>) {
         let ((step_us, ahead_us), meters) = (cx.observe_clocks(), &cx.meters.all.clock);
         if step_us.unsigned_abs() >= REPORTED_US {
@@ -67,7 +69,8 @@ impl Feature for ClockWatch {
         self.has_observed = false;
         let is_check_due = self.next_check <= cx.now;
         let steady = &cx.stamps.steady;
-        // An older format cannot store everything, so its record is compared at each check.
+        // An older format cannot store the whole relation between the clocks, so it never counts as saved. Its record
+        // is refreshed only at each periodic check.
         let is_unsaved = !steady.is_saved && (is_check_due || cx.allows_format(SINCE_FORMAT));
         if is_unsaved && (steady.has_history || has_deadlines(cx.view())) {
             cx.room(DELTA_BYTES + RECORD_BYTES)?;

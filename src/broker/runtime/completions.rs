@@ -1,4 +1,8 @@
-//! Finished tasks whose results wait for a commit.
+//! Holds the results of finished tasks until the commits that they depend on are durable.
+//!
+//! Tasks run against a state that includes changes which are not durable yet, so any result may reveal such a change.
+//! Each result is therefore queued with a barrier, which names the newest commit at the time when the task finished.
+//! Commits become durable in order, so results leave from the front of the queue.
 
 use std::collections::VecDeque;
 
@@ -6,22 +10,27 @@ use crate::broker::staging::task::AnyTask;
 use crate::broker::state::slack::Slack;
 use crate::types::Seq;
 
-/// Maximum waiting results that keep their task; see `Task::is_light`.
+/// Maximum number of waiting results that keep their task's memory, so that the caller's thread frees it; see
+/// `Task::is_light`.
 const KEPT_MAX: usize = 256;
 
-/// What a result waits for. A later commit stands in for a confirmation, so the order of the fields matters.
+/// The condition for releasing a result. Barriers compare by `commit` first, because a later commit proves the
+/// leadership as well as a confirmation does. Do not reorder the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ReleaseBarrier {
+    /// The commit that must be durable.
     pub(super) commit: Seq,
-    /// The number of a confirmation of the leadership (see `reads`); 0 for none.
+    /// In a cluster, the number of the leadership confirmation that must have arrived (see `reads`); 0 if none is
+    /// needed.
     pub(super) confirmation: u64,
 }
 
-/// Ordered by barrier. The assertions hold in release builds: the process must stop rather than confirm what it can lose.
+/// Finished tasks in the order of their barriers. The assertions also run in release builds, because stopping the
+/// process is better than confirming a change that could be lost.
 #[derive(Default)]
 pub(super) struct Completions {
     waiting: VecDeque<(ReleaseBarrier, AnyTask)>,
-    /// The newest commit that a result has waited for, or whose results were released.
+    /// The highest commit that was in a barrier or has become durable. No new result may wait for an earlier one.
     newest: Seq,
 }
 
@@ -30,12 +39,12 @@ impl Completions {
         self.waiting.len()
     }
 
-    /// What the newest result waits for.
+    /// The barrier of the newest waiting result.
     pub(super) fn last(&self) -> Option<ReleaseBarrier> {
         self.waiting.back().map(|(barrier, _)| *barrier)
     }
 
-    /// Adds a result that depends on everything up to `barrier`.
+    /// Adds a finished task, whose result is held until `barrier` is reached.
     pub(super) fn push(&mut self, barrier: ReleaseBarrier, mut task: AnyTask) {
         let commit = barrier.commit;
         assert!(
@@ -48,7 +57,8 @@ impl Completions {
         self.waiting.push_back((barrier, task));
     }
 
-    /// Takes the results up to `reached`. `submitted` is the last commit that went to the disk or the cluster.
+    /// Removes the tasks whose barriers are at most `reached`. `submitted` is the last commit that was sent to the disk
+    /// or the cluster; it is only used to check `reached`.
     pub(super) fn release(
         &mut self,
         reached: ReleaseBarrier,
@@ -66,7 +76,7 @@ impl Completions {
         })
     }
 
-    /// Takes the tasks whose commits will not be confirmed. The caller must fail them.
+    /// Removes all waiting tasks after a storage failure or a loss of leadership. The caller must fail them.
     pub(super) fn abandon(&mut self) -> Vec<AnyTask> {
         self.waiting.drain(..).map(|(_, task)| task).collect()
     }

@@ -1,4 +1,7 @@
-//! The core owns the state, the journal and the features, and lends them out for one step at a time.
+//! The core owns the broker's state, its journal and its features, and lends them to one step at a time.
+//!
+//! It reads no clock and starts no thread, and writes only through the `Journal` trait. Tests can therefore drive it
+//! with a fake journal, while the storage thread drives it with the engine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,35 +32,37 @@ use crate::types::{Epoch, LogTime, Offset, PartitionId};
 
 /// The deterministic part of the broker.
 pub struct Core<J> {
-    /// The state.
+    /// The queues, partitions and cursors, including staged changes that are not durable yet.
     pub state: State,
-    /// The engine.
+    /// Receives the staged changes. In the daemon, this is the engine.
     pub journal: J,
-    /// Limits.
+    /// The limits that apply to requests.
     pub settings: CoreSettings,
-    /// Log time of this step; the storage thread sets it before each command and tick.
+    /// The log time of the current step. The storage thread sets it at the start of each step.
     pub now: LogTime,
-    /// Responses to the long polls of `execute`.
+    /// Replies to the long polls that `execute` has parked.
     pub answers: Vec<(Caller, Reply)>,
-    /// Commands that are ready to continue.
+    /// Parked commands that were woken and must be passed to `execute` again.
     pub resumed: VecDeque<(Caller, Work)>,
-    /// Entries of runs that were loaded for a blocked command, by partition and run base. Of a packed run it is one entry,
-    /// by its own offset. `Err`: unreadable.
+    /// Messages that were read from disk for suspended tasks, or the read error. An uncompressed run is stored whole,
+    /// under its partition and first offset. From a compressed run, only the requested message is stored, under its own
+    /// offset.
     pub loaded: HashMap<(PartitionId, Offset), Result<bytes::Bytes, String>>,
-    /// Results of lookups for blocked commands.
+    /// The results of index lookups for suspended tasks.
     pub finds: HashMap<Lookup, Found>,
-    /// Lookups that long polls need, at most one per partition and consumer group.
+    /// The index lookups that long polls need, at most one per partition and consumer group.
     pub wanted: Vec<Lookup>,
     pub(in crate::broker) shared: Shared,
     pub(in crate::broker) features: Features,
-    /// Timed work is waiting for the next commit.
+    /// Whether `sweep` has stopped because the open commit is full.
     sweep_stalled: bool,
-    /// Whether a storage thread takes the signals. Otherwise they go to `answers` and `resumed`.
+    /// Whether a storage thread handles the signals of features. Otherwise they become entries of `answers` and
+    /// `resumed`.
     pub(super) has_scheduler: bool,
 }
 
 impl<J: Journal> Core<J> {
-    /// A core over a recovered state.
+    /// Creates the core for a recovered state, and starts rebuilding the ready lists.
     #[must_use]
     pub fn new(
         mut state: State,
@@ -108,7 +113,7 @@ impl<J: Journal> Core<J> {
         });
     }
 
-    /// Notices a step of the wall clock before any command of this step runs.
+    /// Checks whether the wall clock has jumped. Call it before the first task of a step.
     pub(super) fn observe_clocks(&mut self) {
         self.features.clock_watch.has_observed = true;
         if !self.shared.stamps.is_calm(&self.state, self.now) {
@@ -156,12 +161,12 @@ impl<J: Journal> Core<J> {
         self.sweep_stalled
     }
 
-    /// Counts events in these meters from now on.
+    /// Sets the meters in which the core counts events.
     pub fn count_in(&mut self, meters: &Arc<Meters>) {
         self.shared.meters = Metering::new(Arc::clone(meters));
     }
 
-    /// Stores the result of a lookup for the commands that wait for it.
+    /// Stores the result of an index lookup for the tasks and long polls that wait for it.
     pub fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
         let partition = lookup.partition();
         match (lookup, found) {
@@ -178,7 +183,7 @@ impl<J: Journal> Core<J> {
                 self.finds.insert(lookup, Found::Created(offset));
                 self.rows_arrived(partition);
             }
-            (lookup, found) => unreachable!("{found:?} is no answer to {lookup:?}"),
+            (lookup, found) => unreachable!("{found:?} is not a result of {lookup:?}"),
         }
     }
 

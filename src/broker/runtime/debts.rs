@@ -1,4 +1,7 @@
 //! Measures how far background work is behind, on a leader and on a follower (`docs/adr/0095`).
+//!
+//! A *debt* is the backlog of one kind of background work, such as index files that are not written yet. Its *pressure*
+//! is 0 up to an allowed amount and 100 at its limit. `pacing` delays pushes according to the highest pressure.
 
 use crate::broker::state::State;
 use crate::engine::commit::Engine;
@@ -10,9 +13,10 @@ use crate::types::LogTime;
 const INTERVAL_US: u64 = 10_000;
 /// Minimum time between two log lines.
 const LOG_SECONDS: u64 = 60;
-/// Index files that may be queued without slowing producers.
+/// The number of index files that may wait to be written before producers are slowed.
 const INDEX_FILES: u64 = 4;
-/// A debt must stay at its limit for this long before it is logged, because a start or one slow fsync can reach it.
+/// A debt must stay at its limit for this long before it is logged, because a restart or one slow fsync can take it
+/// there briefly.
 const QUIET_SECONDS: u64 = 5;
 
 #[derive(Debug, Default)]
@@ -42,7 +46,8 @@ impl Debts {
             (engine.active_segment(), engine.indexing.writing(), engine.checkpoint_debt());
         let mut tables =
             state.table_debt(active, engine.is_checkpointing(), indexing > 0 || checkpoints.is_being_paid);
-        // An older segment without an index file is not queued: the write has failed, so its partitions cannot be stored.
+        // If an older segment has no index file and none is queued for it, writing that file has failed. The segment's
+        // partitions cannot be written to tables then, so slowing producers would not help.
         let lacks_index =
             state.index.first_unindexed().is_some_and(|first| first.0 + indexing + 1 < active.0);
         tables.is_being_paid &= !lacks_index;
@@ -64,7 +69,7 @@ impl Debts {
             }
         }
         self.at_limit_since = (highest >= 100).then_some(since);
-        // A full disk rejects pushes, and that need not wait.
+        // Pushes are rejected while the disk is full, and there is no reason to delay a rejection.
         if engine.is_full() { 0 } else { highest }
     }
 }

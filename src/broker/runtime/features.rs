@@ -23,7 +23,7 @@ use crate::types::LogTime;
 
 macro_rules! features {
     ($($name:ident: $feature:ty,)*) => {
-        /// Every feature. Only the runtime sees them all.
+        /// One instance of every feature. Tasks borrow only the features that they name in `Task::Uses`.
         pub(in crate::broker) struct Features {
             $(pub(in crate::broker) $name: $feature,)*
         }

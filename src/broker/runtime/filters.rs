@@ -1,4 +1,5 @@
-//! Tells the maintenance thread which id filters this node needs and can afford, and reports when they are not enough.
+//! Tells the maintenance thread which Bloom filters of transaction ids this node needs and how much memory they may
+//! use. Raises a problem if deduplication is slow because filters are missing.
 
 use std::sync::Arc;
 
@@ -11,19 +12,20 @@ use crate::memory::{Budget, Shares, mib};
 use crate::problems::Code;
 use crate::types::LogTime;
 
-/// The budget of a broker without a memory limit.
+/// The filters' budget in bytes if the broker has no memory limit.
 const UNLIMITED: u64 = 1 << 50;
 
-/// The length of a period in which the lowest budget is noted.
+/// The length of the periods over which `FilterBudget` takes its minimum.
 const PERIOD_SECONDS: u64 = 15;
 
-/// The budget of the filters. It is the lowest of the last two periods, because the rows of the active segment come and go.
+/// The memory available for filters. It is the minimum over the current and the previous period, because the memory for
+/// the active segment's index rows rises and falls with every segment.
 #[derive(Debug, Default)]
 pub(super) struct FilterBudget {
     lowest: Option<u64>,
     lowest_before: Option<u64>,
     period_end: LogTime,
-    /// What the maintenance thread was last told.
+    /// The budget that was last sent to the maintenance thread.
     sent_bytes: u64,
     due: LogTime,
 }
@@ -36,7 +38,8 @@ impl FilterBudget {
         }
     }
 
-    /// Publishes the needs about once a second, while the storage thread is awake.
+    /// Sends the required filters and their budget to the maintenance thread, at most once a second unless the budget
+    /// has dropped.
     #[inline]
     pub(super) fn tend(
         &mut self,
@@ -68,7 +71,7 @@ impl FilterBudget {
                     mib(bytes),
                     mib(self.sent_bytes)
                 );
-                // The window may still be filling.
+                // Recommend a quarter more than is needed now, because the deduplication window may still be filling.
                 let limit = mib(shares.limit_for_filters(bytes + bytes / 4, self.sent_bytes));
                 let origin = shares.limit.origin();
                 let remedy =
@@ -93,7 +96,7 @@ impl FilterBudget {
 }
 
 fn needs(state: &mut State, now: LogTime, bytes: u64) -> Needs {
-    // The queues without a name are the cold ledger, which is searched for as long as it keeps evidence.
+    // Queues without a name hold the cold ledger. Its ids are searched for its whole retention period.
     let (window, ledger) =
         state.queues.values().fold((0, 0), |(window, ledger), queue| match queue.name.is_empty() {
             true => (window, queue.options.retention_seconds.max(ledger)),
@@ -105,7 +108,7 @@ fn needs(state: &mut State, now: LogTime, bytes: u64) -> Needs {
     Needs { window, ledger, reach: state.index.demand.measure(now), bytes }
 }
 
-/// Opens the id maps before the first request. Their filters follow in the background.
+/// Opens the id maps before the first request. Their filters are built later, in the background.
 pub(super) fn open(
     budget: &Budget,
     state: &mut State,

@@ -1,6 +1,7 @@
-//! Delays a commit so that a contracted claim and its admission share it (`docs/adr/0032`).
+//! Delays a commit briefly, so that a pop under a contract needs one fsync instead of two (`docs/adr/0032`).
 //!
-//! Any new command ends the delay. For a single worker, that command is the admission.
+//! Such a pop consists of two tasks: one claims messages, and one admits them to the ledger. The open commit is held
+//! after the first, and any new task ends the delay. With a single worker, that task is the admission.
 
 use std::time::Duration;
 
@@ -9,18 +10,19 @@ use crate::types::{LogTime, Seq};
 /// Maximum delay, in microseconds.
 const HOLD_US: u64 = 1000;
 
-/// The results that an ack-and-pop has waiting when it claims: steps and acks.
+/// The number of results of the same ack-and-pop request that can be waiting when it claims: those of its operation
+/// steps and its acks.
 const OWN_RESULTS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct CommitHold {
-    /// The last commit that was held. None is held twice.
+    /// The last commit that was held. No commit is held twice.
     commit: Seq,
     until: LogTime,
 }
 
 impl CommitHold {
-    /// Holds the open commit, unless another is in flight or more results wait than one request has.
+    /// Holds the open commit, unless another commit is in flight or results of other requests are waiting.
     pub(super) fn begin(&mut self, open: Seq, durable: Seq, waiting: usize, now: LogTime) {
         if open == durable.next() && open != self.commit && waiting <= OWN_RESULTS {
             *self = CommitHold { commit: open, until: now.plus_us(HOLD_US) };
@@ -31,7 +33,7 @@ impl CommitHold {
         self.until = LogTime(0);
     }
 
-    /// How much longer the commit is held, if it is.
+    /// The remaining delay, or `None` if the commit is not held.
     pub(super) fn remaining(&self, now: LogTime) -> Option<Duration> {
         (now < self.until).then(|| Duration::from_micros(self.until.0 - now.0))
     }

@@ -1,7 +1,8 @@
 //! The storage thread of a cluster member, as a follower and as the leader.
 //!
-//! A follower has a state and an engine but no core: it decides nothing. It becomes the leader without recovery. A
-//! leader's state includes groups that may never commit, so the way back leads through recovery.
+//! A follower has a state and an engine but no `Core`. It runs no tasks, and only applies the group commits that the
+//! cluster has committed. It can therefore become the leader without recovery. A leader's state includes changes that
+//! the cluster may never commit, so a former leader discards its state and recovers from disk.
 
 use std::collections::VecDeque;
 use std::io;
@@ -33,25 +34,28 @@ use crate::io::{Fs, Ring, Waker};
 use crate::types::PartitionId;
 use crate::types::{DeadLetterId, Epoch, LogTime, Seq};
 
-/// While a member may run release 0.2.0, which resumes from the last commit, the leader commits the log time this often
-/// during leases and delays. In microseconds.
+/// The interval at which the leader commits its log time while leases or delays are running, in microseconds. It
+/// applies only while a member may run release 0.2.0, which as a new leader resumes from the time of the last commit.
 const TIME_BUSY_US: u64 = 1_000_000;
 
-/// The same at all other times. It bounds the log time that is lost if all members crash together.
+/// The interval at which the leader otherwise commits its log time. It bounds the log time that is lost if all members
+/// crash together.
 const TIME_IDLE_US: u64 = 60_000_000;
 
-/// Maximum wait of a step while an engine is closed or abandoned.
+/// Maximum time that a step waits for I/O while the engine is closing.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
 
-/// Why a follower cannot apply a committed group.
+/// Why a follower cannot apply a group commit.
 pub(crate) enum NotApplied {
-    /// This build cannot decode the group. A copy from another member would contain the same record.
+    /// This build cannot decode the commit. Fetching a snapshot would not help, because it would contain the same
+    /// record.
     Unknown(Seq, DecodeError),
-    /// The group contradicts the local data.
+    /// The commit contradicts the local data.
     Contradiction(Impossible),
 }
 
-/// The existing partitions that a group needs in memory. Applying it reports what cannot be decoded.
+/// The existing partitions that must be in memory to apply a commit. Decoding errors are ignored here, and reported
+/// when the commit is applied.
 fn partitions_of(commit: &Commit) -> impl Iterator<Item = PartitionId> {
     let runs =
         Runs::new(&commit.messages).map_while(Result::ok).filter(|run| run.header.form != RunForm::Bare);
@@ -59,7 +63,7 @@ fn partitions_of(commit: &Commit) -> impl Iterator<Item = PartitionId> {
     records.flat_map(|record| State::partitions_of(&record)).chain(runs.map(|run| run.header.partition))
 }
 
-/// The dead letters that a group needs in memory.
+/// The dead letters that a commit removes. They must be in memory to apply it.
 fn removed_letters(commit: &Commit) -> impl Iterator<Item = DeadLetterId> {
     Deltas::new(&commit.deltas).records().map_while(Result::ok).filter_map(|record| match record {
         Record::Delta(Delta::DeadLetterRemoved(id)) => Some(id),
@@ -67,19 +71,19 @@ fn removed_letters(commit: &Commit) -> impl Iterator<Item = DeadLetterId> {
     })
 }
 
-/// A member that applies committed groups.
+/// A member that applies the group commits of the leader.
 pub(crate) struct Follower<R: Ring> {
     opened: OpenedStorage<R>,
     status: Arc<Status>,
     waker: Waker,
-    /// Bounded by the sender's window.
+    /// Commits that wait to be applied. The sender's flow control limits their number.
     inbox: VecDeque<(Commit, Epoch)>,
-    /// The first step does not wait: recovery leaves work that no event announces.
+    /// Whether a step has run. The first step must not wait, because recovery leaves work that causes no wake-up.
     has_started: bool,
     accountant: Accountant,
     pager: Pager,
     debts: Debts,
-    /// The partitions that were loaded for the next group.
+    /// The partitions that were loaded for the next commit.
     pins: PinnedPartitions,
 }
 
@@ -120,7 +124,7 @@ impl<R: Ring> Follower<R> {
         &self.waker
     }
 
-    /// The cluster has committed this format version.
+    /// Allows writing in a format version that the cluster has committed.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.opened.state.set_format_version(version);
         self.opened.engine.write_behind.allow_format(version);
@@ -131,12 +135,12 @@ impl<R: Ring> Follower<R> {
         (&self.opened.state, &mut self.opened.engine)
     }
 
-    /// Queues the next committed group.
+    /// Queues the next commit that the cluster has committed.
     pub(crate) fn push(&mut self, commit: Commit, epoch: Epoch) {
         self.inbox.push_back((commit, epoch));
     }
 
-    /// Waits for a completion or the waker.
+    /// Waits for an I/O completion, a wake-up or the next deadline.
     pub(crate) fn wait(&mut self) {
         let engine = &mut self.opened.engine;
         let measures = self
@@ -150,7 +154,7 @@ impl<R: Ring> Follower<R> {
         engine.poll(if self.has_started && !self.pager.has_more { timeout } else { Some(Duration::ZERO) });
     }
 
-    /// Applies as many groups as the pipeline takes.
+    /// Applies queued commits until the engine's pipeline is full or a partition must be loaded first.
     pub(crate) fn work(&mut self) -> Result<(), NotApplied> {
         let OpenedStorage { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
@@ -185,7 +189,7 @@ impl<R: Ring> Follower<R> {
         }
         engine.submit();
         engine.hurry_removal();
-        // A follower cannot slow producers, so it takes more slices of background work instead.
+        // A follower cannot slow producers. When background work is behind, it does more of that work per step instead.
         for _ in 0..=self.debts.pressure(state, engine, NO_DEBT, now).div_ceil(4) {
             self.pager.end_step(state, engine, now, |_, _| true);
         }
@@ -209,17 +213,18 @@ impl<R: Ring> Follower<R> {
         self.opened.engine.poison().map(|poison| poison.0.clone())
     }
 
-    /// The last seq in the state.
+    /// The seq of the last commit that was applied to the state.
     pub(crate) fn seq(&self) -> Seq {
         self.opened.engine.staged()
     }
 
-    /// Whether everything queued is applied and the active segment is the one in `mark`.
+    /// Moves on to the segment that `mark` names, once all queued commits are applied. Returns whether that segment is
+    /// active.
     pub(crate) fn reach(&mut self, mark: Mark) -> bool {
         self.inbox.is_empty() && self.opened.engine.roll_to(mark.segment)
     }
 
-    /// Becomes the leader after `reach`. Log time resumes from `now`.
+    /// Turns the follower into the leader. `reach` must have returned `true`. Log time resumes from `now`.
     pub(crate) fn lead(
         self,
         mark: Mark,
@@ -239,9 +244,9 @@ impl<R: Ring> Follower<R> {
         Ok((Leader { storage }, handle, answers_receiver))
     }
 
-    /// Stops applying. The engine finishes its writes, and marks a clean shutdown if `is_clean`.
+    /// Stops applying commits. The engine finishes its writes, and records a clean shutdown if `is_clean`.
     pub(crate) fn close(self, is_clean: bool) -> Closing<R> {
-        // This ends the scrub.
+        // The scrub thread stops when it sees this phase.
         self.status.enter(Phase::Stopping);
         Closing { engine: self.opened.engine, is_clean }
     }
@@ -253,7 +258,8 @@ pub(crate) struct Leader<R: Ring> {
 }
 
 impl<R: Ring> Leader<R> {
-    /// Waits for a completion, a request or the waker; briefly if the caller `has_deadline`.
+    /// Waits for an I/O completion, a request or a wake-up. The wait is limited to 100 ms if the engine is busy or the
+    /// caller has a deadline of its own.
     pub(crate) fn wait(&mut self, has_deadline: bool) {
         let core = &self.storage.core;
         let time = match core.journal.is_idle() && !has_deadline {
@@ -281,52 +287,56 @@ impl<R: Ring> Leader<R> {
         core.journal.mark().log_time.plus_us(interval)
     }
 
-    /// The cluster has committed this term's groups up to `seq`.
+    /// Records that the cluster has committed this term's commits up to `seq`.
     pub(crate) fn set_committed(&mut self, seq: Seq) {
         self.storage.core.journal.set_committed(seq);
     }
 
-    /// The cluster has committed this format version.
+    /// Allows writing in a format version that the cluster has committed.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.storage.core.state.set_format_version(version);
         self.storage.core.journal.write_behind.allow_format(version);
         self.storage.status.set_format_version(version);
     }
 
-    /// The number of a confirmation of the leadership that responses now wait for. Each is returned once.
+    /// Returns the number of a leadership confirmation to request, if results are waiting for one. Each number is
+    /// returned once.
     pub(crate) fn request_confirmation(&mut self) -> Option<u64> {
         self.storage.confirmations.request(self.storage.completions.last()?, &self.storage.core.journal)
     }
 
-    /// A majority has confirmed the leadership since the request with this number.
+    /// Records that a majority has confirmed the leadership in response to the request with this number.
     pub(crate) fn confirm(&mut self, number: u64) {
         self.storage.confirmations.confirm(number);
     }
 
-    /// One turn of the broker. Returns the groups to propose, and how it ended if it has.
+    /// Runs one step of the storage thread. Returns the commits to propose to the cluster, and `Some` if the broker has
+    /// ended.
     pub(crate) fn work(&mut self) -> (Vec<Commit>, Option<Ended>) {
         if self.storage.status.phase().serves() && self.time_due() <= self.storage.core.journal.log_time() {
             self.storage.core.journal.barrier();
         }
         let has_scans = self.storage.core.features.dispatcher.has_scans();
         let ended = self.storage.work();
-        // A partition whose lease expired can leave memory before the scan has evaluated it.
+        // A partition with an expired lease can be evicted before a ready-list scan has evaluated it, so assume during
+        // a scan that a deadline has passed.
         if has_scans {
             self.storage.core.state.age.note_passed(self.storage.core.now);
         }
         (self.storage.core.journal.take_proposals(), ended)
     }
 
-    /// Finishes the requests in progress and then ends cleanly.
+    /// Begins a clean shutdown, in which the requests in progress still finish.
     pub(crate) fn finish(&mut self) {
-        // The other members may stop too, and forget the log time.
+        // Commit the current log time. It would be lost if the other members stopped too.
         if self.storage.status.phase().serves() && self.has_deadlines() {
             self.storage.core.journal.barrier();
         }
         self.storage.status.enter(Phase::Stopping);
     }
 
-    /// Fails every waiting request and discards the state. Groups that are not known to be committed are never written.
+    /// Ends the leadership: fails every waiting request and discards the state. Commits that the cluster is not known
+    /// to have committed are never written.
     pub(crate) fn depose(mut self) -> Closing<R> {
         self.storage.fail_all("this node is no longer the leader");
         Closing { engine: self.storage.core.journal, is_clean: false }
@@ -340,7 +350,7 @@ pub(crate) struct Closing<R: Ring> {
 }
 
 impl<R: Ring> Closing<R> {
-    /// One step. Returns whether the engine can be dropped, or the cause of a storage failure.
+    /// Advances the closing. Returns whether the engine can now be dropped, or the cause of a storage failure.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
         let is_done = if self.is_clean {
             let is_closed = self.engine.close();

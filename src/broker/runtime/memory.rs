@@ -1,4 +1,5 @@
-//! Publishes the memory of storage to the budget, and sizes the caches by what is left. A follower does this too.
+//! Measures the memory of the state and the engine, reports it to the memory budget, and sizes the caches to fit into
+//! the rest. Followers do this too.
 
 use std::sync::Arc;
 
@@ -17,22 +18,24 @@ use crate::types::{LogTime, Seq};
 /// Time between two measurements, in microseconds.
 const INTERVAL_US: u64 = 50_000;
 
-/// The same while producers may still add `AMPLE_BYTES`. Large admissions cause an earlier measurement.
+/// Time between two measurements while at least `AMPLE_BYTES` are available to producers. Large requests cause an
+/// earlier measurement.
 const AMPLE_INTERVAL_US: u64 = 250_000;
 const AMPLE_BYTES: u64 = 2 << 30;
 
-/// The daemon counts as rejecting for this long after a rejection, in microseconds.
+/// After a rejection for lack of memory, the daemon reports that it is rejecting requests for this long, in
+/// microseconds.
 const REJECTING_US: u64 = 10_000_000;
 
-/// Measures at intervals while anything happens.
+/// Measures memory at intervals while the storage thread is active, and stops when it is idle.
 #[derive(Debug, Default)]
 pub(super) struct Accountant {
     budget: Arc<Budget>,
     meter: Meter,
     due: LogTime,
-    /// The seq of the last measurement.
+    /// The seq of the newest commit at the last measurement.
     seq: Seq,
-    /// A step has run since the last measurement, or that one was incomplete.
+    /// Whether another measurement is needed, because a step has run since the last one or that one was incomplete.
     is_behind: bool,
     /// The capacity of the partition table at the last measurement.
     capacity: usize,
@@ -45,24 +48,25 @@ impl Accountant {
         Accountant { budget, ..Accountant::default() }
     }
 
-    /// When an idle thread has to wake up.
+    /// When an idle storage thread must wake up for the next measurement.
     pub(super) fn due(&self) -> Option<LogTime> {
         self.is_behind.then_some(self.due).or(self.rejecting_until)
     }
 
-    /// Whether this step measures. If it does not, a later one will.
+    /// Whether this step should measure. If it is too early, a later measurement is scheduled.
     fn is_due(&mut self, now: LogTime) -> bool {
         self.is_behind = self.is_behind || self.budget.limit().is_some();
         self.is_behind && self.due <= now
     }
 
-    /// The step that measured may have gone on to change or reject something.
+    /// Schedules another measurement if the step has changed the state or rejected a request after it measured.
     pub(super) fn note_step(&mut self, seq: Seq, has_rejections: bool) {
         self.is_behind =
             self.is_behind || ((seq != self.seq || has_rejections) && self.budget.limit().is_some());
     }
 
-    /// One step of a follower, which has no ready lists. It reserves their memory, because it may have to lead.
+    /// Does the accounting for one step of a follower. A follower has no ready lists, but reserves their memory,
+    /// because it may become the leader.
     pub(super) fn follow(&mut self, state: &mut State, engine: &mut Engine<impl Ring>) {
         let now = engine.log_time();
         self.filters.tend(now, &self.budget, state, engine);
@@ -90,7 +94,8 @@ impl Accountant {
         let footprint = self.meter.measure(state, has_changed);
         self.due = engine.log_time().plus_us(INTERVAL_US);
         self.is_behind = has_changed || !self.meter.is_current();
-        // The allocator would keep the old copy of the table for a while.
+        // The partition table has grown. Release its old allocation now, because the allocator would keep it for a
+        // while.
         if std::mem::replace(&mut self.capacity, state.partitions.capacity())
             < state.partitions.capacity() * 2 / 3
             && self.budget.shares().is_some_and(|shares| shares.fullness() > 0.25)
@@ -100,7 +105,8 @@ impl Accountant {
         footprint
     }
 
-    /// Returns the new shares, and the capacity for the cache of decompressed runs.
+    /// Reports a measurement to the budget, and resizes the caches. Returns the budget's new shares and the capacity
+    /// for the cache of decompressed runs, or `None` without a memory limit.
     fn publish(
         &mut self,
         footprint: &Footprint,
@@ -115,7 +121,7 @@ impl Accountant {
         self.budget.set_storage(&sizes, footprint.reserve);
         let shares = self.budget.shares()?;
         state.store.limits.follow(&shares, footprint.partition_bytes, state.resident_count());
-        // A census of many blocks needs one measurement for each.
+        // Each measurement counts only one block of partitions, so a large state keeps the short interval.
         if shares.headroom(Priority::Produce) >= AMPLE_BYTES && state.resident_count() < 100_000 {
             self.due = engine.log_time().plus_us(AMPLE_INTERVAL_US);
         }
@@ -147,7 +153,7 @@ impl Accountant {
 }
 
 impl<R: Ring> Storage<R> {
-    /// Measures the memory if that is due, and updates what may be admitted.
+    /// Measures the memory if that is due, and updates the limits for admitting requests.
     pub(super) fn account(&mut self) {
         let (core, accountant) = (&mut self.core, &mut self.accountant);
         accountant.filters.tend(core.now, &accountant.budget, &mut core.state, &mut core.journal);
@@ -160,7 +166,7 @@ impl<R: Ring> Storage<R> {
         footprint.sizes.add(Part::Cursors, listed * READY_BYTES);
         footprint.sizes.add(Part::Caches, core.shared.inflated.bytes());
         footprint.sizes.add(Part::Commits, self.load_bytes + self.space.memory_bytes());
-        // A pair that has a full cursor already needs no second one.
+        // Reserve a full-size cursor only for the pairs of group and partition that do not have one yet.
         let missing = footprint.pairs_max.saturating_sub(core.state.cursors.full_len() as u64);
         footprint.reserve.cursors += listed.min(missing) * Cursors::FULL_BYTES;
         footprint.reserve.scans =
@@ -174,8 +180,8 @@ impl<R: Ring> Storage<R> {
         admission.update(shares, footprint.groups_max);
         accountant.note_rejections(admission.take_rejections(), &shares, core.now);
         let active = core.state.index.segment(core.journal.active_segment());
-        // The rows of a segment with small messages must not displace the filters, and must leave space for those of the
-        // next segment while its index file is built.
+        // Seal the active segment early if its index rows grow too large, as they do with small messages. They must not
+        // displace the filters, and must leave memory for the next segment's rows while the index file is built.
         let is_short = admission.pressure
             || core.journal.indexing.id_maps().wanted_bytes.get() > admission.segment_rows_max();
         let rows_max = admission.segment_rows_max() * if is_short { 1 } else { 3 };

@@ -1,4 +1,5 @@
-//! Notices that the data directory is a copy, or is behind its archive, and reports that to the ledger (`docs/adr/0103`).
+//! Detects that the data directory is a copy, or is behind its archive, and reports that to the ledger
+//! (`docs/adr/0103`). In both cases, the log may lack operations that have already had their effects.
 
 use std::path::Path;
 
@@ -24,34 +25,35 @@ fn is_same_place(one: &Path, other: &Path) -> bool {
 /// A data directory that is a copy.
 #[derive(Clone, Copy)]
 pub(crate) struct DirectoryCopy {
-    /// What the ledger has to assume.
+    /// The loss of commits that the ledger must assume.
     pub(crate) loss: Loss,
-    /// Its source is known to have run after it was made.
+    /// Whether the original is known to have run after the copy was made.
     pub(crate) is_outdated: bool,
 }
 
-/// Call it before recovery, which changes the superblock.
+/// Returns `Some` if the directory is a copy. Call it before recovery, which changes the superblock.
 pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
     let own = superblock_of(directory)?;
     let was_running = own.clean_seq == Seq(0);
     let source = match origin::read(directory) {
-        // Replacing the source is the usual way to go back, and leaves nothing to compare with.
+        // The copy has replaced its original, as in a typical restore, so there is no original to compare it with.
         Origin::CopyOf(source) if is_same_place(directory, &source) => {
             return Some(DirectoryCopy { loss: Loss::certain(LossCause::Copy), is_outdated: was_running });
         }
         Origin::CopyOf(source) => superblock_of(&source),
-        // The backups of older releases have no such file. Their superblock was written once, with a checkpoint.
+        // Backups made by older releases have no `ORIGIN` file. They are recognized by a superblock that was written
+        // only once and already names a checkpoint.
         Origin::Unknown if own.generation == 1 && own.checkpoint > Seq(0) => None,
         Origin::Unknown | Origin::Original => return None,
     };
-    // A backup already has the epoch of its source's next start.
+    // A backup (generation 1) already has the epoch that its source uses at its next start.
     let next_epoch = own.epoch.0 + u64::from(own.generation > 1);
     let has_continued = source.is_some_and(|source| source.log == own.log && source.epoch.0 >= next_epoch);
     let is_outdated = was_running || has_continued;
     Some(DirectoryCopy { loss: Loss { cause: LossCause::Copy, is_certain: is_outdated }, is_outdated })
 }
 
-/// Reports the result of `inspect`. Once that is durable, the directory counts as an original.
+/// Reports the result of `inspect` to the broker. Once the report is durable, the directory is marked as an original.
 pub(crate) async fn settle(
     handle: &Handle,
     directory: &Path,
@@ -59,7 +61,7 @@ pub(crate) async fn settle(
 ) -> Result<(), RequestError> {
     if let Some(DirectoryCopy { loss, is_outdated }) = copy {
         let change = if is_outdated { outdated(handle) } else { ChangeShard::Copied };
-        // Both are queued before anything is awaited.
+        // Queue both tasks before waiting for either.
         let (reported, changed) = tokio::join!(handle.run(ReportLoss::new(loss)), handle.run(change));
         reported.and(changed)?;
     }
@@ -81,14 +83,14 @@ pub(crate) fn adopt(directory: &Path) {
     }
 }
 
-/// If `source` is a copy, lets a directory that was made from it count as a copy of the same original.
+/// If `source` is a copy, marks `target`, which was made from it, as a copy of the same original.
 ///
 /// # Errors
 /// The file that records this cannot be written.
 pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
     let Some(DirectoryCopy { loss, .. }) = inspect(source) else { return Ok(()) };
     let original = match origin::read(source) {
-        // A copy at the path of its own original is a certain loss.
+        // Naming the target as its own original makes `inspect` report a certain loss.
         _ if loss.is_certain => target.to_owned(),
         Origin::CopyOf(original) if original.exists() => original,
         _ => source.to_owned(),
@@ -96,12 +98,12 @@ pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
     origin::write(target, Some(&original))
 }
 
-/// The first comparison of the log with its archive.
+/// The result of the first comparison of the log with its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ArchiveComparison {
     #[default]
     Pending,
-    /// The archive could not be read so far.
+    /// All attempts to read the archive have failed so far.
     Failed,
     NoLoss,
     /// The archive has commits that the log lacks.
@@ -112,7 +114,8 @@ pub(crate) fn is_archive_compared(status: &Status) -> bool {
     !matches!(*status.archive_comparison.borrow(), ArchiveComparison::Pending | ArchiveComparison::Failed)
 }
 
-/// Waits until the archive has been compared, and reports a loss. With `is_final`, it also waits for a store that is down.
+/// Waits until the log has been compared with the archive, and reports any loss to the ledger. Without `is_final`, it
+/// also returns if the archive is unreachable; with it, it returns only after a loss.
 pub(crate) async fn follow_archive(handle: &Handle, is_final: bool) {
     let mut changes = handle.status().archive_comparison.subscribe();
     let is_over = |now: &ArchiveComparison| match now {

@@ -1,7 +1,7 @@
-//! Delays pushes before they start while background work is behind (`docs/adr/0095`).
+//! Delays the start of pushes while background work is behind (`docs/adr/0095`).
 //!
-//! Each push postpones the next one by its cost times the square of the pressure, which limits the rate of all producers
-//! together. Single pushes have a line of their own, as in the task queue, and each line keeps its order.
+//! Each push postpones the next one by its cost times the square of the pressure (see `debts`), which limits the total
+//! rate of all producers. Delayed pushes wait in two FIFO lines: as in the task queue, single pushes have their own.
 
 use std::collections::VecDeque;
 
@@ -9,9 +9,10 @@ use crate::types::LogTime;
 
 /// The pause for each unit of `Task::push_cost` when a debt is at its limit, in microseconds.
 const UNIT_US: u64 = 64;
-/// Maximum delay of a push, in microseconds. It is below any request timeout, and it bounds the lines.
+/// Maximum delay of a push, in microseconds. It is below any request timeout, and limits how long the lines can grow.
 const DELAY_US_MAX: u64 = 400_000;
-/// A line may make up this much unused time, because pauses can be shorter than a step.
+/// The next pause may begin up to this far in the past. Otherwise pauses that are shorter than a step would each last a
+/// whole step.
 const CREDIT_US: u64 = 1000;
 
 struct PushLine<T> {
@@ -27,7 +28,7 @@ impl<T> PushLine<T> {
 }
 
 pub(super) struct Pacer<T> {
-    /// Single pushes, then the others.
+    /// The line of single pushes, and the line of all other pushes.
     lines: [PushLine<T>; 2],
     pressure: u64,
 }

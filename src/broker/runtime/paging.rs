@@ -1,7 +1,8 @@
-//! Runs the loads, writes and evictions of partitions (`docs/adr/0069`), on a leader and on a follower.
+//! Moves partitions between memory and the tables on disk (`docs/adr/0069`), on a leader and on a follower.
 //!
-//! The pager knows a waiting task only by its key among the pending reads. It pins what the task wants when the read
-//! begins, and hands the pins back with the result. They last until the task ends, so every load is progress.
+//! A task that needs partitions from disk waits in `PendingReads`, and the pager knows only its key there. When the
+//! read begins, the pager *pins* these partitions, which prevents their eviction. The task keeps its pins until it
+//! finishes or parks, so it never has to load the same partition twice.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,12 +21,13 @@ use crate::format::delta::Delta;
 use crate::io::Ring;
 use crate::types::{FileNumber, LogTime};
 
-/// A batch takes no further task once it has this many partitions.
+/// No further task joins a batch of loads that has this many partitions.
 const BATCH_MAX: usize = 2048;
-/// Time between two checks of the tables, in microseconds, unless their work has advanced.
+/// Time between two runs of table maintenance, in microseconds. A finished table job causes an earlier run.
 const TEND_US: u64 = 20_000;
-/// A segment that is sealed early keeps its unused space until it is compressed, half a minute later. Unless memory
-/// requires them, such seals leave at most this many bytes unused per microsecond, after a burst of `SEAL_BURST_SECONDS`.
+/// Limits the rate of early seals, because such a segment keeps its unused space until it is compressed, half a minute
+/// later. Unless memory requires a seal, they leave at most this many bytes unused per microsecond, after an initial
+/// burst of `SEAL_BURST_SECONDS`.
 const UNUSED_BYTES_PER_US: u64 = 2;
 const SEAL_BURST_SECONDS: u64 = 16;
 
@@ -38,18 +40,19 @@ struct LoadWaiter {
     wanted: Wanted,
 }
 
-/// One batch is read at a time, and the requests that arrive meanwhile form the next.
+/// Loads partitions in batches. One batch is read at a time, and the requests that arrive meanwhile form the next.
 pub(super) struct Pager {
     status: Arc<Status>,
     queued: VecDeque<LoadWaiter>,
     reading: Option<LoadBatch>,
     tended: Option<LogTime>,
     is_tending_due: bool,
-    /// The last segment that was sealed early, and the time by which the unused space so far is within the rate.
+    /// The last segment that was sealed early, and the time at which the rate limit will have covered all space left
+    /// unused so far.
     sealed: (FileNumber, LogTime),
-    /// When a seal that is being held back is allowed.
+    /// The time at which the rate limit allows a postponed seal.
     seal_due: Option<LogTime>,
-    /// The next step should not wait.
+    /// Whether work remains, so that the storage thread must not sleep until the next event.
     pub(super) has_more: bool,
 }
 
@@ -90,7 +93,8 @@ impl Pager {
         self.reading.as_ref().is_some_and(|batch| batch.fetched.has_ended())
     }
 
-    /// Takes in a batch that has been read. Returns its waiters, each with the cause if its load failed.
+    /// Adds a batch that has been read to the state. Returns the key and the pins of each waiting task, and an error if
+    /// its load failed.
     #[inline]
     pub(super) fn finish_batch(
         &mut self,
@@ -106,7 +110,8 @@ impl Pager {
         waiters.into_iter().map(|it| (it.key, it.pins, failures.of(&it.wanted).cloned())).collect()
     }
 
-    /// Ends a step of the storage thread: checkpoints, stores, evicts, and starts the next batch.
+    /// Does the paging work at the end of a step: advances the checkpoint, writes and evicts partitions, and starts the
+    /// next batch of loads.
     pub(super) fn end_step(
         &mut self,
         state: &mut State,
@@ -130,7 +135,7 @@ impl Pager {
         if !is_scanning {
             state.store.thaw();
         }
-        // A checkpoint that is due gets its turn between two tables.
+        // While a checkpoint is waiting, finish the current table but start no new one.
         let may_flush = !is_scanning && (state.store.is_flushing() || !engine.awaits_checkpoint());
         self.has_more = may_flush && state.flush_partitions(now);
         self.has_more |= !is_scanning
@@ -150,7 +155,8 @@ impl Pager {
         state.store.set_loading(is_wanted || self.reading.is_some(), is_congested);
     }
 
-    /// Seals the active segment early, because its partitions cannot be stored before that (`docs/adr/0092`).
+    /// Seals the active segment early if too many partitions have messages in it. They cannot be written to a table and
+    /// evicted until it is sealed (`docs/adr/0092`).
     fn seal_if_crowded(&mut self, state: &State, engine: &mut Engine<impl Ring>, now: LogTime) {
         let (active, (last, paid)) = (engine.active_segment(), self.sealed);
         if !state.is_crowded() || !state.can_page() || engine.is_full() || active == last {
@@ -189,13 +195,14 @@ impl Pager {
             });
             self.status.set_tables(report);
         }
-        // A checkpoint shortens the next start and frees released tables. It must not cost much more than they did.
+        // Request a checkpoint when enough table bytes have changed to justify its size. It shortens the next start,
+        // and allows obsolete tables to be deleted.
         let pays = store.unlisted_bytes > 0
             && (8 * store.unlisted_bytes >= engine.checkpoint_bytes() || engine.is_full());
         if pays && store.checkpoints_owed == 0 {
             // The next step stages the commit that the checkpoint needs.
             self.is_tending_due = true;
-            // Released tables go when neither kept checkpoint lists them.
+            // An obsolete table is deleted only when neither of the two retained checkpoints lists it.
             let frees_most = store.unlisted_bytes > 4 * store.live_bytes();
             store.checkpoints_owed = if frees_most || engine.is_full() { 2 } else { 1 };
         }
@@ -238,11 +245,12 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Stages what the tables need from a leader. Call it before the commit is submitted.
+    /// Seals a segment or stages a record if the tables need that. Only a leader or a single node does this, before it
+    /// submits the commit.
     pub(super) fn stage_for_tables(&mut self) {
         let (state, engine) = (&self.core.state, &mut self.core.journal);
         self.pager.seal_if_crowded(state, engine, self.core.now);
-        // Each checkpoint needs a commit of its own.
+        // A new checkpoint needs a commit after the previous checkpoint, so stage a record that changes nothing.
         if state.store.checkpoints_owed > 0
             && engine.is_checkpoint_current()
             && engine.fits(0, DELTA_BYTES) == Fit::Now

@@ -1,7 +1,8 @@
-//! The tasks that wait for a read, whatever its source.
+//! The tasks that wait for a read from a file, from the partition tables or from the archive.
 //!
-//! A read carries only the key of its task, and its completion takes the task out of this table. Keys are never reused,
-//! so a late completion finds nothing. A shutdown or a storage failure finds every waiting task here.
+//! A read carries only the key of its task, and its completion removes the task from `PendingReads`. Keys are never
+//! reused, so a late completion cannot resume the wrong task. Keeping all these tasks in one table also lets a shutdown
+//! or a storage failure find every one of them.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +13,16 @@ use crate::engine::tier::HeldChunks;
 use crate::index::Lookup;
 use crate::types::{FileNumber, Offset, PartitionId};
 
-/// Reads for blocked tasks that may be under way at once.
+/// Maximum number of concurrent file reads for suspended tasks.
 pub(super) const READS_MAX: usize = 64;
 
-/// Of those, so many may be under way when one is begun for a read-only task.
+/// A low-priority read, such as one for a read-only task, starts only while fewer file reads than this are in progress.
 pub(super) const MINOR_READS_MAX: usize = READS_MAX / 2;
 
-/// Bytes of runs that may be held for blocked tasks; one run is loaded whatever its size.
+/// Maximum total size of the messages held for suspended tasks. One run is always loaded, whatever its size.
 pub(super) const LOAD_BYTES_MAX: u64 = 64 << 20;
 
-/// Lookups that are asked for at once; who needs more asks again.
+/// Maximum number of index lookups in one batch. A task that needs more requests them in its next step.
 pub(super) const LOOKUPS_MAX: usize = 4096;
 
 /// A task that has started, and the data that was read for it. `Storage::release_resources` frees that data when the
@@ -65,11 +66,12 @@ impl ActiveTask {
 
 /// Where a task's data comes from.
 pub(super) enum ReadSource {
-    /// A segment, an index file or a file with reasons. Only these reads count against the scheduler's limits.
+    /// A segment, an index file, or a file with the reasons of dead letters. Only these reads count against
+    /// `READS_MAX`.
     File,
-    /// The pager's current or next batch.
+    /// The partition tables, through the pager's current or next batch.
     Tables,
-    /// The archive. These lookups are repeated after a fetch.
+    /// The archive. The listed index lookups are repeated after a fetch has finished.
     Archive(Vec<Lookup>),
 }
 

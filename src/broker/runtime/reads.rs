@@ -1,8 +1,13 @@
-//! Decides what a leader's response waits for, so that one without a change needs no write (`docs/adr/0082`).
+//! Decides what a result must wait for before it is released (`docs/adr/0082`).
 //!
-//! Invariants:
-//! - After the response was decided, a majority commits a group of this leader or confirms its leadership.
-//! - A deadline that the response may show as passed is not after the committed log time.
+//! On a single node, a result waits for the newest commit. A cluster's leader must also prove that it was still the
+//! leader when it produced the result. A new commit proves that. If nothing has changed, a *confirmation* avoids the
+//! write: a majority responds to a heartbeat.
+//!
+//! A leader keeps two invariants:
+//! - A result is released only after a majority has since accepted a commit of this leader or confirmed its leadership.
+//! - If a result may show that a deadline has passed, the log time of a commit is at or after that deadline. The next
+//!   leader therefore cannot revive an expired lease.
 
 use super::completions::ReleaseBarrier;
 use super::core::Core;
@@ -10,7 +15,8 @@ use crate::engine::commit::Engine;
 use crate::format::row::Space;
 use crate::io::Ring;
 
-/// Numbers the confirmations of one leadership. One is in progress at a time, and serves all earlier responses.
+/// Counts the confirmations that a leader has requested and received. One is in progress at a time, and it covers all
+/// results that were produced before it was requested.
 #[derive(Debug, Default)]
 pub(super) struct LeaderConfirmations {
     requested: u64,
@@ -18,12 +24,13 @@ pub(super) struct LeaderConfirmations {
 }
 
 impl LeaderConfirmations {
-    /// What a response that is decided now must wait for.
+    /// Returns the barrier for a result that is produced now. On a leader, this may force an empty commit.
     pub(super) fn barrier<R: Ring>(&self, core: &mut Core<Engine<R>>) -> ReleaseBarrier {
         if !core.journal.leads() {
             return ReleaseBarrier { commit: core.journal.staged(), confirmation: 0 };
         }
-        // Keys follow a clock that the next leader can only estimate, so their removal joins the commit.
+        // Keys expire by a clock that the next leader can only estimate, so the removal of an expired key must be part
+        // of the commit.
         let has_expired_key = core.view().next_row_deadline(Space::KeyValue) == Some(core.now);
         if has_expired_key {
             core.features.key_expiry.resume();
@@ -34,12 +41,13 @@ impl LeaderConfirmations {
         ReleaseBarrier { commit: core.journal.staged(), confirmation: self.requested + 1 }
     }
 
-    /// The highest barrier that has been passed.
+    /// The highest barrier that has been reached. Results up to it may be released.
     pub(super) fn reached(&self, engine: &Engine<impl Ring>) -> ReleaseBarrier {
         ReleaseBarrier { commit: engine.released(), confirmation: self.confirmed }
     }
 
-    /// The confirmation to ask for, if nothing that is in progress will pass the barrier `last`.
+    /// Returns the number of a new confirmation to request, if the barrier `last` is still ahead and no commit or
+    /// confirmation is in progress.
     pub(super) fn request(&mut self, last: ReleaseBarrier, engine: &Engine<impl Ring>) -> Option<u64> {
         let is_idle = self.confirmed == self.requested && engine.released() == engine.staged();
         (is_idle && last > self.reached(engine)).then(|| {
@@ -54,7 +62,7 @@ impl LeaderConfirmations {
     }
 }
 
-/// Whether a deadline may have passed since the last group.
+/// Whether a deadline may have passed since the log time of the last commit.
 fn needs_time<R: Ring>(core: &Core<Engine<R>>) -> bool {
     let has_unevaluated = core.time_passed() || core.features.dispatcher.has_scans();
     let passed = if has_unevaluated { core.now } else { core.state.age.last_passed() };

@@ -1,4 +1,4 @@
-//! Recovers a data directory as a start would, with every write kept in memory.
+//! Checks whether the daemon could start on a data directory, without changing the directory.
 
 use super::start::{BrokerOptions, BrokerSettings, StartError};
 use super::start_memory::{recover, too_little_memory};
@@ -11,7 +11,7 @@ use crate::format::FORMAT_VERSION;
 use crate::memory::Budget;
 use crate::types::LogId;
 
-/// For a directory that no daemon has open.
+/// Runs a full recovery and keeps its writes in memory. No daemon may be using the directory.
 pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Result<(), StartError> {
     let (fs, layout, budget) =
         (View::new(Horizon::default()), Layout::new(&settings.data), Budget::default());
@@ -20,8 +20,8 @@ pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Re
     recover(&fs, &layout, &settings.engine, LogId(1), &|_, _| (), &budget, cluster).map(drop)
 }
 
-/// Checks the format version and the memory limit beside a running daemon. Its files change meanwhile, so a failure to
-/// replay them proves nothing, and is returned as `Ok`.
+/// Checks the format version and the memory limit while a daemon is using the directory. Its files can change during
+/// the check, so a failure to replay them is inconclusive, and is returned as `Ok(Some(error))`.
 pub(crate) fn estimate(
     settings: &BrokerSettings,
     options: &BrokerOptions,

@@ -1,8 +1,8 @@
-//! The tasks and background lookups that wait for the archive, and the storage thread's side of offloading.
+//! Retries the tasks and lookups that wait for data from the archive, and describes segments to the offload thread.
 //!
-//! They take none of the slots of local reads, so an outage of the store cannot block other requests. The end
-//! of a fetch wakes the storage thread, which then retries all of them. It compares counts of finished fetches, so a
-//! fetch that ends between a miss and the start of the wait is not overlooked.
+//! Such work does not count against the limit of local reads, so an outage of the archive cannot block other requests.
+//! When any fetch finishes, it wakes the storage thread, which retries all waiting work. The thread compares counts of
+//! finished fetches, so it also notices a fetch that finished between a cache miss and the start of the wait.
 
 use crate::broker::evidence::archive::archive_partitions;
 use crate::broker::state::State;
@@ -18,7 +18,7 @@ use crate::types::{LogTime, PartitionId};
 /// Waiting work is tried again after each fetch, and at this interval.
 const RETRY_US: u64 = 100_000;
 
-/// When work that waits for a fetch is retried.
+/// Tracks when the work that waits for a fetch must be retried.
 #[derive(Default)]
 pub(super) struct AwaitingFetch {
     /// The partitions whose background lookups are to be repeated.
@@ -35,7 +35,7 @@ impl AwaitingFetch {
         is_waiting.then(|| if tier.fetcher.finished() == self.fetches { self.due } else { LogTime(0) })
     }
 
-    /// Notes that work found its data missing when this many fetches had finished.
+    /// Records a cache miss that occurred when `fetches` fetches had finished. Any later fetch makes a retry due.
     pub(super) fn missed_at(&mut self, fetches: u64) {
         self.fetches = self.fetches.min(fetches);
     }
@@ -49,7 +49,8 @@ impl AwaitingFetch {
     }
 }
 
-/// Why an answer has to wait for the archive: for its index rows, or for the messages that a pop has requested.
+/// Returns why the result of a lookup must wait for the archive: its index rows, or the messages that a pop has
+/// requested, are not local yet.
 pub(super) fn obstacle(tier: &Tier, (_, found): &Answer) -> Option<Unavailable> {
     match found {
         Ok(Found::Runs(runs)) => tier.awaited(runs.first()?).err(),
@@ -58,7 +59,7 @@ pub(super) fn obstacle(tier: &Tier, (_, found): &Answer) -> Option<Unavailable> 
     }
 }
 
-/// Describes the sealed segments to the offloader, if it has asked.
+/// Describes the sealed segments to the offload thread, if it has requested that.
 pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
     engine.reads.answer_offloader(|is_read| {
         let now = engine.log_time();
@@ -72,7 +73,8 @@ pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
         let segments: Vec<SurveyedSegment> = seen.collect();
         let windows = state.queues.values().filter(|queue| !queue.name.is_empty());
         let dedup_seconds = windows.map(|queue| queue.options.dedup_window_seconds).max().unwrap_or(0).into();
-        // Counts and listings estimate what only a remote index knows.
+        // Mark old offloaded segments as unreadable, so that counts and listings use estimates instead of fetching
+        // their index files.
         for seen in
             segments.iter().filter(|it| it.age_seconds > dedup_seconds && engine.tier().is_remote(it.number))
         {

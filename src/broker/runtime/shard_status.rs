@@ -1,4 +1,7 @@
-//! What requests, the storage thread and the comparison with the other shards share (`docs/adr/0105`).
+//! This daemon's status as a shard (`docs/adr/0105`).
+//!
+//! A background task, the *comparison*, regularly asks the other shards whether this daemon's log is still the current
+//! one for its shard. It shares its findings here with request handlers and the storage thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,18 +17,20 @@ use crate::io::Clock;
 use crate::sync::Mutex;
 use crate::types::WallTime;
 
-/// What this run has established about the log. The durable `Activity` applies as well.
+/// What the comparison has found out about this log since the process started. The stored `Activity` applies in
+/// addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Verdict {
     #[default]
     Current,
     /// Requests wait for the first comparison.
     Checking,
-    /// No other shard has confirmed it, so work under a contract waits.
+    /// No other shard has confirmed that this log is current, so work under a contract waits.
     Unconfirmed,
-    /// It is replaced or outdated, and has not stored that yet. The text has the cause and the remedy.
+    /// This daemon was replaced or its log is outdated, and that is not stored yet. The text has the cause and the
+    /// remedy.
     Superseded(Arc<str>),
-    /// It has no map, but stands in the place of a shard.
+    /// This daemon has no shard map, but runs where a deployment expects one of its shards.
     Vacant(Arc<str>),
 }
 
@@ -35,9 +40,10 @@ pub(crate) struct PeerView {
     pub(crate) shard: u8,
     pub(crate) id: String,
     pub(crate) position: Option<Position>,
-    /// `None` before the first response or failure. The error says why it does not confirm this shard.
+    /// `None` before the first response or failure. An error says why the peer does not confirm this shard.
     pub(crate) outcome: Option<Result<(), String>>,
-    /// It has reported a run that `position` lacks, so it should be asked at once.
+    /// Whether the peer has reported a restart that `position` does not include, so that it should be contacted at
+    /// once.
     pub(crate) has_restarted: bool,
 }
 
@@ -45,43 +51,47 @@ pub(crate) struct PeerView {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stray {
     pub(crate) shard: u8,
-    /// The writes are from after this time.
+    /// The writes were accepted after this time.
     pub(crate) since: WallTime,
-    /// The boot time until which the report counts.
+    /// The boot time at which this report expires.
     pub(crate) until_us: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct ShardStatus {
     membership: ArcSwapOption<Membership>,
-    /// Lets a request skip the load of `membership`.
+    /// Whether `membership` is set. Checking this flag is cheaper than loading it.
     is_shard: AtomicBool,
     verdict: watch::Sender<Verdict>,
-    /// Lets a request skip the lock of `verdict`.
+    /// Whether `verdict` is other than `Current`. Checking this flag needs no lock.
     is_doubted: AtomicBool,
-    /// The boot time by which the comparison must have run again, or 0. A later request finds that the process was suspended.
+    /// The boot time by which the comparison must have run again, or 0. If it has passed, the process is assumed to
+    /// have been suspended.
     pub(crate) due_us: AtomicU64,
-    /// The boot time at which this run began without a map or a queue, or 0.
+    /// The boot time at which the process started, if it had no shard map and no queue then; otherwise 0.
     pub(crate) began_empty_us: AtomicU64,
     /// The highest version of the map that another shard has reported.
     pub(crate) newest_version: AtomicU64,
-    /// The boot time until which it counts as just started, because it may not have heard of a newer map yet.
+    /// The boot time until which this daemon confirms no other shard, because it has just started and may not know the
+    /// newest map yet.
     pub(crate) starting_until_us: AtomicU64,
-    /// The version of a newer map that a request has named, and the boot time until which that counts.
+    /// The version of a newer map that a peer's request has named, and the boot time at which that claim expires.
     pub(crate) claimed_version: Mutex<(u64, u64)>,
-    /// The boot time until which a request counts that has named commits which this log lacks.
+    /// The boot time at which a peer's claim expires that this log lacks some of its shard's commits.
     pub(crate) contradicted_until_us: AtomicU64,
-    /// The shard that a deployment expects here, until the file beside the data directory says so.
+    /// The number of the shard that a deployment expects here. It is kept until it has been written to the marker file
+    /// beside the data directory.
     pub(crate) expected: Mutex<Option<u8>>,
-    /// The last report of a former shard with writes that the deployment lacks.
+    /// The last report about a former shard that holds writes which the deployment lacks.
     pub(crate) stray: Mutex<Option<Stray>>,
     pub(crate) peers: Mutex<Vec<PeerView>>,
-    /// Wakes the comparison.
+    /// Makes the comparison run again at once.
     pub(crate) changed: Notify,
 }
 
 impl ShardStatus {
-    /// Call it before results are released, so that a caller sees the map that it has put.
+    /// Publishes the shard map of `state`. Call it before results are released, so that a client that has changed the
+    /// map sees the change in its next request.
     #[inline]
     pub(super) fn note(&self, state: &State) {
         if state.assignment().is_some()
@@ -93,7 +103,8 @@ impl ShardStatus {
         }
     }
 
-    /// It may not be durable yet, so a client must get the map from a task.
+    /// This daemon's place in its deployment. The value may not be durable yet, so a map that is sent to a client must
+    /// come from a task instead.
     #[inline]
     pub(crate) fn membership(&self) -> Option<Arc<Membership>> {
         self.is_shard.load(Ordering::Acquire).then(|| self.membership.load_full())?
@@ -120,7 +131,7 @@ impl ShardStatus {
         }
     }
 
-    /// Replaces the verdict if `applies` to the present one. Returns whether that has changed it.
+    /// Replaces the verdict if `applies` returns `true` for the current one. Returns whether the verdict has changed.
     pub(crate) fn decide(&self, new: Verdict, applies: impl FnOnce(&Verdict) -> bool) -> bool {
         let mut has_changed = false;
         self.verdict.send_modify(|verdict| {
@@ -133,14 +144,14 @@ impl ShardStatus {
         has_changed
     }
 
-    /// Waits until the verdict is one that `is_awaited`.
+    /// Waits until `is_awaited` returns `true` for the verdict.
     pub(crate) async fn wait_for(&self, is_awaited: fn(&Verdict) -> bool) {
         // The sender is a field of `self`, so this cannot fail.
         let mut changes = self.verdict.subscribe();
         while !is_awaited(&self.verdict()) && changes.changed().await.is_ok() {}
     }
 
-    /// Why the daemon takes no writes, with the remedy.
+    /// If the daemon rejects writes as an inactive shard, returns the cause and the remedy.
     pub(crate) fn inactivity(&self, own: Option<&Membership>) -> Option<String> {
         own.and_then(Membership::inactivity).or_else(|| match self.verdict() {
             Verdict::Superseded(cause) | Verdict::Vacant(cause) => Some(cause.to_string()),
@@ -148,7 +159,7 @@ impl ShardStatus {
         })
     }
 
-    /// Whether nothing under a contract may be delivered or attempted.
+    /// Whether deliveries and attempts under a contract must wait, because this shard is inactive or unconfirmed.
     #[inline]
     pub(crate) fn holds_attempts(&self) -> bool {
         let is_held =

@@ -1,4 +1,4 @@
-//! Returns unused memory, one table per step.
+//! Shrinks in-memory collections that have much unused capacity, one per step of the storage thread.
 
 use std::sync::atomic::Ordering;
 
@@ -7,31 +7,31 @@ use crate::broker::state::slack::Slack;
 use crate::io::{Ring, free_kept_blocks, release_thread_memory};
 use crate::types::LogTime;
 
-/// Time between two looks, in microseconds.
+/// Time between two checks for unused capacity, in microseconds.
 const CHECK_US: u64 = 5_000_000;
 
-/// When tables are looked at.
+/// Decides when collections are checked for unused capacity.
 #[derive(Debug, Default)]
 pub(super) struct ShrinkSchedule {
     due: Option<LogTime>,
-    /// Tables became smaller since the last look that found nothing.
+    /// Whether a collection has shrunk since the last check that found nothing to shrink.
     shrunk: bool,
 }
 
 impl ShrinkSchedule {
-    /// Something happens: tables may be larger than they need to be, a few seconds from now.
+    /// Schedules a check after activity that may leave collections larger than necessary.
     pub(super) fn note(&mut self, now: LogTime) {
         self.due.get_or_insert(now.plus_us(CHECK_US));
     }
 
-    /// When the next look is due.
+    /// The time of the next check, if one is scheduled.
     pub(super) fn due(&self) -> Option<LogTime> {
         self.due
     }
 }
 
 impl<R: Ring> Storage<R> {
-    /// Gives memory back if it is time to, one table in a step.
+    /// Shrinks one collection if a check is due, and releases the thread's free memory if that was requested.
     pub(super) fn give_back(&mut self) {
         if self.status.tasks.release_memory.load(Ordering::Relaxed) {
             self.status.tasks.release_memory.store(false, Ordering::Relaxed);
@@ -50,7 +50,7 @@ impl<R: Ring> Storage<R> {
             free_kept_blocks();
         }
         self.shrinking.shrunk |= gave;
-        // These shrink without a command.
+        // Deleted queues and long polls can free memory without any new request, so keep checking while there are some.
         let moves = core.state.has_remains() || core.features.dispatcher.has_parked();
         self.shrinking.due = match (gave, moves) {
             (true, _) => Some(core.now),

@@ -29,7 +29,7 @@ use crate::format::attribute::controls::Limits;
 use crate::io::{Clock, Fs, Ring};
 use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
 
-/// The daemon's relay, without a runtime.
+/// Runs both directions of the daemon's relay in one future, so that no Tokio runtime is needed.
 pub async fn relay(handle: Handle, batches: UnboundedReceiver<Answers>) {
     tokio::join!(wake_storage(handle.clone()), complete_tasks(handle, batches, 0));
 }
@@ -43,12 +43,12 @@ pub fn is_busy(storage: &Storage<impl Ring>, horizon: Duration) -> bool {
         || storage.timeout.is_some_and(|timeout| timeout <= horizon)
 }
 
-/// The compression thread of assembled storage, as with `log.compression = "eager"`.
+/// Creates the state of the compression thread, as with `log.compression = "eager"`.
 pub fn compressor<F: Fs>(maintenance: &Maintenance<F>, status: &Status, clock: Clock) -> Compressor<F> {
     Compressor::new(maintenance, &status.compression, status.meters(), clock, Mode::Eager)
 }
 
-/// Stores pushes of one message each in one task. `Ok(None)` marks one that was left untouched.
+/// Stores several single-message pushes in one task. `Ok(None)` marks a push that the task did not process.
 pub async fn push_combined(
     handle: &Handle,
     pushes: Vec<PushGroup>,
@@ -57,7 +57,7 @@ pub async fn push_combined(
     Ok(stored.results.into_iter().map(|result| result.map_err(RequestError::released)).collect())
 }
 
-/// A future result.
+/// A future that resolves to the result of a broker request.
 pub trait Outcome<T>: Future<Output = Result<T, BrokerError>> {}
 
 impl<T, F: Future<Output = Result<T, BrokerError>>> Outcome<T> for F {}
@@ -80,7 +80,8 @@ pub fn ack_and_pop(
     Ok((acked, async { popped.expect("a pop was queued").await.map_err(RequestError::released) }))
 }
 
-/// Runs the tasks of a leader change, a scrub, and a corrupt second message in this claim. Returns whether all succeed.
+/// Runs the internal tasks that follow a leader change, a scrub, and a corrupt second message in the given claim.
+/// Returns whether all succeed.
 pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, PartitionId)) -> bool {
     handle.run(EndPolls).await.is_ok()
         && handle.run(FindSegment(FileNumber(1))).await.is_ok()
@@ -92,7 +93,7 @@ pub async fn confirm_shard(handle: Handle) -> bool {
     handle.run(ChangeShard::Begin).await.is_ok() && handle.run(ChangeShard::Confirmed).await.is_ok()
 }
 
-/// Reports a start on a copy of the data directory, as the daemon does. `Some` once that is durable.
+/// Reports that the daemon has started on a copy of the data directory. Returns `Some` once the report is durable.
 pub async fn report_copy(handle: Handle, is_certain: bool) -> Option<bool> {
     handle.run(ReportLoss::new(Loss { cause: LossCause::Copy, is_certain })).await.ok()
 }
@@ -114,26 +115,26 @@ pub async fn limit_group(handle: Handle, (queue, group): (&str, &str), rate: u32
     )
 }
 
-/// The partitions that running storage threads have loaded.
+/// Counts what storage threads have loaded from tables after recovery.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Loads {
-    /// In any way.
+    /// All loaded partitions.
     pub all: u64,
-    /// Dead letters, which `all` does not include.
+    /// Loaded dead letters, which `all` does not include.
     pub letters: u64,
-    /// Those that the thread itself had to read.
+    /// The partitions that the storage thread had to read itself, with a blocking read.
     pub blocking: u64,
 }
 
 thread_local! {
-    /// A fixed pressure of debts, and the pushes that it has delayed.
+    /// The pressure that replaces the measured one, and the number of pushes that it has delayed.
     pub(super) static PRESSURE: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     pub(super) static RESIDENT: Cell<Option<usize>> = const { Cell::new(None) };
     pub(super) static LOADS: Cell<Loads> = const { Cell::new(Loads { all: 0, letters: 0, blocking: 0 }) };
 }
 
-/// Sets `memory.partitions` for every broker that `run` starts on this thread. With 3, every step also counts as
-/// too long, so that it does only one kind of bulk work. A step panics if it treats a partition on disk as absent.
+/// Sets `memory.partitions` for every broker that `run` starts on this thread. The value 3 also makes every step count
+/// as too long, so that it does only one kind of bulk work. A step panics if it treats a partition on disk as absent.
 pub fn with_few_partitions<T>(resident: usize, run: impl FnOnce() -> T) -> (T, Loads) {
     let (outer, before) = (RESIDENT.replace(Some(resident)), LOADS.get());
     let (result, after) = (run(), LOADS.get());
@@ -156,7 +157,7 @@ pub fn with_debt<T>(pressure: u64, run: impl FnOnce() -> T) -> (T, u64) {
 }
 
 thread_local! {
-    /// `log.erase_within_seconds`, and the highest round that a node has finished.
+    /// The value of `log.erase_within_seconds`, and the highest round of erasure that a node has finished.
     pub(super) static ERASURE: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
 }
 

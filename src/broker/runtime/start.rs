@@ -1,4 +1,8 @@
-//! Starting the broker: lock, recovery, maintenance, storage thread.
+//! Starts the broker.
+//!
+//! The new storage thread locks the data directory, opens the I/O ring, recovers the state, and starts the maintenance,
+//! lookup and compression threads. Only then does [`start`] return a handle. [`assemble`] builds the same parts without
+//! threads, so that the simulator can run them step by step.
 
 use std::panic::RefUnwindSafe;
 use std::path::PathBuf;
@@ -36,23 +40,23 @@ use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, Sy
 use crate::memory::Limit;
 use crate::types::{Epoch, LogId, WallTime};
 
-/// Operations that may be unfinished at once: a few groups in flight and the loads of blocked commands.
+/// Maximum number of unfinished I/O operations. It covers the commits in flight and the reads of suspended tasks.
 const RING_CAPACITY: usize = 256;
 
-/// Everything the broker is told.
+/// The required settings of the broker.
 #[derive(Clone, Debug)]
 pub struct BrokerSettings {
     /// The data directory.
     pub data: PathBuf,
-    /// Which io back end.
+    /// The I/O backend.
     pub backend: Backend,
-    /// Commands that may wait for the storage thread; more are answered with 429.
+    /// The capacity of each task queue. Further requests are rejected with status 429.
     pub queue_commands: usize,
-    /// Delivered messages whose places are remembered for their acknowledgements.
+    /// Maximum number of leased messages whose offsets are cached for their acks.
     pub remembered_messages: u32,
-    /// Limits of the core.
+    /// The limits that apply to requests.
     pub core: CoreSettings,
-    /// Sizes of the engine.
+    /// The sizes of the engine's files and buffers.
     pub engine: EngineSettings,
 }
 
@@ -68,11 +72,11 @@ pub struct BrokerOptions {
     pub keys: Arc<Keyring>,
     /// Memory limits of key-value entries, timers and stream state.
     pub row_limits: RowLimits,
-    /// `None`: memory is neither measured nor limited.
+    /// The memory limit. With `None`, memory is neither measured nor limited.
     pub(crate) memory_limit: Option<Limit>,
     /// Overrides the number of partitions that the memory limit keeps resident.
     pub(crate) resident_partitions: Option<usize>,
-    /// Tried once if recovery fails.
+    /// Called once if recovery fails. Recovery is repeated if it has restored any file.
     pub(crate) repair: Option<Repair>,
 }
 
@@ -105,24 +109,25 @@ pub enum StartError {
     Recovery(#[from] RecoveryError),
 }
 
-/// A broker that recovered and serves.
+/// A broker that has recovered and is serving requests.
 pub struct Running {
-    /// What to call.
+    /// The handle for sending requests.
     pub handle: Handle,
-    /// Answers for `handle::dispatch`.
+    /// Batches of replies, which the caller must pass to `handle::dispatch`.
     pub answers: mpsc::UnboundedReceiver<Answers>,
     waker: Waker,
     thread: JoinHandle<Result<Ended, StartError>>,
 }
 
 impl Running {
-    /// Lets the storage thread look at the status; call it after `Stopping` was entered.
+    /// Returns a function that wakes the storage thread. Call it after entering `Phase::Stopping`, so that the thread
+    /// notices.
     pub fn nudge(&self) -> impl FnOnce() + Send + 'static {
         let waker = self.waker.clone();
         move || waker.wake()
     }
 
-    /// Splits into the parts that different owners need: the calls, the answers, and a wait for the end that blocks.
+    /// Returns the handle, the receiver of replies, and a function that blocks until the storage thread has ended.
     pub fn split(
         self,
     ) -> (Handle, mpsc::UnboundedReceiver<Answers>, impl FnOnce() -> Ended + Send + 'static) {
@@ -168,7 +173,7 @@ pub fn start_with(
             let handle = Handle::new(requests, waker.clone(), status, ids, log, remembered);
             Ok(Running { handle, answers: answers_receiver, waker, thread })
         }
-        // The other end is dropped when the thread ends before it is ready.
+        // The thread has dropped the sender, so it ended before it was ready.
         Err(_) => match thread.join() {
             Ok(Err(error)) => Err(error),
             Ok(Ok(_)) | Err(_) => Err(io::Error::other("the storage thread ended during recovery").into()),
@@ -176,39 +181,39 @@ pub fn start_with(
     }
 }
 
-/// What storage runs on.
+/// The broker's interfaces to the operating system, which a simulation replaces.
 pub struct Seams<F, R> {
     /// The file system.
     pub fs: F,
-    /// Completion-style operations.
+    /// The asynchronous I/O of the storage thread.
     pub ring: R,
-    /// The clock.
+    /// The source of boot time and wall time.
     pub clock: Clock,
-    /// Ids and randomness.
+    /// The source of ids and random numbers.
     pub ids: IdSource,
 }
 
-/// Storage that recovered: to be run on threads, or step by step by whoever simulates them.
+/// The parts of a recovered broker. The caller runs them on threads or, in a simulation, step by step.
 pub struct Assembled<F: Fs, R: Ring<File = F::File>> {
     /// The storage thread's state.
     pub storage: Storage<R>,
     /// The maintenance thread's state.
     pub maintenance: Maintenance<F>,
-    /// What maintenance is asked for.
+    /// Jobs for the maintenance thread.
     pub jobs: std_mpsc::Receiver<Job<F::File>>,
-    /// Where its outcomes go.
+    /// The channel for the results of those jobs.
     pub outcomes: std_mpsc::Sender<Outcome<F::File>>,
     /// The lookup thread's state.
     pub lookups: LookupWorker<F>,
-    /// What it is asked.
+    /// Requests for the lookup thread.
     pub asks: std_mpsc::Receiver<Ask>,
-    /// Where its answers go.
+    /// The channel for the results of those requests.
     pub looked_up: std_mpsc::Sender<LookedUp>,
-    /// Identity of the log.
+    /// The id of the log.
     pub log: LogId,
 }
 
-/// Recovers a data directory and puts storage together over it.
+/// Recovers a data directory and builds the parts of a broker, without starting their threads.
 ///
 /// # Errors
 /// The data directory cannot be used.
@@ -241,7 +246,7 @@ pub fn assemble_with<F: Fs, R: Ring<File = F::File>>(
     Ok(Assembled { storage, maintenance, jobs, outcomes, lookups, asks, looked_up, log })
 }
 
-/// The maintenance, compression and lookup sides of an engine.
+/// The state and channels of the maintenance, compression and lookup threads.
 pub(crate) struct Workers<F: Fs> {
     pub(crate) maintenance: Maintenance<F>,
     pub(crate) compressor: Compressor<F>,
@@ -253,7 +258,7 @@ pub(crate) struct Workers<F: Fs> {
 }
 
 impl<F: Fs> Workers<F> {
-    /// Starts their threads. The returned function waits for them; they end after the engine is dropped.
+    /// Starts the three threads. Call the returned function after dropping the engine; it waits for them to end.
     pub(crate) fn spawn(self, waker: &Waker) -> io::Result<impl FnOnce() + use<F>> {
         let Workers { maintenance, jobs, outcomes, lookups, asks, looked_up, compressor } = self;
         let (maintenance_waker, lookups_waker) = (waker.clone(), waker.clone());
@@ -277,7 +282,7 @@ impl<F: Fs> Workers<F> {
     }
 }
 
-/// A recovered data directory that does not serve yet.
+/// A recovered data directory that is not serving requests yet.
 pub(super) struct OpenedStorage<R: Ring> {
     pub(super) state: State,
     pub(super) engine: Engine<R>,
@@ -368,7 +373,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     engine.write_behind.share(status.pins(), maintenance.frame_sizes());
     engine.write_behind.allow_format(version.get());
     engine.extractions = maintenance.removal.extractions.clone();
-    // A former leader compacts no more.
+    // Reset the gauge that an earlier term as leader may have left, because that compaction has ended.
     status.meters().rewrites.waiting_segments.set(0);
     engine.table_queues = maintenance.table_queues();
     engine.watch_disk(&maintenance);
@@ -407,7 +412,8 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
 }
 
 impl<R: Ring> OpenedStorage<R> {
-    /// Builds the core. `epoch` must be above that of every earlier core of this log.
+    /// Builds the core and the state of the storage thread. `epoch` must be higher than that of every earlier core of
+    /// this log.
     pub(super) fn serve(
         self,
         epoch: Epoch,
@@ -447,7 +453,7 @@ impl<R: Ring> OpenedStorage<R> {
 
 /// Opens the ring of a storage thread.
 pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Result<AnyRing> {
-    // The threads keep the plain form: it is the one that every tool that watches system calls understands.
+    // The `threads` backend always uses a separate fdatasync, which every tool that traces system calls recognizes.
     let sync = match backend {
         Backend::Threads => SyncMode::LinkedFsync,
         Backend::Auto | Backend::Uring => fs.sync_mode(),
@@ -502,7 +508,7 @@ impl StartupArguments {
         let (epoch, log) = (opened.engine.epoch(), opened.state.log());
         let storage = opened.serve(epoch, &settings, &options, (requests, answers), status)?;
         let join_workers = workers.spawn(&waker)?;
-        // Whoever waits for it may have gone; then the status says `Stopping` and the loop ends by itself.
+        // If the caller has stopped waiting, the phase is `Stopping`, and the loop ends by itself.
         let _ = ready.send((waker, log));
         let ended = storage.run();
         join_workers();

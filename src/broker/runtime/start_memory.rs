@@ -1,4 +1,7 @@
-//! Keeps recovery within the memory limit, and says how much a start needs that does not fit.
+//! Keeps recovery within the memory limit.
+//!
+//! Recovery regularly calls a `RecoveryGuard`, which measures the state and *spills* partitions and dead letters to
+//! tables on disk. If the state still does not fit, recovery stops, and the error says which limit would be enough.
 
 use std::io;
 use std::sync::Arc;
@@ -21,10 +24,11 @@ use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
 use crate::types::{FileNumber, LogId, PartitionId};
 
-/// An offline command reads the index file of a replayed segment whose rows take more than this.
+/// If the index rows of a replayed segment are larger than this, an offline command frees them and uses the segment's
+/// index file.
 const OFFLINE_ROWS_BYTES: u64 = 8 << 20;
 
-/// Like `recover`, within the limit of the budget. Long reasons of dead letters stay on disk.
+/// Recovers a data directory within the limit of `budget`. Long reasons of dead letters stay on disk.
 pub(super) fn recover<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -38,7 +42,7 @@ pub(super) fn recover<F: Fs>(
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);
     if recovered.is_err() {
         let kept: Vec<u64> = guard.copies.iter().map(|(number, _)| *number).collect();
-        // Those that this attempt has written.
+        // Remove the tables that the failed attempt has written.
         let written = tables::copies(fs, layout)
             .unwrap_or_default()
             .into_iter()
@@ -64,10 +68,10 @@ pub(super) fn recover<F: Fs>(
     ))
 }
 
-/// For offline commands: recovers without a limit, and leaves stored partitions in their tables.
+/// Recovers for an offline command, without a memory limit. Partitions that are in tables stay there.
 ///
 /// # Errors
-/// A start would be refused.
+/// The data directory cannot be recovered.
 pub fn recover_paged<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -87,22 +91,23 @@ pub fn recover_paged<F: Fs>(
 pub enum Scope<'a> {
     /// Every changed partition.
     Unlimited,
-    /// Changed partitions move to new tables when they exceed a limit (`docs/adr/0098`). Unlike a daemon's, these tables
-    /// can refer to segments without an index file, so no checkpoint of the same directory may list them.
+    /// Changed partitions move to new tables when they exceed a limit (`docs/adr/0098`). Unlike a daemon's tables,
+    /// these can refer to segments without an index file, so no checkpoint of the same directory may list them.
     Within {
-        /// Their estimated memory.
+        /// Maximum estimated memory of the changed partitions.
         bytes: u64,
-        /// Their number.
+        /// Maximum number of changed partitions.
         partitions: Option<usize>,
     },
     /// The state is valid only for reading the messages of this queue and partition.
     Partition(&'a str, &'a str),
 }
 
-/// Like [`recover_paged`], within a scope. `salt` must be random, because it numbers the new tables.
+/// Like [`recover_paged`], but keeps only what `scope` allows in memory. `salt` must be random, because the numbers of
+/// new tables are derived from it.
 ///
 /// # Errors
-/// A start would be refused.
+/// The data directory cannot be recovered.
 #[cfg(feature = "unstable")]
 pub fn recover_scoped<F: Fs>(
     fs: &F,
@@ -117,10 +122,10 @@ pub fn recover_scoped<F: Fs>(
     recover_within(fs, layout, settings, salt, progress, &mut guard, (version, Default::default()))
 }
 
-/// Applies the checkpoint and the log, without checking that the segments have all messages of the result.
+/// Applies the checkpoint and the log, without checking that the segments hold all messages of the resulting state.
 ///
 /// # Errors
-/// They cannot be applied.
+/// The checkpoint or the log cannot be applied.
 #[cfg(feature = "unstable")]
 pub fn replay_unchecked(
     fs: &impl Fs,
@@ -148,14 +153,14 @@ pub(super) fn too_little_memory(layout: &Layout, state_bytes: u64, limit: Limit)
 struct RecoveryGuard<'a> {
     budget: &'a Budget,
     meter: Meter,
-    /// The bytes at which recovery was stopped.
+    /// If recovery was stopped for lack of memory, the bytes that it needed at that point.
     rejected_bytes: Option<u64>,
     directory: Directory,
     salt: u64,
     version: u16,
-    /// The number and size of each table file that was there before.
+    /// The number and size of each table file that existed before recovery.
     copies: Vec<(u64, u64)>,
-    /// The resident partitions after the last spill.
+    /// The number of partitions in memory after the last spill.
     spilled_at: usize,
     /// Removes the tables of interrupted starts, which would otherwise fill the disk in a crash loop.
     cleanup: Option<Box<dyn FnOnce() + 'a>>,
@@ -183,7 +188,7 @@ impl<'a> RecoveryGuard<'a> {
             version,
             copies: tables::copies(fs, layout)?,
             spilled_at: 0,
-            // After an error, the running daemon removes them.
+            // An error is ignored, because the running daemon removes these tables too.
             cleanup: Some(Box::new(|| drop(tables::remove_unlisted(fs, layout)))),
             reasons: LongReasons::OnDisk,
             scope: None,
@@ -209,7 +214,7 @@ impl<'a> RecoveryGuard<'a> {
         let added = state.resident_count().saturating_sub(self.spilled_at);
         if added as u64 * self.meter.measure(state, true).partition_bytes > bytes
             || partitions.is_some_and(|maximum| added > maximum)
-            // The command needs memory of its own next.
+            // Spill once more at the end, to leave memory for the command itself.
             || (is_complete && self.has_spilled)
         {
             self.spill_partitions(state);
@@ -239,13 +244,14 @@ impl<'a> RecoveryGuard<'a> {
         {
             return false;
         }
-        // A dead letter in memory keeps its partition there.
+        // Spill dead letters first, because a dead letter in memory prevents the eviction of its partition.
         self.spill_letters(state);
         self.spill_partitions(state);
         true
     }
 
-    /// The larger of an estimate and the memory of the process, if that is a daemon's and could matter.
+    /// Returns `estimate`, or the measured memory of the process if that is larger. It measures only in a daemon that
+    /// may be using half of its limit or more.
     fn in_use(&self, estimate: u64, extra: u64, limit: Limit) -> u64 {
         let sampled = self.budget.anonymous.get();
         if sampled == 0 || estimate.max(sampled) + extra < limit.bytes / 2 {
@@ -308,7 +314,7 @@ impl MemoryGuard<State> for RecoveryGuard<'_> {
         self.spill_offline(state, is_complete);
         let Some(limit) = self.budget.limit() else { return true };
         if is_complete {
-            self.meter = Meter::default(); // counts every entry again
+            self.meter = Meter::default(); // A new meter counts every entry again.
         }
         if state.can_page() && state.letter_bytes() > limit.bytes / 4 {
             self.spill_letters(state);
@@ -325,7 +331,8 @@ impl MemoryGuard<State> for RecoveryGuard<'_> {
         self.budget.set_storage(&footprint.sizes, footprint.reserve);
         let mut extra = footprint.reserve.rebuild.max(footprint.reserve.resize);
         if is_complete {
-            // Ready lists are built next. A group that has finished a partition needs no entry for it.
+            // Add the memory of the ready lists, which are built next. They need no entry for a partition that a group
+            // has finished.
             let unread = footprint.pairs.saturating_sub(state.cursors.len() as u64);
             extra += unread.min(state.resident_count() as u64) * READY_BYTES;
         }

@@ -1,6 +1,7 @@
-//! What `/health` reports, and the meters: shared, lock-free where it is hot.
+//! The status of the broker that all threads share: its phase, log positions and meters, as `/health` reports them.
 //!
-//! Written by the storage thread and, for a stop, by the daemon; read by anyone.
+//! The storage thread writes most of it, and the daemon sets the phase for a shutdown. Values that every request reads
+//! are atomics.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,42 +25,43 @@ use crate::meters::Meters;
 use crate::problems::Problem;
 use crate::sync::Mutex;
 
-/// Where the daemon is in its life.
+/// The phase of the broker, from recovery to shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Reading the log; nothing is served.
+    /// The log is being recovered, and requests are rejected.
     Recovering = 0,
-    /// Serving.
+    /// Requests are served.
     Ready = 1,
-    /// A write or sync failed; nothing is acknowledged any more.
+    /// A write or an fsync has failed. No further change is confirmed.
     Poisoned = 2,
-    /// Answering what is in flight, taking nothing new.
+    /// Requests in progress are being finished, and new ones are rejected.
     Stopping = 3,
-    /// Serving, but pushes are refused for want of space.
+    /// Requests are served, but pushes are rejected because the disk is full.
     Full = 4,
-    /// Serving, but the disk has not answered for seconds. Nobody enters it: readers tell it by `Status::is_stalled`.
+    /// Requests are accepted, but a write has been pending for seconds. This phase is never stored; readers derive it
+    /// from `Status::is_stalled`.
     Stalled = 5,
 }
 
 impl Phase {
-    /// Whether requests are taken.
+    /// Whether new requests are accepted in this phase.
     #[must_use]
     pub fn serves(self) -> bool {
         matches!(self, Phase::Ready | Phase::Full | Phase::Stalled)
     }
 }
 
-/// A group commit that takes longer, in microseconds, says that the disk does not answer.
+/// The disk counts as stalled when a group commit takes longer than this, in microseconds.
 const STALLED_US: u64 = 5_000_000;
 
-/// Shared status.
+/// The status of one broker, shared by the storage thread and all handles.
 #[derive(Debug, Default)]
 pub struct Status {
     phase: AtomicU8,
     epoch: AtomicU64,
     watermark: AtomicU64,
     staged: AtomicU64,
-    /// Boot time at which the oldest group was handed over that is still being written, in microseconds; 0 for none.
+    /// The boot time at which the oldest commit in flight was submitted, in microseconds; 0 if there is none.
     oldest_commit_us: AtomicU64,
     recovered_bytes: AtomicU64,
     recover_bytes: AtomicU64,
@@ -70,17 +72,19 @@ pub struct Status {
     pub(crate) tier: Arc<crate::engine::tier::Tier>,
     pub(super) compression: Arc<compression::Shared>,
     pub(crate) suspects: Suspects,
-    /// The log of a cluster member, once it is recovered.
+    /// The id of a cluster member's log, once it is recovered.
     pub(crate) member_log: OnceLock<crate::types::LogId>,
     /// The committed format version of a cluster; 0 on a single node.
     format_version: AtomicU16,
     pub(crate) shard: ShardStatus,
-    /// A random number for this process.
+    /// A random number that identifies this process.
     pub(crate) instance: OnceLock<u64>,
-    /// The start of this run once the log lists it, and 0 before. Positions name it.
+    /// The start time of this run of the broker, which identifies it in the log positions sent to clients. It is 0
+    /// until the log has recorded the run.
     pub(crate) run: AtomicU64,
     pub(crate) archive_comparison: watch::Sender<ArchiveComparison>,
-    /// A cluster member has started on an outdated copy, and has not caught up for long.
+    /// Whether this cluster member started on an outdated copy of its data, and is not yet considered to have caught
+    /// up.
     pub(crate) is_old_copy: std::sync::atomic::AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
@@ -105,7 +109,7 @@ impl Status {
         self.format_version.store(version, Ordering::Release);
     }
 
-    /// The partitions in memory and on disk.
+    /// Statistics of the partitions in memory and on disk.
     pub(crate) fn tables(&self) -> TableReport {
         self.tables.lock().clone()
     }
@@ -118,7 +122,7 @@ impl Status {
         *self.tables.lock() = report;
     }
 
-    /// The phase.
+    /// The current phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         match self.phase.load(Ordering::Acquire) {
@@ -130,14 +134,14 @@ impl Status {
         }
     }
 
-    /// Enters a phase. Poison is final.
+    /// Sets the phase, unless it is `Poisoned`, which is final.
     pub fn enter(&self, phase: Phase) {
         let enter = |now| (now != Phase::Poisoned as u8).then_some(phase as u8);
-        // Failure means that it is poisoned.
+        // The update fails only if the phase is `Poisoned`.
         let _ = self.phase.fetch_update(Ordering::AcqRel, Ordering::Acquire, enter);
     }
 
-    /// Goes from one phase to another; whatever else was entered meanwhile stands.
+    /// Sets the phase to `to` if it is `from`.
     pub fn turn(&self, from: Phase, to: Phase) {
         // Failure means that another phase was entered already.
         let _ = self.phase.compare_exchange(from as u8, to as u8, Ordering::AcqRel, Ordering::Acquire);
@@ -151,48 +155,48 @@ impl Status {
         }
     }
 
-    /// Recovery is through; a stop that came meanwhile stands.
+    /// Enters `Ready` after recovery, unless a shutdown has begun meanwhile.
     pub fn recovered(&self) {
         self.turn(Phase::Recovering, Phase::Ready);
     }
 
-    /// Keeps the first cause and poisons.
+    /// Enters `Poisoned`. Only the cause of the first failure is kept.
     pub fn poison(&self, cause: &str) {
         let mut kept = self.cause.lock();
         kept.get_or_insert_with(|| cause.to_owned());
         self.phase.store(Phase::Poisoned as u8, Ordering::Release);
     }
 
-    /// The first cause of the poison.
+    /// The cause of the first storage failure, if there was one.
     #[must_use]
     pub fn cause(&self) -> Option<String> {
         self.cause.lock().clone()
     }
 
-    /// Sets the epoch of this process.
+    /// Sets the epoch, which increases with every start or new leader.
     pub fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Relaxed);
     }
 
-    /// Sets the positions of the log.
+    /// Sets the seq of the last durable commit, and that of the last commit with staged changes.
     pub fn set_positions(&self, watermark: u64, staged: u64) {
         self.watermark.store(watermark, Ordering::Release);
         self.staged.store(staged, Ordering::Relaxed);
     }
 
-    /// Sets when the oldest group was handed over that is still being written, in microseconds of boot time.
+    /// Sets the boot time, in microseconds, at which the oldest commit in flight was submitted.
     pub fn set_oldest_commit(&self, began_us: Option<u64>) {
         self.oldest_commit_us.store(began_us.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Whether a group has been under way for so long, at this boot time in microseconds, that the disk does not answer.
+    /// Whether a commit has been in flight for more than five seconds. `now_us` is the boot time in microseconds.
     #[must_use]
     pub fn is_stalled(&self, now_us: u64) -> bool {
         let began_us = self.oldest_commit_us.load(Ordering::Relaxed);
         began_us > 0 && now_us.saturating_sub(began_us) > STALLED_US
     }
 
-    /// (epoch, watermark, last staged seq).
+    /// Returns the epoch, the watermark, and the seq of the last commit with staged changes.
     #[must_use]
     pub fn positions(&self) -> (u64, u64, u64) {
         (
@@ -202,19 +206,20 @@ impl Status {
         )
     }
 
-    /// Sets recovery progress in bytes: done, in all.
+    /// Sets the bytes that recovery has read, and the total that it must read.
     pub fn set_progress(&self, done: u64, all: u64) {
         self.recovered_bytes.store(done, Ordering::Relaxed);
         self.recover_bytes.store(all, Ordering::Relaxed);
     }
 
-    /// Recovery progress in bytes: done, in all.
+    /// Returns the bytes that recovery has read, and the total that it must read.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         (self.recovered_bytes.load(Ordering::Relaxed), self.recover_bytes.load(Ordering::Relaxed))
     }
 
-    /// Call it before results are released, so that a caller sees the contract that it has put.
+    /// Publishes whether `state` has contracts. Call it before results are released, so that a new contract applies to
+    /// the client's next request.
     pub(super) fn note_contracts(&self, state: &State) {
         self.has_contracts.store(!state.ledger.contracts.is_empty(), Ordering::Relaxed);
         self.has_contract_versions.store(state.attributes.count::<ContractVersion>() > 0, Ordering::Relaxed);
@@ -229,7 +234,7 @@ impl Status {
         self.has_contract_versions.load(Ordering::Relaxed)
     }
 
-    /// What is counted in this process.
+    /// The metrics of this process.
     #[must_use]
     pub fn meters(&self) -> &Arc<Meters> {
         &self.meters
@@ -255,12 +260,12 @@ impl Status {
         }
     }
 
-    /// Sets the name of the io back end in use.
+    /// Sets the name of the I/O backend in use.
     pub fn set_backend(&self, name: &'static str) {
         *self.backend.lock() = name;
     }
 
-    /// Name of the io back end in use; empty before it is opened.
+    /// The name of the I/O backend in use; empty until the backend is opened.
     #[must_use]
     pub fn backend(&self) -> &'static str {
         *self.backend.lock()

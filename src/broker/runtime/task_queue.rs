@@ -1,9 +1,12 @@
-//! The bounded queues that carry tasks to the storage thread.
+//! The bounded queues that carry tasks to the storage thread. When a queue is full, the request is rejected as
+//! overloaded.
 //!
-//! Pushes of one message have a queue of their own, so that they do not wait behind other clients' batches.
+//! Pushes of a single message use the `quick` queue, so that they do not wait for other clients' batches. All other
+//! tasks use the `main` queue.
 //!
-//! A step reads the clock once, and takes only those tasks of the main queue that arrived before that. Otherwise a lease or a
-//! delay could begin before its request, and end early by as long as the thread was preempted.
+//! A step of the storage thread reads the clock once, and takes only those tasks of the main queue that arrived before
+//! that. Otherwise a lease or a delay could be dated before its request, and would end early by as long as the thread
+//! was preempted.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -16,11 +19,12 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::staging::task::AnyTask;
 use crate::sync::Mutex;
 
-/// An entry of the task queue.
+/// A task, and the identity of the client on whose behalf it runs.
 pub(super) struct QueuedTask {
     pub(super) task: AnyTask,
     pub(super) identity: Option<Arc<Identity>>,
-    /// Starts as soon as this task is staged, so they share a commit unless one has to wait. Dropped if this task fails.
+    /// A task that starts as soon as this one has finished or parked, so that both normally share a commit. It is
+    /// dropped if this task fails.
     pub(super) next: Option<Box<QueuedTask>>,
 }
 
@@ -30,7 +34,8 @@ impl From<AnyTask> for QueuedTask {
     }
 }
 
-/// The sending end of the task queue. The storage thread opens it, and handles find it in the shared status.
+/// The part of the task queue that is shared through `Status`. The storage thread opens it, and each `Handle` gets its
+/// senders here.
 #[derive(Debug, Default)]
 pub(super) struct TaskQueue {
     senders: Mutex<Option<TaskSenders>>,
@@ -57,22 +62,22 @@ pub(super) struct TaskSenders {
     pub(super) quick: mpsc::Sender<QueuedTask>,
 }
 
-/// The receiving ends.
+/// The storage thread's ends of the two queues.
 pub(super) struct TaskReceivers<T = QueuedTask> {
     main: mpsc::Receiver<T>,
     quick: mpsc::Receiver<T>,
-    /// The entries of `main` that may be taken.
+    /// The number of tasks that may still be taken from `main` in this step.
     counted: usize,
     was_quick: bool,
 }
 
 impl<T> TaskReceivers<T> {
-    /// Makes the entries that have arrived so far available.
+    /// Allows the tasks that are now in the main queue to be taken. Call it before the step reads the clock.
     pub(super) fn count(&mut self) {
         self.counted = self.main.len();
     }
 
-    /// The queues take turns, so that neither can fill every commit.
+    /// Takes the next task. The two queues alternate, so that neither can fill every commit alone.
     pub(super) fn take(&mut self) -> Option<T> {
         match self.was_quick {
             true => self.take_main().or_else(|| self.take_quick()),
@@ -100,7 +105,7 @@ impl<T> TaskReceivers<T> {
     }
 }
 
-/// Adds an entry to a queue without waiting.
+/// Adds an item to a queue without waiting. A full queue returns `Overloaded`, and a closed one `Stopping`.
 pub(super) fn enqueue<T>(queue: &mpsc::Sender<T>, item: T) -> Result<(), BrokerError> {
     queue.try_send(item).map_err(|error| match error {
         mpsc::error::TrySendError::Full(_) => BrokerError::Overloaded { retry_seconds: 1 },

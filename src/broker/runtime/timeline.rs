@@ -1,6 +1,6 @@
-//! Keeps the `Timeline` attribute current, so that every group commit has a wall time.
+//! Keeps the `Timeline` attribute current, which maps the log time of every group commit to a wall time.
 //!
-//! Log time and wall time advance together, so a record is needed only after a restart or a step of the wall clock.
+//! Log time and wall time advance together, so a new record is needed only after a restart or a jump of the wall clock.
 
 use crate::broker::staging::Staging;
 use crate::broker::state::journal::Fit;
@@ -13,7 +13,8 @@ const TOLERANCE_US: u64 = 100;
 /// Maximum size of the encoded record.
 const RECORD_BYTES: u64 = 40;
 
-/// Adds the record to commits that need it. Only a changed recovery window causes a commit of its own.
+/// Adds a `Timeline` record to commits that need one. It causes a commit of its own only if the recovery window has
+/// changed.
 #[derive(Debug, Default)]
 pub(super) struct TimelineRecorder {
     pub(super) window_seconds: u64,
@@ -21,7 +22,7 @@ pub(super) struct TimelineRecorder {
 }
 
 impl TimelineRecorder {
-    /// Call before the open group commit is submitted.
+    /// Stages a record if the stored one is outdated. Call it before the open commit is submitted.
     pub(super) fn record(&mut self, cx: &mut Staging<'_>) {
         let stored = || cx.state.attributes.get::<Timeline>(Owner::Log);
         let is_new_window = !std::mem::replace(&mut self.has_run, true)

@@ -1,4 +1,5 @@
-//! Connects traces to the staging context. `State` contains the traces, so their folder cannot import it.
+//! The tasks and the expiry of traces. They are here because `State` contains the traces, so `broker::traces` cannot
+//! import `Staging` without a cycle.
 
 use std::sync::Arc;
 

@@ -1,18 +1,21 @@
-//! Spreads the bulk work of one step over several steps when it takes long (`docs/adr/0069`).
+//! Spreads bulk work over several steps of the storage thread when it takes long (`docs/adr/0069`).
 //!
-//! A single push waits for about five steps. With partitions on disk, each kind of bulk work can take milliseconds. The
-//! kinds keep their order and their shares; commits, responses and single pushes advance between them.
+//! With partitions on disk, each kind of bulk work can take milliseconds, and a single push needs about five steps. A
+//! *round* does each kind once, normally within one step. If a step takes too long, the round is interrupted, and the
+//! following steps continue it. No kind is skipped, and commits, responses and single pushes advance in every step.
 
-/// Tasks taken between two looks at the disk.
+/// Maximum number of new tasks that are started in one pass, before the thread checks for I/O completions again.
 pub(super) const TASKS_PER_STEP: usize = 4096;
 
-/// Maximum time for one kind of tasks in a step: each is bounded, but many expensive ones can arrive together.
+/// Maximum time that a step spends on new tasks, and again on resumed ones. Each task is short, but many can arrive
+/// together.
 pub(super) const TASKS_US: u64 = 1000;
 
-/// Fetches that waited and go on in one step, so that an append that thousands wait for holds nobody up.
+/// Maximum number of tasks that are resumed in one step, so that a push that wakes thousands of fetches does not delay
+/// other requests.
 pub(super) const RESUMED_PER_STEP: usize = 512;
 
-/// A step that has taken this long begins no further kind of work.
+/// A step that has taken this long starts no further kind of bulk work.
 const STEP_US: u64 = 1000;
 
 /// The kinds of bulk work, in the order of a round.
@@ -27,14 +30,14 @@ pub(super) enum BulkWork {
 
 #[derive(Debug)]
 pub(super) struct Turns {
-    /// Where an interrupted round continues.
+    /// The kind of work with which an interrupted round continues.
     next: Option<BulkWork>,
     step_us: u64,
 }
 
 impl Turns {
     pub(super) fn new() -> Turns {
-        // Simulated time does not pass within a step.
+        // Simulated time does not pass within a step, so a limit of 0 is the only way to simulate interrupted rounds.
         #[cfg(feature = "sim")]
         if super::sim::RESIDENT.get() == Some(3) {
             return Turns { next: None, step_us: 0 };
@@ -42,12 +45,13 @@ impl Turns {
         Turns { next: None, step_us: STEP_US }
     }
 
-    /// Whether the next step must follow at once.
+    /// Whether a round is unfinished, so that the next step must follow without waiting for an event.
     pub(super) fn is_interrupted(&self) -> bool {
         self.next.is_some()
     }
 
-    /// Whether this step does the work. Every step asks for every kind, in order. Without a time, no round is interrupted.
+    /// Whether the current step may do this kind of work. Every step must ask for every kind, in order. If `elapsed_us`
+    /// is `None`, no new interruption begins.
     #[inline]
     pub(super) fn allows(&mut self, work: BulkWork, elapsed_us: Option<u64>) -> bool {
         if self.is_interrupted() {

@@ -1,4 +1,4 @@
-//! Index and segment upkeep that does not depend on commands, so a follower does it too.
+//! Maintenance of the index and the segments that does not depend on requests, so that followers run it too.
 
 use crate::broker::reclaim::outlook::outlooks;
 use crate::broker::state::State;
@@ -6,7 +6,7 @@ use crate::engine::commit::Engine;
 use crate::engine::machine::Machine;
 use crate::io::Ring;
 
-/// Things of deleted queues freed in a step: 50 to 100 ns each, so about 100 µs.
+/// The number of entries of deleted queues that are freed per step. Each takes 50 to 100 ns, so about 100 µs in total.
 pub(super) const FREED_PER_STEP: usize = 1024;
 
 /// Resumes the removal of dropped segments after recovery.
@@ -14,18 +14,18 @@ pub(super) fn resume(state: &State, engine: &mut Engine<impl Ring>) {
     for segment in engine.take_dropped() {
         engine.drop_segment(segment);
     }
-    // A program that assembles the engine itself has no id maps, and gets a filter for each segment.
+    // If a program has assembled the engine itself, no thread builds id maps. Load one filter per segment instead.
     if std::sync::Arc::strong_count(engine.indexing.id_maps()) == 1 {
         engine.load_filters(state.index.unknown().collect());
     }
 }
 
-/// Frees the long reasons of dead letters that are now on disk, and follows them into a new checkpoint.
+/// Frees the long reasons of dead letters once they are on disk, and updates their locations after a new checkpoint.
 pub(super) fn tend_reasons(state: &mut State, engine: &mut Engine<impl Ring>) {
     engine.place_reasons(state, state.reasons.totals());
 }
 
-/// Has index files written for sealed segments, and evicts the rows that such files hold.
+/// Requests index files for sealed segments, and evicts the index rows that such files already hold.
 pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
     super::remote::answer_offloader(state, engine);
     for segment in engine.take_sealed() {
@@ -34,7 +34,7 @@ pub(super) fn tend_index(state: &mut State, engine: &mut Engine<impl Ring>) {
         }
     }
     for segment in engine.take_indexed() {
-        // A follower can apply the drop of a segment before it has indexed it.
+        // A follower can apply the record that drops a segment before that segment's index file is finished.
         if !state.is_dropped(segment) {
             state.index.set_indexed(segment);
         }

@@ -1,9 +1,19 @@
-//! Accepting connections and answering the requests on them.
+//! Accepts HTTP connections and serves their requests.
+//!
+//! `accept` starts one Tokio task per connection. In that task, hyper parses HTTP/1.1 from a `WatchedSocket`, which
+//! enforces the timeouts (`wire::conn`). Each request then passes through three stages:
+//!
+//! 1. `HttpExchange::begin` checks the headers (`screen`).
+//! 2. `dispatch` finds the route, checks access and calls the handler. The handler calls the service layer, which sends
+//!    a task to the storage thread and waits for its durable result (`broker::runtime`).
+//! 3. `HttpExchange::finish` completes the audit record and the headers, and discards any unread request body.
+//!
+//! On a cluster node, `cluster` first decides whether the request runs here or on the leader.
 //!
 //! Invariants:
-//! - At most `limits.connections` connections; more wait in the kernel's backlog.
-//! - The accept loop survives every error: it waits a little and goes on.
-//! - A request whose framing can be read in two ways is refused and its connection closed.
+//! - At most `limits.connections` connections are open; further ones wait in the kernel's backlog.
+//! - An error never ends the accept loop; it pauses and tries again.
+//! - A request with ambiguous framing is rejected, and its connection is closed.
 
 pub(crate) mod cluster;
 mod screen;
@@ -45,25 +55,25 @@ use crate::http::wire::waker;
 use crate::io::Clock;
 use crate::tasks;
 
-/// Minimum buffer limit of a connection. It grows with `limits.header_bytes`, so that the error can name that setting.
+/// The lower bound for the size limit of hyper's read buffer. The limit is always above `limits.header_bytes`, so that
+/// `screen` rejects large headers first, with an error that names the setting.
 const BUFFER_BYTES: usize = 128 * 1024;
-/// Headers that hyper parses at least, for the same reason. For more than a hundred it takes memory from the heap, for each
-/// request twice.
+/// The lower bound for the number of headers that hyper accepts. Above 100, hyper allocates twice for every request.
 const HEADERS_MIN: usize = 100;
-/// And beyond the limit.
+/// hyper accepts this many headers more than `limits.headers`, so that `screen` can report that setting.
 const HEADERS_MARGIN: usize = 32;
-/// Pauses after a failed accept: the first and the longest.
+/// The initial and the maximum pause after a failed accept.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// Of a refused body: read before the answer, so that the connection lives on.
+/// The size and time limits for discarding an unread request body before responding, which keeps the connection usable.
 const DISCARD_INLINE: (usize, Duration) = (64 * 1024, Duration::from_millis(500));
-/// Of a refused body: read beside the answer, so that it reaches a client that is still sending. A connection that is
-/// closed with unread bytes is reset, and the reset can overtake the answer.
+/// The size and time limits for discarding an unread request body while the response is sent. Closing a socket with
+/// unread bytes resets the connection, and a client that is still sending could then lose the response.
 const DISCARD_BACKGROUND: (usize, Duration) = (256 * 1024 * 1024, Duration::from_secs(30));
 /// Time that connections get to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(4);
 
-/// Serves until `shutdown` ends; then takes no more connections, lets every request in work be answered, and returns
-/// when all connections are closed or four seconds have passed.
+/// Serves connections until `shutdown` resolves. It then stops accepting, lets the requests in progress finish, and
+/// returns when all connections are closed or four seconds have passed.
 pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<Output = ()>) {
     let sampling = tasks::spawn(sample(Arc::clone(&app)));
     let open = accept(listener, Arc::clone(&app), Listening::of(&app), shutdown).await;
@@ -71,7 +81,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, shutdown: impl Future<O
     open.drain(DRAIN).await;
 }
 
-/// Samples the meters and the memory until it is dropped.
+/// Runs the periodic monitoring of metrics, problems and memory until the future is dropped.
 pub(crate) async fn sample(app: Arc<App>) {
     let metrics = metrics::sample(Arc::clone(&app), Clock::system());
     let problems = super::routes::observe::problems::watch(&app);
@@ -84,7 +94,8 @@ pub(crate) async fn sample(app: Arc<App>) {
     );
 }
 
-/// Produces the responses of a connection.
+/// Produces the response to each request of a connection. A single node, a cluster's client port and its peer port each
+/// have an implementation.
 trait RequestHandler: Clone + Send + Sync + 'static {
     type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
 
@@ -107,7 +118,7 @@ impl RequestHandler for Arc<App> {
     ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + Send + use<> {
         let mut request = Request::new(Arc::clone(self), &ROUTER, request);
         request.audit.peer = peer;
-        // An async function would hold the request twice.
+        // This is an async block, because the future of an async function would store the request twice.
         async move {
             let (exchange, early) = HttpExchange::begin(&mut request, &conn);
             let mut response = match early {
@@ -132,7 +143,7 @@ impl OpenConnections {
         let _ = self.permits.acquire_many(self.limit).await;
     }
 
-    /// Closes each connection after its current request.
+    /// Closes each connection after its current request, and waits for that at most `within`.
     async fn drain(&self, within: Duration) {
         let _ = self.stop.send(true);
         if tokio::time::timeout(within, self.closed()).await.is_err() {
@@ -141,7 +152,8 @@ impl OpenConnections {
     }
 }
 
-/// What a listener needs of the application. It outlives the terms of a cluster node.
+/// The parts of `App` that the accept loop needs. They are copied, because a cluster node replaces its `App` while it
+/// keeps listening.
 struct Listening {
     security: Security,
     limits: Limits,
@@ -158,7 +170,7 @@ impl Listening {
     }
 }
 
-/// Accepts connections until `shutdown` ends.
+/// Accepts connections until `shutdown` resolves, and returns those that are still open.
 async fn accept(
     listener: TcpListener,
     handler: impl RequestHandler,
@@ -172,10 +184,10 @@ async fn accept(
     let mut pause = PAUSE.0;
     let refreshing = security.authenticator.clone().map(|keys| tasks::spawn(keys.refresh_periodically()));
     let start = |socket: TcpStream, peer, permit: Option<OwnedSemaphorePermit>| {
-        // Answers are small and complete; waiting to fill a packet only delays them.
+        // Responses are written whole, so waiting for more data to fill a packet would only delay them.
         let _ = socket.set_nodelay(true);
         let (handler, stopping, permit) = (handler.clone(), stopping.clone(), (permit, connections.count()));
-        // Separate tasks, so that a plain connection does not allocate the TLS state.
+        // Plain and TLS connections use different futures, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
             None => tokio::spawn(async move {
                 connection(socket, Some(peer), handler, limits, stopping).await;
@@ -189,7 +201,7 @@ async fn accept(
     };
     loop {
         let accepted = async {
-            // Never closed, so this cannot fail; if it did, accepting without a permit is the lesser evil.
+            // Acquiring fails only if the semaphore is closed, which never happens.
             let permit = Arc::clone(&permits).acquire_owned().await.ok();
             connections.wait_for_memory().await;
             (listener.accept().await, permit)
@@ -205,7 +217,7 @@ async fn accept(
                 start(socket, peer, permit);
             }
             Err(error) => {
-                // Out of descriptors, most likely; connections that end will give some back.
+                // The likely cause is a lack of file descriptors, which ends when other connections close.
                 warn!(%error, pause_ms = pause.as_millis(), "cannot accept a connection");
                 tokio::select! {
                     () = shutdown.as_mut() => break,
@@ -215,7 +227,8 @@ async fn accept(
             }
         }
     }
-    // Closing the listener resets the connections in its backlog, whose clients may have sent a request.
+    // Accept the remaining backlog. Closing the listener would reset those connections, whose clients may have sent a
+    // request.
     if let Ok(listener) = listener.into_std() {
         while let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
             && let Ok((socket, peer)) = listener.accept()
@@ -228,7 +241,7 @@ async fn accept(
     OpenConnections { permits, limit: limits.connections, stop }
 }
 
-/// Answers the requests of one connection, which need not come over a network, until it is closed.
+/// Serves the requests of one connection until it is closed. The stream need not be a network socket.
 pub async fn serve_one<S>(stream: S, app: Arc<App>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -256,6 +269,7 @@ async fn tls_connection(
     }
 }
 
+/// Runs hyper on one connection, until the connection ends or a shutdown closes it.
 async fn connection<S>(
     socket: S,
     peer: Option<SocketAddr>,
@@ -269,9 +283,10 @@ async fn connection<S>(
     let service = service_fn(|request| handler.respond(request, peer, Arc::clone(&conn)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        // The watched socket keeps the times, idle ones apart from slow heads.
+        // `WatchedSocket` enforces the timeouts, because it can tell an idle connection from slowly arriving headers.
         .header_read_timeout(None)
-        // `WatchedSocket` detects a client that leaves. To do that, hyper would allocate a read buffer in every request.
+        // `WatchedSocket` also detects a disconnected client. To do that itself, hyper would allocate a read buffer for
+        // every request.
         .half_close(true)
         .max_buf_size(BUFFER_BYTES.max(2 * limits.header_bytes as usize))
         .max_headers(HEADERS_MIN.max(limits.headers as usize + HEADERS_MARGIN))
@@ -293,8 +308,8 @@ async fn connection<S>(
     }
 }
 
-/// Waits for the shutdown. A connection polls this for every request, and each poll of `changed` takes a shared lock, so
-/// that is polled only to register the task.
+/// Waits for the shutdown signal. A connection polls this future for every request, and each poll of `changed` takes a
+/// shared lock. `changed` is therefore polled only to register the task, and again once the signal has been sent.
 async fn stopped(mut stopping: watch::Receiver<bool>) {
     let observer = stopping.clone();
     let mut changed = pin!(tokio::task::unconstrained(stopping.changed()));
@@ -306,16 +321,19 @@ async fn stopped(mut stopping: watch::Receiver<bool>) {
     .await;
 }
 
-/// What the response needs of the request's head, which a handler may free.
+/// The facts about a request's headers that are needed to finish its response. They are saved because a handler may
+/// free the headers.
 #[derive(Default)]
 struct HttpExchange {
+    /// Whether the client waits for `100 Continue` before it sends the body.
     expects: bool,
     is_probe: bool,
     cors: Option<Cors>,
 }
 
 impl HttpExchange {
-    /// Checks a client's request. Also returns the response if the request needs no route or is rejected.
+    /// Checks a request before routing. Also returns the response if no route is needed: for a rejected request, a file
+    /// of the console, or a CORS preflight.
     fn begin(request: &mut Request, conn: &ConnState) -> (HttpExchange, Option<Response<ResponseBody>>) {
         let is_unambiguous = conn.begin();
         let headers = HeaderSummary::of(&request.parts.headers);
@@ -329,6 +347,8 @@ impl HttpExchange {
         (HttpExchange { expects, is_probe, cors }, early)
     }
 
+    /// Does what every response needs before it is sent: auditing, common headers, metrics, and handling an unread
+    /// body.
     async fn finish(
         self,
         request: &mut Request,
@@ -342,13 +362,13 @@ impl HttpExchange {
             cors.apply(response.headers_mut());
         }
         if matches!(request.parts.method, Method::GET | Method::HEAD) {
-            // A cached pop would deliver its messages again, and every other GET reports live state.
+            // Forbid caching. A cached pop would deliver its messages again, and every other GET reports live state.
             response
                 .headers_mut()
                 .entry(CACHE_CONTROL)
                 .or_insert(const { HeaderValue::from_static("no-store") });
         }
-        // A probe that hears "not yet" is no failure.
+        // Health probes are not counted, because an error status is their normal result during startup.
         if !self.is_probe {
             request.app.meters().requests.answered(response.status().as_u16());
         }
@@ -369,13 +389,14 @@ impl HttpExchange {
     }
 }
 
-/// Does away with a body that nobody wants, without losing the answer on the way.
+/// Discards a request body that the handler did not read, in a way that still lets the response reach the client.
 async fn discard_unread_body(mut body: Incoming, expected: bool, response: &mut Response<ResponseBody>) {
     if response.headers().contains_key(CONNECTION) {
         return;
     }
     if expected {
-        // The client waits for leave to send the body and does not get it.
+        // The client is waiting for `100 Continue`, so it has not sent the body. Close the connection instead of
+        // requesting it.
         close(response);
         return;
     }

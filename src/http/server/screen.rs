@@ -10,7 +10,8 @@ use crate::http::routes::console;
 use crate::http::routing::{ApiError, Request};
 use crate::http::wire::body::ResponseBody;
 
-/// What the checks need of the headers. One pass over them costs less than a lookup per name.
+/// The facts about a request's headers that the checks need. Collecting them in one pass is cheaper than a lookup per
+/// name.
 #[derive(Default)]
 pub(super) struct HeaderSummary<'a> {
     count: usize,
@@ -26,7 +27,7 @@ impl HeaderSummary<'_> {
     pub(super) fn of(headers: &HeaderMap) -> HeaderSummary<'_> {
         let mut summary = HeaderSummary { count: headers.len(), ..HeaderSummary::default() };
         for (name, value) in headers {
-            // Includes the colon, the space and the line end.
+            // The 4 bytes are the colon, the space and the CR LF.
             summary.bytes += name.as_str().len() + value.len() + 4;
             match *name {
                 HOST => summary.hosts += 1,
@@ -40,7 +41,7 @@ impl HeaderSummary<'_> {
     }
 
     fn check(&self, parts: &Parts, limits: &Limits) -> Result<(), ApiError> {
-        // hyper removes the chunking and would pass on a body that is still compressed.
+        // hyper decodes only `chunked`, and would pass on a body that is still compressed with another coding.
         if self.transfer_encoding.is_some_and(|coding| !is(coding, "chunked")) {
             return Err(ApiError::bad_http(
                 "the only supported Transfer-Encoding is chunked; send the body uncompressed",
@@ -77,7 +78,8 @@ fn is(value: &HeaderValue, token: &str) -> bool {
     value.as_bytes().eq_ignore_ascii_case(token.as_bytes())
 }
 
-/// Checks a request, and returns the response if it is for a file of the console.
+/// Checks the framing, the headers and the browser rules of a request. Returns the response if the request is for a
+/// file of the console.
 pub(super) fn screen(
     request: &Request,
     headers: &HeaderSummary<'_>,

@@ -1,4 +1,8 @@
-//! Bodies: reading a request's within its bounds, writing an answer's and knowing that it went out.
+//! Reads request bodies within their limits of size, time and memory, and sends response bodies.
+//!
+//! A request is *charged* against the memory budget for each buffer before the buffer is allocated
+//! (`service::inflight`). A large response keeps its charge until it has been sent, so slow clients cannot exhaust the
+//! memory.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -21,25 +25,25 @@ use crate::http::wire::ApiError;
 use crate::service::inflight::Charge;
 use crate::service::inflight::account::{Account, charge, charge_upload, reallocate, refund};
 
-/// A body must bring so many bytes, or its end, within each progress timeout.
+/// Within each `limits.body_timeout_ms`, a request body must deliver this many bytes or end.
 const PROGRESS_BYTES: usize = 1024;
-/// Frames of an answer.
+/// Maximum size of one frame of a response body.
 pub(crate) const FRAME_BYTES: usize = 64 * 1024;
-/// A smaller response holds no charge while it is sent.
+/// A response up to this size is not charged against the memory budget while it is sent.
 const UNCHARGED_BYTES: usize = 16 << 10;
 
-/// A request's body in memory. Its request is charged for it.
+/// A complete request body in memory, for which its request has been charged.
 #[derive(Debug)]
 pub(crate) struct ReceivedBody {
     pub(crate) bytes: Bytes,
 }
 
-/// Reads a body. On an error `incoming` still holds what was not read.
+/// Reads a whole request body. After an error, `incoming` still holds the unread part.
 ///
 /// # Errors
-/// 413, 408, 429, or 400 when the client's framing is broken.
+/// The body is too large (413), too slow (408) or incorrectly framed (400), or memory is short (429).
 pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<ReceivedBody, ApiError> {
-    // Announced too long: refused before a byte is asked for.
+    // Reject a declared length above the limit before reading anything.
     let announced = incoming.size_hint().exact();
     if announced.is_some_and(|bytes| bytes > limits.body_bytes) {
         return Err(ApiError::body_too_large(limits.body_bytes));
@@ -71,7 +75,7 @@ pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<
             }
             Ok(Some(()))
         };
-        // Most bodies arrive with their head and need no timer.
+        // Poll once without a timer, because most bodies arrive together with their headers.
         let mut window = pin!(window);
         let read = match poll_fn(|cx| Poll::Ready(window.as_mut().poll(cx))).await {
             Poll::Ready(read) => Ok(read),
@@ -87,14 +91,16 @@ pub(crate) async fn receive(incoming: &mut Incoming, limits: &Limits) -> Result<
     Ok(ReceivedBody { bytes: if buffer.whole.is_empty() { buffer.first } else { buffer.whole.into() } })
 }
 
-/// A body so far. One that arrives in a single frame is not copied.
+/// The part of a request body that has arrived. The first frame is kept without a copy; with a second frame, both move
+/// to `whole`.
 struct BodyBuffer {
     first: Bytes,
     whole: Vec<u8>,
 }
 
 impl BodyBuffer {
-    /// Appends a frame. The buffer grows with what has arrived, so a slow client cannot hold memory by announcing it.
+    /// Appends a frame. The buffer grows with the bytes received, so a slow client cannot reserve memory merely by
+    /// declaring a large length.
     fn push(&mut self, data: Bytes, announced: Option<u64>, limit: u64) -> Result<(), ApiError> {
         let total = self.first.len() + self.whole.len() + data.len();
         let charge = if announced == Some(total as u64) { charge } else { charge_upload };
@@ -104,7 +110,8 @@ impl BodyBuffer {
             return Ok(());
         }
         if total > self.whole.capacity() {
-            // The last step is at least a doubling, so the old and the new buffer together take 1.5 times the body.
+            // Jump to the declared length once a quarter has arrived. The last growth is then at least a doubling, so
+            // the old and the new buffer together take at most 1.5 times the size of the body.
             let capacity = match announced.map(|bytes| bytes as usize) {
                 Some(announced) if announced / 4 <= total => announced,
                 _ => (2 * total).min(limit as usize),
@@ -120,8 +127,8 @@ impl BodyBuffer {
     }
 }
 
-/// Reads the rest of a refused body and throws it away. True when it ended, and the connection can be used on; false
-/// when it did not end within the bounds, or broke.
+/// Reads and discards the rest of a request body. Returns whether it ended within `bytes` and `within`; only then can
+/// the connection be reused.
 pub(crate) async fn discard(incoming: &mut Incoming, bytes: usize, within: Duration) -> bool {
     let ended = async {
         let mut total = 0;
@@ -137,13 +144,14 @@ pub(crate) async fn discard(incoming: &mut Incoming, bytes: usize, within: Durat
     timeout(within, ended).await.unwrap_or(false)
 }
 
-/// An answer's body.
+/// The body of a response.
 ///
-/// Holds the guard of the claims it carries, and hands it to the connection with the last frame; the connection
-/// disarms it when everything was flushed. Dropped before, it stays armed and the claims go back.
+/// The response to a pop holds the `DeliveryGuard` of its claims. The guard moves to the connection with the last
+/// frame, and the connection marks it as delivered once the socket has been flushed. If the body is dropped earlier,
+/// the guard returns the claims to their consumer group.
 #[derive(Default)]
 pub(crate) struct ResponseBody {
-    /// Empty only if `later` is.
+    /// The unsent part of the current frame. It is empty only if `later` is empty too.
     rest: Bytes,
     /// The frames after `rest`, in reverse order.
     later: Vec<Bytes>,
@@ -153,12 +161,12 @@ pub(crate) struct ResponseBody {
 }
 
 impl ResponseBody {
-    /// A body without claims.
+    /// Creates a body without claims or a memory charge.
     pub(crate) fn new(bytes: Bytes) -> ResponseBody {
         ResponseBody { rest: bytes, later: Vec::new(), guard: None, permit: None, conn: None }
     }
 
-    /// A body of several frames, none of which is empty.
+    /// Creates a body from several frames, none of which may be empty.
     pub(crate) fn from_frames(mut frames: Vec<Bytes>, last: Bytes) -> ResponseBody {
         if frames.is_empty() {
             return ResponseBody::new(last);
@@ -174,13 +182,14 @@ impl ResponseBody {
         self.rest.len() + self.later.iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Holds a charge of the body's size until it has been sent.
+    /// Resizes a memory charge to the size of the body, and holds it until the body has been sent.
     pub(crate) fn hold(&mut self, permit: Charge) {
         permit.resize(self.len() as u64);
         self.permit = Some(permit);
     }
 
-    /// A body that was charged in advance. The charge is set to its real size, and held until it has been sent.
+    /// Creates a body whose memory was charged in advance. The charge is adjusted to the actual size, and held until
+    /// the body has been sent.
     pub(crate) fn precharged(mut body: Vec<u8>, permit: Charge) -> ResponseBody {
         if body.capacity() > UNCHARGED_BYTES.max(4 * body.len()) {
             body.shrink_to_fit();
@@ -189,21 +198,21 @@ impl ResponseBody {
         ResponseBody { rest: body.into(), later: Vec::new(), guard: None, permit: Some(permit), conn: None }
     }
 
-    /// Like `precharged`, for a body that carries claims.
+    /// Like `precharged`, for a body that delivers claimed messages.
     pub(crate) fn with_claims(body: Vec<u8>, guard: DeliveryGuard, permit: Charge) -> ResponseBody {
         let mut answer = ResponseBody::precharged(body, permit);
         answer.guard = Some(guard);
         answer
     }
 
-    /// Closes the account of the request. A large body without a charge of its own keeps its share until it has been sent.
+    /// Closes the request's memory account. If the body is large and has no charge yet, the account becomes its charge.
     pub(crate) fn settle(&mut self, account: Account) {
         if self.permit.is_none() && self.len() > UNCHARGED_BYTES {
             self.hold(account.into_charge());
         }
     }
 
-    /// What has not been sent yet.
+    /// The bytes that have not been sent yet.
     pub(crate) fn bytes(&self) -> Cow<'_, [u8]> {
         if self.later.is_empty() {
             return Cow::Borrowed(&self.rest);
@@ -215,7 +224,7 @@ impl ResponseBody {
         Cow::Owned(whole)
     }
 
-    /// Names the connection it goes out on.
+    /// Sets the connection that is notified when the body ends.
     pub(crate) fn attach(&mut self, conn: Arc<ConnState>) {
         self.conn = Some(conn);
     }
@@ -233,7 +242,7 @@ impl Body for ResponseBody {
         if this.rest.is_empty() {
             return Poll::Ready(None);
         }
-        // Splitting allocates a reference count.
+        // Avoid `split_to` if possible, because it allocates a reference count.
         let frame = match this.rest.len() {
             ..=FRAME_BYTES => std::mem::replace(&mut this.rest, this.later.pop().unwrap_or_default()),
             _ => this.rest.split_to(FRAME_BYTES),
@@ -257,7 +266,8 @@ impl Body for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        // Dropped without its last frame (no body, a HEAD, a connection that broke): the guard stays armed.
+        // The last frame was never taken: the body is empty, the request was a HEAD, or the connection failed. The
+        // guard is dropped with the body, which returns any claims.
         if let Some(conn) = self.conn.take() {
             conn.last_frame(None, None);
         }

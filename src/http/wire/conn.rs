@@ -1,13 +1,17 @@
-//! One connection: its timeouts, what is ambiguous in its requests, and whether an answer went out.
+//! Wraps the socket of a connection to enforce timeouts, detect ambiguous requests, and notice when a response has been
+//! sent.
 //!
-//! hyper tells nobody when an idle time begins, when a header begins to arrive, or when an answer has left. All of
-//! that shows in the reads and writes of the socket, so it is watched there.
+//! hyper does not report when a connection becomes idle, when headers begin to arrive, or when a response has been
+//! written. `WatchedSocket` derives these events from the reads, writes and flushes of the socket. It shares them with
+//! the request handler and the response body through `ConnState`. A connection is `IDLE` until a byte arrives, in
+//! `HEAD` until the request's headers are complete, and `BUSY` until the response has been flushed.
 //!
 //! Invariants:
-//! - An idle connection, a slow header and an answer that nobody reads end the connection; a request in work does not.
-//! - A guard is disarmed only when every byte of its answer has been taken by the kernel.
-//! - What hyper refuses by itself, before there is a request, is answered with a reason as every refusal is.
-//! - Who has sent a request and closes that direction still gets the answer, within the bounds of `HalfClosePolicy`.
+//! - A connection times out if it is idle, its headers arrive slowly, or the client does not read the response. It does
+//!   not time out while a handler is running.
+//! - A pop counts as delivered only when the kernel has accepted every byte of its response.
+//! - If hyper rejects a request that it cannot parse, the client still gets a JSON error with the reason.
+//! - A client that closes its sending side after a request still gets the response, if `HalfClosePolicy` allows it.
 
 use std::cell::RefCell;
 use std::io;
@@ -44,76 +48,80 @@ thread_local! {
     static JOINED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// How long something is looked up for a client that closed behind its request.
+/// Maximum time that a `HalfClosePolicy::RespondSoon` request keeps running after the client has closed its side.
 const READ_TIME: Duration = Duration::from_secs(1);
 
-/// What becomes of a request whose client closes behind it. That may wait for the answer or have left: nothing tells before the
-/// answer is written.
+/// What happens to a request when the client closes its sending side. The client may still be waiting for the response,
+/// or may be gone; the server cannot tell before it writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HalfClosePolicy {
-    /// It is answered.
+    /// The request runs to its end, and the response is sent.
     Respond,
-    /// It is answered within `READ_TIME` or not at all: nothing is lost, and others wait for its place.
+    /// The request is cancelled unless its response is ready within `READ_TIME`. This suits reads, which change nothing
+    /// and occupy a slot that other requests wait for.
     RespondSoon,
-    /// It ends: messages might go to nobody.
+    /// The request is cancelled at once, because it could claim messages that no client receives.
     Cancel,
 }
 
-/// What the socket, the service and the answer of one connection share.
+/// The state that the socket, the request handler and the response body of one connection share.
 #[derive(Default)]
 pub(crate) struct ConnState {
     phase: AtomicU8,
-    /// The last frame of an answer was taken and waits for its flush.
+    /// Whether hyper has taken the last frame of a response and not flushed it yet, and whether `held` is set.
     flush_state: AtomicU8,
     held: Mutex<Option<HeldUntilFlush>>,
-    /// Heads that arrived and can be read in one way only, up to the first that cannot.
+    /// The number of unambiguous request heads that have arrived before the first ambiguous one.
     valid_heads: AtomicU64,
-    /// Requests that began.
+    /// The number of requests whose handling has begun.
     begun: AtomicU64,
-    /// What becomes of the request in work when nothing more can come: a `HalfClosePolicy`.
+    /// The `HalfClosePolicy` of the current request.
     closed: AtomicU8,
-    /// No further request is taken.
+    /// Whether the connection closes after the current request.
     ending: AtomicBool,
 }
 
+/// The delivery guard and the memory charge of a response, which are kept until the response has been flushed.
 struct HeldUntilFlush {
     guard: Option<DeliveryGuard>,
     _permit: Option<Charge>,
 }
 
 impl ConnState {
-    /// A request's head is complete; the service works on it. False when the head can be read in two ways.
+    /// Marks the start of handling a request. Returns `false` if its head, or an earlier one, was ambiguous.
     pub(crate) fn begin(&self) -> bool {
         self.when_closed(HalfClosePolicy::Respond);
         self.phase.store(BUSY, Ordering::Release);
         self.begun.fetch_add(1, Ordering::AcqRel) < self.valid_heads.load(Ordering::Acquire)
     }
 
-    /// What the present request asks for is known. Must be said before anything is waited for.
+    /// Sets the policy of the current request. Call it before the handler awaits anything.
     pub(crate) fn when_closed(&self, closed: HalfClosePolicy) {
         self.closed.store(closed as u8, Ordering::Release);
     }
 
-    /// The answer is there. Whoever still reads gets all of it.
+    /// Records that the response is ready, so that `READ_TIME` no longer interrupts sending it.
     pub(crate) fn response_ready(&self) {
         let (soon, respond) = (HalfClosePolicy::RespondSoon as u8, HalfClosePolicy::Respond as u8);
         let _ = self.closed.compare_exchange(soon, respond, Ordering::AcqRel, Ordering::Acquire);
     }
 
-    /// The present request is the last; the time after its answer is not idle time, but for what is still unread.
+    /// Marks the current request as the last. The idle timeout does not start after its response, so that an unread
+    /// body can still be discarded.
     pub(crate) fn end(&self) {
         self.ending.store(true, Ordering::Release);
     }
 
-    /// Nothing was received since the last answer.
+    /// Whether no byte has arrived since the last response was sent.
     pub(crate) fn idle(&self) -> bool {
         self.phase.load(Ordering::Acquire) == IDLE
     }
 
-    /// An answer's last frame was taken, or it has none.
+    /// Records that hyper has taken the last frame of a response, or that there is none. `guard` and `permit` are held
+    /// until the next flush.
     pub(crate) fn last_frame(&self, guard: Option<DeliveryGuard>, permit: Option<Charge>) {
         if guard.is_none() && permit.is_none() {
-            // What an earlier response carries is still released by the next flush.
+            // Do not overwrite `UNFLUSHED_HOLDING`: the next flush must still release what an earlier response holds.
             self.flush_state.fetch_max(UNFLUSHED, Ordering::AcqRel);
         } else {
             let held = Some(HeldUntilFlush { guard, _permit: permit });
@@ -126,8 +134,8 @@ impl ConnState {
         self.flush_state.load(Ordering::Acquire) != FLUSHED
     }
 
-    /// Everything written so far was taken by the kernel. True when that includes a whole answer. `in_head`: the next
-    /// request has begun to arrive.
+    /// Records that the kernel has accepted everything written so far. If that completes a response, marks it as
+    /// delivered and returns `true`. `in_head` says that the next request has begun to arrive.
     fn flushed(&self, in_head: bool) -> bool {
         if !self.awaits_flush() {
             return false;
@@ -145,27 +153,28 @@ impl ConnState {
     }
 }
 
-/// A socket under watch.
+/// A socket wrapper that observes hyper's reads and writes, and enforces the timeouts of the connection.
 pub(crate) struct WatchedSocket<S> {
     socket: S,
     conn: Arc<ConnState>,
     limits: Limits,
-    /// When the present phase of reading began. For a head, the clock is read only if it is incomplete.
+    /// When the current read timeout began. For a request head, it is set only once a read has to wait.
     since: Option<Instant>,
     reading: LazyTimer,
-    /// When writing began to stall.
+    /// When the socket stopped accepting writes, if it has.
     stalled: Option<Instant>,
     writing: LazyTimer,
     scan: HeadScanner,
-    /// When the other side was found to send nothing more.
+    /// When the client was first seen to have closed its sending side.
     closed: Option<Instant>,
-    /// A head arrived that can be read in two ways: nothing behind it counts.
+    /// Whether an ambiguous head has arrived. No later request on this connection is valid.
     ambiguous: bool,
-    /// What goes out in place of hyper's own refusal.
+    /// The unsent part of the error response that replaces hyper's own.
     rejection: Option<Bytes>,
     /// The first byte of a pipelined request, if `check_client` has read it.
     ahead: Option<u8>,
-    /// The current request has had to wait. A response that is ready at once is sent without `check_client`.
+    /// Whether the current request has had to wait. A response that is ready at once is sent without calling
+    /// `check_client`.
     has_waited: bool,
 }
 
@@ -202,14 +211,16 @@ impl<S> WatchedSocket<S> {
         });
     }
 
-    /// The other side sends nothing more. Whether hyper has to wait for that news: it would drop the request in work.
+    /// Called when the client has closed its sending side. Returns whether to hide the end of the stream from hyper for
+    /// now, because hyper would cancel the current request.
     fn defers_eof(&mut self, cx: &mut Context<'_>) -> bool {
         let since = *self.closed.get_or_insert_with(Instant::now);
         if !self.scan.is_between() {
-            return false; // a body that broke off
+            return false; // The request body is incomplete.
         }
         if self.conn.begun.load(Ordering::Acquire) < self.conn.valid_heads.load(Ordering::Acquire) {
-            // The service is about to begin, in this same task.
+            // A complete request has arrived but has not begun, so its policy is unknown. Check again after its handler
+            // has been polled.
             cx.waker().wake_by_ref();
             return true;
         }
@@ -219,7 +230,8 @@ impl<S> WatchedSocket<S> {
             && !(closed == HalfClosePolicy::RespondSoon as u8 && self.reading.passed(cx, since + READ_TIME))
     }
 
-    /// Whether hyper answers by itself: there is no request.
+    /// Returns whether hyper is writing its own rejection, which is the case if it writes while no request is being
+    /// handled. That output is discarded, and `poll_flush` sends a JSON error instead.
     fn replaces_rejection(&mut self, written: &[u8]) -> bool {
         if self.rejection.is_none() && self.conn.phase.load(Ordering::Acquire) != BUSY {
             self.rejection = Some(ApiError::of_head(written).into_bytes());
@@ -244,8 +256,9 @@ impl<S> WatchedSocket<S> {
 }
 
 impl<S: AsyncRead + Unpin> WatchedSocket<S> {
-    /// Fails if the client has closed its side and the current request ends with that. hyper does not read while the service
-    /// works, but it flushes in every poll. A client that has pipelined another request counts as present.
+    /// Fails if the client has closed its side and the policy says to cancel the current request. This is called from
+    /// writes and flushes, because hyper does not read while a handler runs but flushes in every poll. A client that
+    /// has pipelined another request counts as connected.
     fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let conn = &*self.conn;
         let is_watched = conn.closed.load(Ordering::Acquire) != HalfClosePolicy::Respond as u8
@@ -286,7 +299,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedSocket<S> {
                 if !new.is_empty() {
                     this.received(new);
                 } else if result.is_ok() && buf.remaining() > 0 && this.defers_eof(cx) {
-                    return Poll::Pending; // hyper asks again when the answer is out
+                    return Poll::Pending; // hyper reads again after it has sent the response.
                 }
                 Poll::Ready(result)
             }
@@ -350,7 +363,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WatchedSocket<S> {
                 Pin::new(&mut this.socket).poll_write(cx, rejection).map_ok(|taken| rejection.advance(taken));
             ready!(this.written(cx, result))?;
         }
-        // A response that has been written counts as delivered, whatever the client did next.
+        // Stop checking the client once the whole response has been written. It counts as delivered even if the client
+        // closes immediately afterwards.
         this.has_waited = this.conn.phase.load(Ordering::Acquire) == BUSY && !this.conn.awaits_flush();
         this.check_client(cx)?;
         let result = Pin::new(&mut this.socket).poll_flush(cx);
@@ -369,13 +383,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for WatchedSocket<S> {
     }
 }
 
-/// A timer that is set lazily: while its time only moves away it is left alone and set anew when it fires, so that a
-/// busy connection does not touch the timer wheel for every request.
+/// A timer that is reset lazily. If the deadline moves later, the timer is left alone and is set again only when it
+/// fires. A busy connection thus avoids updating Tokio's timer wheel for every request.
 #[derive(Default)]
 struct LazyTimer(Option<Pin<Box<Sleep>>>);
 
 impl LazyTimer {
-    /// Whether the deadline has passed; if not, the task is woken when it has.
+    /// Returns whether the deadline has passed. If it has not, the task is woken no later than the deadline.
     fn passed(&mut self, cx: &mut Context<'_>, deadline: Instant) -> bool {
         let sleep = self.0.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
         if sleep.deadline() > deadline {

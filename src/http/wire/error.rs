@@ -1,6 +1,7 @@
-//! Errors as the wire shows them, and the one place that gives each its status.
+//! HTTP error responses, and the mapping from each kind of service error to its status code.
 //!
-//! Invariant: every error body is made by serde_json and is short, whatever the client sent.
+//! Every error body is produced by `serde_json` and its text is truncated, so client input that is quoted in it cannot
+//! break the JSON or make it large.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -16,20 +17,21 @@ use crate::service::error::{WRONG_SHARD, clip};
 use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};
 
-/// Longest error text in bytes; what a client sent may be part of it.
+/// Maximum length of an error text in bytes. The text may quote client input.
 const TEXT_BYTES: usize = 1024;
 
-/// In a request, it names the shard that the client expects. In a 421, it tells a follower that the leader has responded.
+/// In a request, this header names the shard that the client expects. In a 421 response, it tells a forwarding node
+/// that the cause is a wrong shard and not a change of leader.
 pub(crate) const SHARD: HeaderName = HeaderName::from_static("comb-shard");
 
-/// The shape of an error body.
+/// The JSON format of an error body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ErrorShape {
-    /// `{"error","code"}`
+    /// The usual format: `{"error","code"}`.
     Plain,
-    /// `{"success":false,"error","messages":[]}`: how a pop refuses its parameters.
+    /// The format for invalid parameters of a pop: `{"success":false,"error","messages":[]}`.
     Pop,
-    /// `{"error","reason","detail"}`, with this identifier as `error`.
+    /// The format of key-value, timer and lock routes: `{"error","reason","detail"}`, with this identifier as `error`.
     State(&'static str),
 }
 
@@ -44,12 +46,12 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    /// A rejection that only HTTP can cause.
+    /// Creates an error that is specific to HTTP, with an explicit status.
     fn new(status: StatusCode, code: &'static str, text: impl Into<String>) -> ApiError {
         ApiError { status, ..Error::new(ErrorKind::InvalidInput, code, text).into() }
     }
 
-    /// The same, and the body says this, too.
+    /// Adds a field to the error body.
     pub(crate) fn with(mut self, key: &'static str, value: impl Into<Value>) -> ApiError {
         self.error = self.error.with(key, value);
         self
@@ -73,7 +75,7 @@ impl ApiError {
         Error::bad_request(text).into()
     }
 
-    /// The request is not sound HTTP; nothing more is read from the connection.
+    /// The request is not valid HTTP. The connection is closed after the response.
     pub(crate) fn bad_http(text: impl Into<String>) -> ApiError {
         ApiError::bad_request(text).closing()
     }
@@ -84,8 +86,8 @@ impl ApiError {
         ApiError { shape, ..error.into() }
     }
 
-    /// The format in which key-value, timer and lock routes reject invalid input and writes beyond a limit. Errors that
-    /// any route can return keep their usual format.
+    /// Converts to the format in which key-value, timer and lock routes reject invalid input and writes beyond a limit.
+    /// Errors that any route can return keep their usual format.
     pub(crate) fn of_state(self, bad_request: &'static str) -> ApiError {
         let identifier = match self.status {
             StatusCode::BAD_REQUEST => bad_request,
@@ -109,7 +111,7 @@ impl ApiError {
         Error::forbidden(code, text).into()
     }
 
-    /// No such path.
+    /// No route matches the path.
     pub(crate) fn no_such_route() -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "no_such_route", "Not Found")
     }
@@ -119,7 +121,7 @@ impl ApiError {
         Error::not_found(text).into()
     }
 
-    /// The path does not take this method.
+    /// The path does not support the request's method. `allow` lists the supported methods.
     pub(crate) fn method_not_allowed(allow: &str) -> ApiError {
         let text = format!("this path allows {allow}");
         ApiError {
@@ -134,7 +136,7 @@ impl ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", text)
     }
 
-    /// The body inflates to more than allowed.
+    /// The decompressed body would exceed the limit.
     pub(crate) fn inflates_too_large(bytes: u64, limit: u32) -> ApiError {
         let text = format!(
             "the body decompresses to {bytes} bytes or more, the limit is {limit} (limits.inflate_bytes)"
@@ -154,18 +156,18 @@ impl ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "trace_too_large", text)
     }
 
-    /// Line and headers are longer or more than allowed.
+    /// The request line and headers exceed the limit of size or number.
     pub(crate) fn headers_too_large(text: String) -> ApiError {
         ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers_too_large", text).closing()
     }
 
-    /// The body stopped coming.
+    /// The request body made no progress within the timeout.
     pub(crate) fn body_timeout(milliseconds: u32) -> ApiError {
         let text = format!("the body made no progress for {milliseconds} ms (limits.body_timeout_ms)");
         ApiError::new(StatusCode::REQUEST_TIMEOUT, "body_timeout", text).closing()
     }
 
-    /// An expectation that nobody here can meet.
+    /// The `Expect` header has an unsupported value.
     pub(crate) fn expectation() -> ApiError {
         ApiError::new(
             StatusCode::EXPECTATION_FAILED,
@@ -174,13 +176,13 @@ impl ApiError {
         )
     }
 
-    /// A content encoding that is not supported.
+    /// The request has an unsupported `Content-Encoding`.
     pub(crate) fn encoding() -> ApiError {
         let text = "encoded request bodies are not supported; send the body without Content-Encoding";
         ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_request", text)
     }
 
-    /// Others have their lists made.
+    /// The request timed out waiting for a list-query slot.
     pub(crate) fn too_many_lists(at_once: usize) -> ApiError {
         let text =
             format!("timed out waiting for a list-query slot; at most {at_once} list queries run at a time");
@@ -193,7 +195,8 @@ impl ApiError {
         Error::new(ErrorKind::Unavailable, "no_leader", text).retry_in(Some(1)).into()
     }
 
-    /// This node no longer leads and changed nothing. The request goes to the next leader; no client sees this error.
+    /// This node is no longer the leader, and the request changed nothing. It is retried on the next leader, so no
+    /// client sees this error.
     pub(crate) fn not_leader() -> ApiError {
         ApiError::new(StatusCode::MISDIRECTED_REQUEST, "not_leader", "this node is not the leader")
     }
@@ -217,12 +220,12 @@ impl ApiError {
         Error::internal(text).into()
     }
 
-    /// The same, and the connection ends with it.
+    /// Makes the connection close after this error response.
     pub(crate) fn closing(self) -> ApiError {
         ApiError { close: true, ..self }
     }
 
-    /// What hyper refuses by itself, given the beginning of the answer that it would send.
+    /// The error for a request head that hyper has rejected, derived from the status line of hyper's own response.
     pub(crate) fn of_head(answer: &[u8]) -> ApiError {
         match answer.get(9..12) {
             Some(b"431") => {
@@ -240,7 +243,8 @@ impl ApiError {
     fn body(&self) -> String {
         let mut text = clip(&self.error.to_string(), TEXT_BYTES).to_owned();
         if let Some(seconds) = self.error.retry_after().map(|delay| delay.as_secs()) {
-            // Consumers of the published clients go on where they find the word "connection", and end where they do not.
+            // The published client libraries retry an error only if its text contains the word "connection"; otherwise
+            // their consumers stop.
             text += &format!("; try the connection again in {seconds} s");
         }
         let is_pop = self.shape == ErrorShape::Pop;
@@ -254,7 +258,7 @@ impl ApiError {
         to_value(&body).to_string()
     }
 
-    /// The answer as it goes over the wire, where there is no request to answer.
+    /// Serializes a complete HTTP response, for writing directly to the socket when hyper has no request to respond to.
     pub(crate) fn into_bytes(self) -> Bytes {
         let (status, body) = (self.status, self.body());
         let head = format!(
@@ -264,7 +268,7 @@ impl ApiError {
         (head + &body).into()
     }
 
-    /// The answer.
+    /// Builds the HTTP response, with the headers that its status needs.
     pub(crate) fn into_response(self) -> hyper::Response<ResponseBody> {
         let mut response = hyper::Response::new(ResponseBody::new(self.body().into()));
         *response.status_mut() = self.status;

@@ -1,65 +1,69 @@
-//! Follows the raw bytes of a connection from head to head, to see in each of them what a parser has already decided:
-//! whether its length can be read in two ways, or its lines end in two ways. A proxy in front may have decided otherwise,
-//! and then a request hides in a body.
+//! Scans the raw bytes of a connection for requests with ambiguous framing, to prevent request smuggling.
 //!
-//! Invariant: bodies are passed over exactly as the parser reads them. What it refuses ends the connection, so only sound
-//! ones have to be understood here.
+//! A request head is ambiguous if it has more than one `Content-Length` or `Transfer-Encoding` header in total, or a
+//! line that ends without CR. hyper picks one interpretation and hides the others. A proxy might pick another, and one
+//! request could then be hidden in the body of another. `HeadScanner` therefore sees the same bytes as hyper, and
+//! reports such heads.
+//!
+//! To find the next head, the scanner must skip bodies exactly as hyper does. It needs to understand only valid input,
+//! because hyper closes the connection after anything invalid.
 
-/// What is kept of a line that arrives in parts. A length that does not fit counts as one that can be read in two ways.
+/// Maximum bytes that are kept of a line that arrives in parts. A longer `Content-Length` line or chunk size counts as
+/// ambiguous.
 const LINE_BYTES: usize = 64;
 
-/// Reads the bytes of a connection as they arrive.
+/// A state machine that follows the requests of one connection as their bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct HeadScanner {
     part: ScanState,
-    /// Beginning of the line that is not complete yet.
+    /// The first bytes of the current incomplete line.
     begun: Vec<u8>,
-    /// Bytes of that line, kept or not, and its last one.
+    /// The full length of the incomplete line so far, including bytes that are not in `begun`.
     begun_bytes: usize,
     last: Option<u8>,
     head: HeadFraming,
 }
 
-/// A line without its end.
+/// A complete line, without its final LF.
 struct ScannedLine<'a> {
-    /// At least the first `LINE_BYTES`.
+    /// The line, or at least its first `LINE_BYTES` bytes.
     begin: &'a [u8],
     bytes: usize,
     last: Option<u8>,
 }
 
 impl ScannedLine<'_> {
-    /// What is behind the name of a header, if it is this one; the name with its colon.
+    /// Returns the value if this line is the header `name`, which must include the colon.
     #[inline(always)]
     fn value(&self, name: &[u8]) -> Option<&[u8]> {
         let (begin, value) = self.begin.split_at_checked(name.len())?;
-        // Most other names differ in length, and so in the position of the colon.
+        // Check the colon first, which cheaply excludes all names of another length.
         (begin.ends_with(b":") && begin.eq_ignore_ascii_case(name)).then_some(value)
     }
 }
 
-/// What comes next.
+/// What the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ScanState {
-    /// A line of a head.
+    /// A line of a request head.
     #[default]
     Head,
-    /// So many bytes of a body with a length.
+    /// This many more bytes of a body that has a `Content-Length`.
     Body(u64),
     /// The line with the size of a chunk.
     Size,
-    /// So many bytes of a chunk.
+    /// This many more bytes of a chunk.
     Chunk(u64),
-    /// The line end behind a chunk.
+    /// The CR LF after a chunk.
     ChunkEnd,
-    /// A line behind the last chunk.
+    /// A trailer line, or the empty line that ends a chunked body.
     Trailer,
 }
 
-/// What was seen of a head.
+/// The framing information of the request head that is being scanned.
 #[derive(Clone, Copy, Debug, Default)]
 struct HeadFraming {
-    /// The request line was seen.
+    /// Whether the request line has been seen.
     begun: bool,
     lengths: u32,
     length: u64,
@@ -68,8 +72,8 @@ struct HeadFraming {
 }
 
 impl HeadScanner {
-    /// Takes more bytes and calls `each` for every head that they complete: whether it can be read in two ways. Also calls it
-    /// with true for a chunked body of which that holds, because then nobody knows where the next head begins.
+    /// Scans more bytes, and calls `each` for every head that they complete, with `true` if it is ambiguous. It also
+    /// calls `each(true)` for ambiguous chunk framing, because the start of the next head is then uncertain.
     pub(crate) fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(bool)) {
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -108,7 +112,7 @@ impl HeadScanner {
         }
     }
 
-    /// Takes a part of a line that goes on.
+    /// Stores part of a line that arrives in several reads.
     fn keep(&mut self, part: &[u8]) {
         let kept = LINE_BYTES.saturating_sub(self.begun.len()).min(part.len());
         self.begun.extend_from_slice(part.split_at(kept).0);
@@ -116,17 +120,17 @@ impl HeadScanner {
         self.last = part.last().copied().or(self.last);
     }
 
-    /// Whether everything that was begun is complete, but for a head perhaps.
+    /// Whether the scanner is outside any request body. A head may be incomplete.
     pub(crate) fn is_between(&self) -> bool {
         self.part == ScanState::Head
     }
 
-    /// Whether a head was begun and is not complete.
+    /// Whether a request head has begun to arrive and is incomplete.
     pub(crate) fn in_head(&self) -> bool {
         self.part == ScanState::Head && (self.head.begun || self.begun_bytes > 0)
     }
 
-    /// Takes stock of a complete line.
+    /// Advances the state machine by one complete line.
     #[inline(always)]
     fn line_ends(&mut self, line: &ScannedLine<'_>, each: &mut impl FnMut(bool)) {
         let carriage_return = line.last == Some(b'\r');

@@ -1,4 +1,6 @@
-//! What passes over a connection: request heads, bodies and error responses. It knows no route.
+//! The HTTP layer below routing: the state of a connection, request framing, bodies and error responses.
+//!
+//! A request's *head* is its request line and its headers. A *frame* is one piece of a body, as hyper passes it.
 
 pub(crate) mod body;
 pub(crate) mod conn;

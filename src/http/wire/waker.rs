@@ -1,7 +1,8 @@
-//! The waker of a connection's task. It drops the wake-up that hyper sends when a request body has been read.
+//! Suppresses a redundant wake-up of a connection's task after a request body has been read.
 //!
-//! hyper passes a body to the service through a channel within one task. Taking a frame wakes the sender so that it reads
-//! the next one, even after the last frame, and that costs every request another poll of its connection.
+//! hyper passes a body to the handler through a channel within one task. Taking a frame wakes that task to read the
+//! next frame, even after the last one, which costs every request another poll of its connection. [`poll_frame`]
+//! intercepts the wake-up, and passes it on only if the body has not ended, so no necessary wake-up is lost.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -18,7 +19,8 @@ enum Wakeups {
 }
 
 thread_local! {
-    /// Wake-ups from other threads always pass.
+    /// Whether [`poll_frame`] is intercepting wake-ups. The value is per thread, so wake-ups from other threads are
+    /// never intercepted.
     static WAKEUPS: Cell<Wakeups> = const { Cell::new(Wakeups::Passed) };
 }
 
@@ -39,7 +41,7 @@ impl Wake for FilteringWaker {
     }
 }
 
-/// Polls a connection with a waker that [`poll_frame`] can silence.
+/// Polls a connection with a waker whose wake-ups [`poll_frame`] can intercept.
 pub(crate) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
     let mut known: Option<(Arc<FilteringWaker>, Waker)> = None;
     std::future::poll_fn(|cx| {
@@ -53,7 +55,7 @@ pub(crate) async fn filtered<F: Future>(mut connection: Pin<&mut F>) -> F::Outpu
     .await
 }
 
-/// The next frame of a body. Must be called in the task of the body's connection.
+/// Polls for the next frame of a request body. It must be called in the task of the body's connection.
 pub(crate) fn poll_frame(
     body: &mut Incoming,
     cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! The bytes of one file: what is durable, and what was written since.
+//! The contents of a simulated file, as blocks that are durable and blocks that have been written but not synced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,21 +8,21 @@ use bytes::Bytes;
 use crate::io::BLOCK_BYTES;
 use crate::sync::Mutex;
 
-/// A file, whatever its names are.
+/// A simulated file, independent of its names.
 pub(super) type Inode = Arc<Mutex<Content>>;
 
-/// Blocks of zeros are not stored.
+/// The blocks of a file by position. Blocks that were never written are not stored.
 #[derive(Debug, Default)]
 pub(super) struct Content {
     bytes: usize,
     durable: BTreeMap<u64, Arc<[u8]>>,
     /// Blocks that were written and not synced, by position.
     pub(super) unsynced: BTreeMap<u64, Arc<[u8]>>,
-    /// Blocks that a failed sync marked clean: the running system shows them, a power cut may take them.
+    /// Blocks that a failed sync has marked as clean. The running process can read them, but a crash may lose them.
     pub(super) doubtful: BTreeMap<u64, Arc<[u8]>>,
-    /// What blocks show that were never written: what an older file left there.
+    /// Leftover data of an older file, which is returned for blocks that were never written.
     pub(super) stale: Option<Arc<[u8]>>,
-    /// Blocks that were written at least once.
+    /// The number of blocks that were written at least once.
     pub(super) written: usize,
 }
 
@@ -35,7 +35,7 @@ impl Content {
         self.bytes
     }
 
-    /// How many of these blocks were never written: they take new space.
+    /// Returns how many blocks of this range were never written, and therefore need new disk space.
     pub(super) fn fresh(&self, position: u64, bytes: usize) -> usize {
         let end = position + bytes as u64;
         let there = (position..end).step_by(BLOCK_BYTES).filter(|at| self.is_written(*at)).count();
@@ -54,7 +54,7 @@ impl Content {
         self.bytes = self.bytes.max(index(position) + data.len());
     }
 
-    /// Makes the first bytes of a block durable; the rest of it stays what it was.
+    /// Makes the first `bytes` bytes of a block durable. The rest keeps its previous contents, as in a torn write.
     pub(super) fn keep(&mut self, at: u64, block: &Arc<[u8]>, bytes: usize) {
         if bytes >= block.len() {
             self.durable.insert(at, Arc::clone(block));
@@ -69,12 +69,12 @@ impl Content {
         self.durable.insert(at, torn.into());
     }
 
-    /// What a block shows that nobody wrote.
+    /// The contents of a block that was never written.
     fn unwritten(&self) -> Arc<[u8]> {
         self.stale.clone().unwrap_or_else(|| [0_u8; BLOCK_BYTES].as_slice().into())
     }
 
-    /// A block that a power cut took shows what was there before.
+    /// Simulates the loss of an unsynced block, which reverts to its previous contents.
     pub(super) fn lose(&mut self, at: u64) {
         if !self.durable.contains_key(&at) {
             let unwritten = self.unwritten();
@@ -89,7 +89,7 @@ impl Content {
         }
     }
 
-    /// Whether all of a stretch is durable.
+    /// Whether every block of a range is durable.
     pub(super) fn is_durable(&self, position: u64, bytes: u64) -> bool {
         let first = position - position % BLOCK_BYTES as u64;
         let pending =
@@ -97,7 +97,7 @@ impl Content {
         !pending(&self.unsynced) && !pending(&self.doubtful)
     }
 
-    /// One block as the running system shows it.
+    /// Returns a block as the running process sees it.
     fn block(&self, at: u64) -> Option<&Arc<[u8]>> {
         self.unsynced.get(&at).or_else(|| self.doubtful.get(&at)).or_else(|| self.durable.get(&at))
     }
@@ -120,12 +120,12 @@ impl Content {
         Some(Bytes::from(data))
     }
 
-    /// Blocks that hold something durable, in order.
+    /// Returns the positions of all durable blocks, in order.
     pub(super) fn durable_blocks(&self) -> Vec<u64> {
         self.durable.keys().copied().collect()
     }
 
-    /// A durable block, to be changed.
+    /// Returns a copy of a durable block.
     pub(super) fn durable_block(&self, at: u64) -> Option<Vec<u8>> {
         self.durable.get(&at).map(|block| block.to_vec())
     }
@@ -134,7 +134,7 @@ impl Content {
         self.durable.insert(at, block.into());
     }
 
-    /// Any block, for other files to show later.
+    /// Returns a durable block that is not all zeros, for use as the leftover data of later files.
     pub(super) fn any_block(&self) -> Option<Arc<[u8]>> {
         self.durable
             .values()

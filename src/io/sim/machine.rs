@@ -1,4 +1,4 @@
-//! The machine behind a simulated disk: names, space, and what goes wrong.
+//! The state of a simulated machine: its file names, its disk space and its injected faults.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,64 +12,64 @@ use super::content::{Content, Inode};
 use super::error;
 use crate::io::BLOCK_BYTES;
 
-/// How often what fails: once in so many operations; 0 is never.
+/// The rates of injected faults. A value of n means one in n operations, and 0 means never.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Reads.
+    /// The rate of failed reads.
     pub read_one_in: u64,
-    /// Writes.
+    /// The rate of failed writes.
     pub write_one_in: u64,
-    /// Syncs of files and directories.
+    /// The rate of failed syncs of files and directories.
     pub sync_one_in: u64,
-    /// Writes that take a part only, or are interrupted.
+    /// The rate of short or interrupted writes.
     pub short_one_in: u64,
-    /// New files whose blocks show what an older file left.
+    /// The rate of new files whose unwritten blocks contain data of an older file.
     pub stale_one_in: u64,
-    /// Bytes of the disk; 0 is without end.
+    /// The size of the disk in bytes; 0 means unlimited.
     pub capacity_bytes: u64,
 }
 
 impl Faults {
-    /// Nothing fails, and whatever is written is whole.
+    /// No operation fails, and every write is complete.
     #[must_use]
     pub fn none() -> Faults {
         Faults::default()
     }
 
-    /// What any disk does: short writes, interruptions, stale blocks. Nothing of it is an error.
+    /// Only the behaviour of a healthy disk: short writes, interruptions and stale blocks, but no errors.
     #[must_use]
     pub fn crashes_only() -> Faults {
         Faults { short_one_in: 20, stale_one_in: 3, ..Faults::default() }
     }
 
-    /// Everything fails now and then.
+    /// Like `crashes_only`, and reads, writes and syncs also fail occasionally.
     #[must_use]
     pub fn storms() -> Faults {
         Faults { read_one_in: 300, write_one_in: 200, sync_one_in: 200, ..Faults::crashes_only() }
     }
 }
 
-/// What died.
+/// The kind of a simulated crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// The machine: what was not synced is lost, kept or torn.
+    /// A power failure. Each unsynced block is lost, kept or torn.
     Power,
-    /// The process: what was written is there.
+    /// The process is killed. Completed writes survive, even if they were not synced.
     Kill,
 }
 
-/// What a disk does to bytes that were durable.
+/// A kind of corruption of durable data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// One bit of some block turns.
+    /// One bit of a random block is flipped.
     FlipBit,
-    /// Some block is zeros.
+    /// A random block is overwritten with zeros.
     ZeroBlock,
-    /// Some block holds what belongs to another one: a write went astray.
+    /// A random block is overwritten with another block of the file, as by a misdirected write.
     Misdirect,
 }
 
-/// What was really done, and how often.
+/// Counts how often each fault has been injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each is the fault of that name in the fault model")]
 pub struct Seen {
@@ -97,18 +97,18 @@ pub struct Seen {
 pub(super) struct Machine {
     pub(super) chance: Chance,
     pub(super) faults: Faults,
-    /// Names as the running system shows them.
+    /// The file names that the running process sees.
     pub(super) names: BTreeMap<PathBuf, Inode>,
-    /// Names as a power cut may show them.
+    /// The file names as of the last sync of their directory. A power failure may revert to them.
     durable: BTreeMap<PathBuf, Inode>,
-    /// Number of the process.
+    /// The number of the current process. It increases after each crash.
     pub(super) process: u64,
     pub(super) operations: u64,
     pub(super) dies_at: Option<u64>,
     pub(super) crashed: bool,
     pub(super) seen: Seen,
     pub(super) violations: Vec<String>,
-    /// A block that some file left behind.
+    /// A block of an older file, which new files may show as stale data.
     leftover: Option<Arc<[u8]>>,
 }
 
@@ -137,7 +137,7 @@ impl Machine {
         !self.crashed && process == self.process
     }
 
-    /// Counts an operation of a process.
+    /// Counts an operation, and fails it if the machine has crashed or `process` is not the current process.
     pub(super) fn operate(&mut self, process: u64) -> io::Result<()> {
         self.operations += 1;
         if !self.crashed && self.dies_at.is_some_and(|at| self.operations > at) {
@@ -163,7 +163,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Bytes that can still be written for the first time.
+    /// The free space of the disk in bytes.
     pub(super) fn free_bytes(&self) -> u64 {
         if self.faults.capacity_bytes == 0 {
             return 1 << 40;
@@ -171,7 +171,7 @@ impl Machine {
         self.faults.capacity_bytes.saturating_sub(self.used_bytes())
     }
 
-    /// Bytes that were ever written in the files that are there.
+    /// The size of all blocks that were ever written in the existing files.
     pub(super) fn used_bytes(&self) -> u64 {
         let used: usize = self.names.values().map(|inode| inode.lock().written).sum();
         (used * BLOCK_BYTES) as u64
@@ -208,7 +208,7 @@ impl Machine {
         durable.extend(inside.map(|(path, inode)| (path.clone(), Arc::clone(inode))));
     }
 
-    /// One write as the kernel answers it: bytes taken, or an error.
+    /// Simulates one write system call. Returns the number of bytes written, or an error.
     pub(super) fn write_once(
         &mut self,
         process: u64,
@@ -219,7 +219,7 @@ impl Machine {
         let alive = self.is_alive(process);
         if self.operate(process).is_err() {
             if alive {
-                // The machine stops in the middle of it.
+                // The machine crashes during this write, so only part of it is applied.
                 self.take_part(inode, position, data);
             }
             return Err(Errno::IO);
@@ -236,7 +236,7 @@ impl Machine {
             }
             self.seen.short_writes += 1;
             let blocks = self.take_part(inode, position, data);
-            // The kernel may say that it took some bytes of the next block; it is written again.
+            // A short write may end inside a block. The caller writes that block again.
             let more = self.chance.index(BLOCK_BYTES);
             return Ok((blocks * BLOCK_BYTES + more).min(data.len().saturating_sub(1)));
         }
@@ -249,14 +249,14 @@ impl Machine {
         Ok(data.len())
     }
 
-    /// Some blocks from the front of a write; how many.
+    /// Writes a random number of the leading blocks of `data`, and returns that number.
     fn take_part(&mut self, inode: &Inode, position: u64, data: &[u8]) -> usize {
         let blocks = self.chance.index(data.len().div_ceil(BLOCK_BYTES));
         inode.lock().write(position, data.get(..blocks * BLOCK_BYTES).unwrap_or_default());
         blocks
     }
 
-    /// A blocking write, finished as the real one finishes it.
+    /// Simulates a blocking write, which retries short and interrupted attempts as the real one does.
     pub(super) fn write(
         &mut self,
         process: u64,
@@ -265,7 +265,8 @@ impl Machine {
         data: &[u8],
     ) -> io::Result<()> {
         let mut from = 0;
-        // Far more than the real back ends grant, so that only they give up.
+        // This limit is far above `MAX_STALLS` of the real backends, so that the simulation does not give up before
+        // they would.
         for _ in 0..10_000 {
             let rest = data.get(from..).unwrap_or_default();
             match self.write_once(process, inode, position + from as u64, rest) {
@@ -281,7 +282,7 @@ impl Machine {
     pub(super) fn sync(&mut self, process: u64, inode: &Inode) -> io::Result<()> {
         self.operate(process)?;
         if let Err(error) = self.fails_sync() {
-            // Marked clean: no later sync writes them.
+            // As on Linux, a failed sync marks the blocks as clean, so no later sync writes them.
             let mut content = inode.lock();
             let unsynced = std::mem::take(&mut content.unsynced);
             content.doubtful.extend(unsynced);
@@ -305,9 +306,9 @@ impl Machine {
         }
     }
 
-    /// Decides block by block what becomes of what was not synced. If the process alone died, that is what a failed sync
-    /// left: files are read from the medium (direct I/O, or pages dropped when they are opened), so the next process
-    /// meets what the medium has.
+    /// Decides for each unsynced block whether a crash loses, keeps or tears it. If only the process died, this applies
+    /// just to the blocks of failed syncs. The next process does not see their cached copies, because it uses direct
+    /// I/O or drops a file's pages when it opens the file.
     fn tear(&mut self, inode: &Inode, how: Crash) {
         let mut content = inode.lock();
         let mut pending = std::mem::take(&mut content.doubtful);

@@ -1,28 +1,27 @@
-//! A simulated disk: seeded, in memory, one thread.
+//! A simulated disk that is seeded, lives in memory and needs no threads.
 //!
-//! Fault model: what may happen, and what the code above must make of it.
-//! - **Unsynced writes.** A write that no sync covered is lost, kept or torn at a power cut, block by block and in any
-//!   order; a torn block keeps a prefix of any length in bytes. When only the process dies, every write that finished is
-//!   there. The end of the log must be found, and nothing that was answered may be missing.
-//! - **Writes in flight** finish in any order, after any time. A crash in the middle leaves some of their blocks.
-//! - **Short writes, interruptions.** A write takes a part, or is answered EINTR or EAGAIN; the sync linked behind it is
-//!   cancelled. The state machine that both real back ends share (`progress`) has to finish it before it counts.
-//! - **Names.** Creating, renaming and removing counts after `sync_dir` only: at a power cut each name of a directory
-//!   that was not synced is what it was or what it became. A start must find either.
-//! - **Errors.** Reads, writes and syncs fail. A failed write may leave a part. The bytes of a failed sync are marked
-//!   clean: the process that wrote them sees them, later syncs succeed without them, and the next process meets what the
-//!   medium has of them. Storage must stop at the first failure and claim nothing after it.
-//! - **No space.** The disk has a size; what was written once keeps its place. Pushes must be refused, everything else
-//!   must go on, and a start must need nothing.
-//! - **Stale content.** The blocks of a new file that nobody wrote, and those that a power cut took, show what an older
-//!   file left there. Frames of another file, or of an earlier life of this one, must prove nothing.
-//! - **Misdirected writes, bit rot.** `Damage` does to durable bytes what a disk does to them on a bad day. It must be
-//!   refused or isolated by name, or be harmless; never silent.
-//! - **The machine stops at any operation**, one of a start included; that one and all later ones fail.
+//! The fault model lists what can happen, and what the storage code must guarantee in each case:
+//! - **Unsynced writes.** At a power failure, each unsynced block is independently lost, kept or torn. A torn block
+//!   keeps a prefix of any length. If only the process dies, every completed write survives. Recovery must find the end
+//!   of the log, and no confirmed change may be missing.
+//! - **Writes in flight** complete in any order and after any delay. A crash during a write leaves some of its blocks.
+//! - **Short writes and interruptions.** A write is partial, or returns EINTR or EAGAIN, and its linked sync is
+//!   cancelled. The state machine of the real backends (`progress`) must finish the write before it counts as durable.
+//! - **File names.** Creating, renaming and removing a file is durable only after `sync_dir`. At a power failure, each
+//!   unsynced name has its old or its new state. Recovery must handle both.
+//! - **Errors.** Reads, writes and syncs can fail, and a failed write may be partly applied. A failed sync marks its
+//!   blocks as clean: the current process can still read them, later syncs succeed without writing them, and the next
+//!   process sees only what reached the disk. Storage must stop at the first failure and confirm nothing afterwards.
+//! - **A full disk.** The disk has a fixed size, and overwriting a block needs no new space. Pushes must be rejected,
+//!   all other requests must continue, and a restart must need no free space.
+//! - **Stale content.** Unwritten blocks of a new file, and blocks lost in a power failure, can contain data of an
+//!   older file. Frames from another file, or from an earlier use of this one, must not be accepted as valid.
+//! - **Misdirected writes and bit rot.** `Damage` corrupts durable bytes. Unless the corruption is harmless, it must
+//!   cause an error or be isolated and reported; it must never go unnoticed.
+//! - **Crashes** can occur at any operation, even during recovery. That operation and all later ones fail.
 //!
-//! Invariants: the same seed and the same calls give the same bytes. Handles of an earlier process only fail.
-//!
-//! Must not: use the operating system's files, or the time.
+//! The same seed and the same calls always give the same bytes, because the simulation uses no real files or clocks.
+//! After a crash, every handle of the earlier process returns errors.
 
 mod chance;
 mod content;
@@ -51,7 +50,7 @@ fn error(kind: io::ErrorKind, path: &Path) -> io::Error {
     io::Error::new(kind, path.display().to_string())
 }
 
-/// The machine's disk; it survives its processes.
+/// A simulated disk, whose contents outlast the processes that use it.
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<Machine>>);
 
@@ -62,90 +61,90 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(Machine::new(seed, faults))))
     }
 
-    /// The file system as the present process sees it.
+    /// Returns the file system for the current process.
     #[must_use]
     pub fn fs(&self) -> SimFs {
         SimFs { process: self.0.lock().process, machine: Arc::clone(&self.0) }
     }
 
-    /// Completion-style operations of the present process; waiting moves the clock.
+    /// Returns a ring for the current process. Waiting on it advances `clock`.
     ///
     /// # Panics
-    /// No file descriptor is left for its waker.
+    /// If no file descriptor is available for its waker.
     #[must_use]
     pub fn ring(&self, clock: ManualClock) -> SimRing {
         let process = self.0.lock().process;
         SimRing::new(Arc::clone(&self.0), process, clock).expect("a descriptor for the waker")
     }
 
-    /// Where its chances are; what it decides next follows from that.
+    /// Returns the state of the disk's pseudorandom generator, which determines all further faults.
     #[must_use]
     pub fn chance(&self) -> Chance {
         self.0.lock().chance.clone()
     }
 
-    /// Puts its chances where they were.
+    /// Restores a state of the generator that `chance` has returned.
     pub fn set_chance(&self, chance: Chance) {
         self.0.lock().chance = chance;
     }
 
-    /// What fails from now on.
+    /// Sets the fault rates for all further operations.
     pub fn set_faults(&self, faults: Faults) {
         self.0.lock().faults = faults;
     }
 
-    /// The machine stops after so many operations; `u64::MAX`: it does not.
+    /// Makes the machine crash after this many more operations. `u64::MAX` means never.
     pub fn crash_after(&self, operations: u64) {
         let mut machine = self.0.lock();
         machine.dies_at = machine.operations.checked_add(operations);
     }
 
-    /// Whether it stopped.
+    /// Whether the machine has crashed.
     #[must_use]
     pub fn crashed(&self) -> bool {
         self.0.lock().crashed
     }
 
-    /// It stops.
+    /// Crashes the machine now, so that all further operations fail.
     pub fn crash(&self) {
         self.0.lock().crashed = true;
     }
 
-    /// Decides what was not durable, and lets another process use the disk.
+    /// Applies the effects of a crash to the data that was not durable, and lets a new process use the disk.
     pub fn settle(&self, how: Crash) {
         self.0.lock().settle(how);
     }
 
-    /// Does damage to durable bytes. Whether there was anything to damage.
+    /// Corrupts a durable block of a file. Returns whether there was a suitable block.
     pub fn damage(&self, path: &Path, damage: Damage) -> bool {
         self.0.lock().damage(path, damage)
     }
 
-    /// Bytes that the files on it take.
+    /// The disk space that all files occupy, in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.0.lock().used_bytes()
     }
 
-    /// Operations so far.
+    /// The number of operations so far.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.0.lock().operations
     }
 
-    /// What was really done to whom, so far.
+    /// The counts of the faults that were injected so far.
     #[must_use]
     pub fn seen(&self) -> Seen {
         self.0.lock().seen
     }
 
-    /// Every file, in order.
+    /// The paths of all files, sorted.
     #[must_use]
     pub fn files(&self) -> Vec<PathBuf> {
         self.0.lock().names.keys().cloned().collect()
     }
 
-    /// The bytes of a file, written ones included.
+    /// The contents of a file, including unsynced writes.
     #[must_use]
     pub fn contents(&self, path: &Path) -> Option<Bytes> {
         let machine = self.0.lock();
@@ -153,21 +152,21 @@ impl SimDisk {
         content.read(0, content.bytes())
     }
 
-    /// Whether a stretch of a file, its name and what it holds, survives a power cut at this instant as it is.
+    /// Checks that a range of a file, and the file's name, would survive a power failure now.
     ///
     /// # Errors
-    /// Why not.
+    /// A description of what is not durable.
     pub fn is_durable(&self, path: &Path, position: u64, bytes: u64) -> Result<(), String> {
         self.0.lock().is_durable(path, position, bytes)
     }
 
-    /// Files that got their final name before their content was durable.
+    /// Describes each file that was renamed before its contents were durable, or replaced after its removal.
     #[must_use]
     pub fn tracker_violations(&self) -> Vec<String> {
         self.0.lock().violations.clone()
     }
 
-    /// Hash of names and bytes, written ones included.
+    /// A hash of all file names and contents, including unsynced writes.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let machine = self.0.lock();
@@ -294,7 +293,7 @@ impl FsFile for SimFile {
         self.machine.lock().write(self.process, &self.inode, position, data.as_slice())
     }
 
-    /// Like a write of zeros, it can fail part of the way, needs space, and is lost in any part until it is synced.
+    /// Behaves like a write of zeros: it needs space, can fail partway, and can be partly lost until it is synced.
     fn allocate_zeroed(&self, bytes: u64) -> io::Result<bool> {
         self.write_at(0, &AlignedBuf::zeroed(content::index(bytes))).map(|()| true)
     }

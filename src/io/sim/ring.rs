@@ -1,7 +1,7 @@
-//! Completion-style operations on a simulated disk.
+//! The implementation of `Ring` for the simulated disk.
 //!
-//! Each attempt of a write and each sync behind it is an event of its own at a time of its own, so that completions come
-//! in any order; what to do next is decided by the state machine that the real back ends share.
+//! Each attempt of an operation ends after a random delay, so completions arrive in any order. The state machine of the
+//! real backends, `WriteProgress`, decides what follows each attempt of a write.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::io::progress::{SyncMethod, WriteProgress, WriteStep};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Completion, ManualClock, ReadAt, Ring, Waker};
 use crate::sync::Mutex;
 
-/// Longest time that an attempt takes, in microseconds.
+/// Maximum duration of one attempt, in microseconds.
 const SLOWEST_US: u64 = 300;
 
 enum SimOperation {
@@ -31,14 +31,14 @@ enum SimOperation {
     },
 }
 
-/// Completion-style operations of one process.
+/// The ring of one simulated process.
 pub struct SimRing {
     machine: Arc<Mutex<Machine>>,
     process: u64,
     clock: ManualClock,
-    /// Time of this ring: what its waits have passed.
+    /// The simulated time that this ring has spent waiting, in microseconds.
     now: u64,
-    /// When the next attempt of each operation ends, and its token.
+    /// Each unfinished operation, with the time at which its next attempt ends and its token.
     queue: Vec<(u64, u64, SimOperation)>,
     waker: Waker,
 }
@@ -63,7 +63,7 @@ impl SimRing {
         }
     }
 
-    /// One attempt; the completion, or the operation that goes on.
+    /// Runs one attempt. Returns the final result, or `Err` with the operation if it needs another attempt.
     fn attempt(&self, operation: SimOperation) -> Result<io::Result<Option<bytes::Bytes>>, SimOperation> {
         match operation {
             SimOperation::Read { file, position, bytes } => Ok(file.read_at(position, bytes).map(Some)),
@@ -100,7 +100,7 @@ fn sync(machine: &mut Machine, process: u64, file: &SimFile) -> Result<(), rusti
 }
 
 impl Drop for SimRing {
-    /// Writes in flight leave a part.
+    /// Applies a random prefix of each write in flight, as a crash would.
     fn drop(&mut self) {
         let mut machine = self.machine.lock();
         if machine.process != self.process {
@@ -138,9 +138,9 @@ impl Ring for SimRing {
             .map(|timeout| self.now.saturating_add(u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX)));
         let first = self.queue.iter().map(|(ends, ..)| *ends).min();
         let until = if self.waker.disarm() {
-            self.now + 30 // a turn takes some time
+            self.now + 30 // A step after a wake-up takes some time too.
         } else {
-            // However busy the caller is, looking takes time too.
+            // Every wait advances the time by at least 1 µs, so that a caller that only polls still makes progress.
             limit.into_iter().chain(first).min().unwrap_or(self.now).max(self.now + 1)
         };
         self.pass(until);

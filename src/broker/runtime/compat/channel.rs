@@ -1,4 +1,5 @@
-//! The released channels. A command joins the task queue, and its reply leaves in a batch of `Answers`.
+//! The channels of the released command API. A command is wrapped in a task, and its reply is sent in a batch of
+//! `Answers`.
 
 use std::any::Any;
 
@@ -20,23 +21,23 @@ use crate::broker::staging::task::{AnyTask, ErasedCall, Progress, Release, Wakeu
 /// A command on its way to the storage thread.
 #[derive(Debug)]
 pub struct Request {
-    /// What to do.
+    /// The command to execute.
     pub command: Command,
-    /// Where the answer goes; `None` for commands without one.
+    /// The channel for the reply; `None` for commands without one.
     pub reply: Option<ReplySlot>,
 }
 
-/// Where an answer goes.
+/// The channel on which a caller receives the reply to its command.
 pub type ReplySlot = oneshot::Sender<Answer>;
 
-/// An answer on its way to its caller. However it is lost on that way, its guard hands claims back.
+/// A reply on its way to the caller. If it is dropped, its guard returns any claimed messages to their consumer group.
 pub struct Answer {
     reply: Reply,
     guard: DeliveryGuard,
 }
 
 impl Answer {
-    /// The reply, and the guard that hands claims back when it is dropped armed.
+    /// Separates the reply from the guard, which returns the claims unless `DeliveryGuard::delivered` is called.
     #[must_use]
     pub fn split(self) -> (Reply, DeliveryGuard) {
         (self.reply, self.guard)
@@ -49,35 +50,35 @@ impl std::fmt::Debug for Answer {
     }
 }
 
-/// Answers of one or more group commits on their way back.
+/// The replies that the storage thread has released together.
 #[derive(Default)]
 pub struct Answers {
-    /// Each with its caller.
+    /// Each reply, with the channel to its caller.
     pub replies: Vec<(ReplySlot, Reply)>,
-    /// Finished commands for the receiver to free. The storage thread sends none.
+    /// Finished commands for the receiver to free. The storage thread always leaves this empty.
     pub spent: Vec<Work>,
 }
 
 impl Answers {
-    /// An answer by itself.
+    /// Creates a batch with a single reply.
     #[must_use]
     pub fn of(slot: ReplySlot, reply: Reply) -> Answers {
         Answers { replies: vec![(slot, reply)], spent: Vec::new() }
     }
 }
 
-/// Hands batches of answers to the calls that wait for them, until the storage thread is gone.
+/// Delivers batches of replies to their callers, until the storage thread has ended.
 pub async fn dispatch(handle: Handle, mut batches: mpsc::UnboundedReceiver<Answers>) {
     while let Some(batch) = batches.recv().await {
         deliver(&handle, batch);
     }
 }
 
-/// Hands one batch of answers to the calls that wait for them.
+/// Delivers one batch of replies to their callers.
 pub fn deliver(handle: &Handle, batch: Answers) {
     for (slot, reply) in batch.replies {
         let guard = handle.guard(if let Reply::Pop(pop) = &reply { pop.lease } else { None });
-        // A caller that left drops the answer, and the guard hands its claims back.
+        // If the caller is gone, the reply is dropped, and the guard returns its claims.
         let _ = slot.send(Answer { reply, guard });
     }
 }
@@ -86,7 +87,7 @@ impl Handle {
     /// Queues a command for the storage thread.
     ///
     /// # Errors
-    /// It was not queued: the broker is starting, stopping, failed or overloaded.
+    /// The command was not queued, because the broker is starting, stopping, overloaded or has failed.
     pub fn send(&self, request: Request) -> Result<(), BrokerError> {
         self.check_phase(matches!(request.command, Command::Gone(_) | Command::Return { .. }))?;
         let work = request.command.work();
@@ -122,7 +123,8 @@ impl CommandChannels {
         true
     }
 
-    /// Passes finished tasks to the relay, and wakes it with a batch that holds the replies of the commands among them.
+    /// Passes finished tasks to the relay. If the relay keeps them, or commands among them have replies, it also sends
+    /// a batch, which wakes the receiver.
     pub(in crate::broker::runtime) fn send(
         &self,
         finished: &mut Vec<AnyTask>,
@@ -139,7 +141,7 @@ impl CommandChannels {
             }
         }
         if relay.complete(finished, has_others) || !batch.replies.is_empty() {
-            // The embedded API has no receiver.
+            // The send fails in the embedded API, which has no receiver.
             let _ = self.answers.send(batch);
         }
     }

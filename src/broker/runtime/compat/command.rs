@@ -1,4 +1,4 @@
-//! The released envelope of commands and replies. A new command is a task instead.
+//! The commands and replies of the released API. New kinds of requests are added as tasks instead.
 
 use crate::broker::protocol::evidence::{LedgerCall, LedgerReply};
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket};
@@ -16,70 +16,71 @@ use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery};
 use crate::types::{IdHash, LeaseId, PartitionId};
 
-/// Everything the broker executes.
+/// A request in the released command API.
 #[derive(Debug)]
 pub enum Command {
-    /// Store messages. Answer: `Reply::Push`.
+    /// Stores messages. The reply is `Reply::Push`.
     Push(Vec<PushGroup>),
-    /// Deliver messages. Answer: `Reply::Pop`.
+    /// Claims messages. The reply is `Reply::Pop`.
     Pop(Pop),
-    /// The client of a parked pop or fetch left. No answer.
+    /// Cancels a parked pop or fetch whose client has disconnected. There is no reply.
     Gone(PopTicket),
-    /// Nobody received the claims of a lease: hand them back without costing an attempt. No answer.
+    /// Returns claims that never reached the client, without counting a delivery attempt. There is no reply.
     Return {
-        /// The lease.
+        /// The lease that holds the claims.
         lease: LeaseId,
-        /// Those in these partitions alone.
+        /// If set, only the claims in these partitions are returned.
         only: Option<Vec<PartitionId>>,
     },
-    /// Acknowledge. Answer: `Reply::Ack`.
+    /// Acknowledges messages. The reply is `Reply::Ack`.
     Ack(AckCall),
-    /// Extend a lease. Answer: `Reply::Extend`.
+    /// Extends a lease. The reply is `Reply::Extend`.
     Extend {
-        /// The lease.
+        /// The lease to extend.
         lease: Reference<LeaseId>,
-        /// Seconds from now, at least 1.
+        /// The new duration in seconds from now, at least 1.
         seconds: u32,
     },
-    /// Acks and pushes as one. Answer: `Reply::Transaction`.
+    /// Applies acks and pushes atomically. The reply is `Reply::Transaction`.
     Transaction(Transaction),
-    /// Create or change a queue. Answer: `Reply::Configure`.
+    /// Creates or changes a queue. The reply is `Reply::Configure`.
     Configure(Configure),
-    /// Delete a queue. Answer: `Reply::DeleteQueue`.
+    /// Deletes a queue. The reply is `Reply::DeleteQueue`.
     DeleteQueue {
-        /// Its name.
+        /// The name of the queue.
         queue: String,
-        /// Operations of its groups' contracts that are open are given up. Otherwise they keep it from going.
+        /// Whether to abandon open operations under the queue's contracts. Otherwise they prevent the deletion.
         force: bool,
     },
-    /// List dead letters. Answer: `Reply::DeadLetters`.
+    /// Lists dead letters. The reply is `Reply::DeadLetters`.
     DeadLetters(DeadLetterQuery),
-    /// Remove dead letters. Answer: `Reply::LettersRemoved`.
+    /// Removes dead letters. The reply is `Reply::LettersRemoved`.
     RemoveLetters(LetterFilter),
-    /// Move a dead letter back to a queue. Answer: `Reply::Replay`.
+    /// Moves a dead letter back to a queue. The reply is `Reply::Replay`.
     Replay(Replay),
-    /// List messages. Answer: `Reply::Messages`.
+    /// Lists messages. The reply is `Reply::Messages`.
     Browse(BrowseQuery),
-    /// Find a message by its transaction id. Answer: `Reply::Message`.
+    /// Finds a message by its transaction id. The reply is `Reply::Message`.
     Message(PartitionId, IdHash),
-    /// Change a consumer group. Answer: `Reply::Group`.
+    /// Changes a consumer group. The reply is `Reply::Group`.
     Group(GroupChange),
-    /// Count what there is. Answer: `Reply::Survey`.
+    /// Counts messages. The reply is `Reply::Survey`.
     Survey(SurveyQuery),
-    /// Read by offset or time, or what changed. Answer: `Reply::Read`.
+    /// Reads by offset or time, or lists changed partitions. The reply is `Reply::Read`.
     Read(Read),
-    /// Keep a trace. Answer: `Reply::Trace`.
+    /// Stores a trace. The reply is `Reply::Trace`.
     Trace(NewTrace),
-    /// List traces. Answer: `Reply::Traces`.
+    /// Lists traces. The reply is `Reply::Traces`.
     Traces(TraceQuery),
-    /// List names of traces. Answer: `Reply::TraceNames`.
+    /// Lists the names of traces. The reply is `Reply::TraceNames`.
     TraceNames(NamesWork),
-    /// Contracts and operations. Answer: `Reply::Ledger`.
+    /// Reads or changes contracts and operations. The reply is `Reply::Ledger`.
     Ledger(LedgerCall),
 }
 
 impl Command {
-    /// How much the storage thread has to do for it, in messages. What is not known to be little is a lot.
+    /// The cost of the command for the storage thread, in messages. It is `u32::MAX` for all commands but pushes, acks
+    /// and pops.
     #[must_use]
     pub fn work(&self) -> u32 {
         let messages = match self {
@@ -92,47 +93,47 @@ impl Command {
     }
 }
 
-/// Answers, in the order of `Command`.
+/// The reply to a `Command`.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// Verdicts per group and item.
+    /// The result for each message, by push batch.
     Push(Vec<Vec<PushVerdict>>),
-    /// Claims.
+    /// The lease and the claimed messages.
     Pop(PopReply),
-    /// Verdicts per item.
+    /// The result for each ack.
     Ack(Vec<AckVerdict>),
-    /// The extension.
+    /// The result of extending a lease.
     Extend(ExtendReply),
-    /// The outcome.
+    /// The result of a transaction.
     Transaction(TransactionReply),
-    /// The queue.
+    /// The queue after its configuration.
     Configure(ConfigureReply),
-    /// Whether it existed.
+    /// Whether the queue existed.
     DeleteQueue(bool),
-    /// The page.
+    /// A page of dead letters.
     DeadLetters(DeadLetterPage),
-    /// How many there were.
+    /// The number of removed dead letters.
     LettersRemoved(u64),
-    /// What became of the move.
+    /// The result of replaying a dead letter.
     Replay(Replayed),
-    /// The page.
+    /// A page of messages.
     Messages(MessagePage),
-    /// The message, if it is there.
+    /// The message, if it was found.
     Message(Option<Box<Message>>),
-    /// What was changed.
+    /// The result of changing a consumer group.
     Group(GroupReply),
-    /// What was counted.
+    /// The message counts.
     Survey(Box<Survey>),
-    /// What was read.
+    /// The result of a read.
     Read(ReadReply),
-    /// It is kept.
+    /// The trace was stored.
     Trace,
-    /// The page.
+    /// A page of traces.
     Traces(TracePage),
-    /// The page.
+    /// A page of trace names.
     TraceNames(NamesPage),
-    /// What the ledger says.
+    /// The result of a request about contracts or operations.
     Ledger(LedgerReply),
-    /// It was not executed, or its outcome is unknown.
+    /// The command was not executed, or its outcome is unknown.
     Failed(BrokerError),
 }

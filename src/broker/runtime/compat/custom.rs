@@ -33,11 +33,12 @@ use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
 use crate::broker::staging::task::{Call, Responder};
 use crate::broker::traces::{NamesWork, NewTrace, TraceQuery};
 
-/// Waits for the reply of a command, and completes the task that it stands for.
+/// A future that waits for the reply to a command, and passes it on as the result of the original task.
 pub(in crate::broker::runtime) type Forwarded = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 impl Handle {
-    /// Sends the command that equals a task. Commands cannot carry an identity, or options that came later.
+    /// Sends a task as the equivalent command. Fails if the task has an identity, or options that commands cannot
+    /// express.
     pub(in crate::broker::runtime) fn forward(&self, entry: QueuedTask) -> Result<Forwarded, BrokerError> {
         let mut call = entry.task;
         if let Some((_, Some(caller))) = Call::<ReadPolicy>::of(&mut call).and_then(Call::take) {
@@ -113,7 +114,7 @@ impl Handle {
         Ok(Box::pin(async move {
             let (Ok(answer), Some(caller)) = (answer.await, caller) else { return };
             let (reply, guard) = answer.split();
-            guard.delivered(); // the output of a pop gets its own guard
+            guard.delivered(); // A pop's result gets a new guard in `output`.
             let result = match reply {
                 Reply::Failed(error) => Err(error),
                 reply => output(reply).ok_or_else(|| {

@@ -34,7 +34,8 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// Moves the signals to the public fields, for a program that drives the core itself.
+    /// Moves the signals of features to `answers` and `resumed`, for a program that drives the core without a storage
+    /// thread.
     pub(in crate::broker::runtime) fn publish_signals(&mut self) {
         if self.has_scheduler {
             return;
@@ -50,7 +51,8 @@ impl<J: Journal> Core<J> {
         }
     }
 
-    /// Leaves the signals to the storage thread, including those that `Core::new` has published.
+    /// Makes the storage thread responsible for signals, including those that `Core::new` has already moved to
+    /// `resumed`.
     pub(in crate::broker::runtime) fn attach_scheduler(&mut self) {
         self.has_scheduler = true;
         for (_, work) in self.resumed.drain(..) {
@@ -61,7 +63,7 @@ impl<J: Journal> Core<J> {
     }
 }
 
-/// The reply of a parked command, unless it resumes.
+/// Wakes a parked command. Returns its reply, or passes it to `resume` if it needs another step.
 pub(super) fn wake(wakeup: Wakeup, resume: impl FnOnce(Work)) -> Option<Reply> {
     match wakeup.downcast::<PollResult>().map_err(|other| other.downcast()) {
         Ok(result) => return Some(result.map_or_else(|error| Reply::Failed(error.released()), Reply::Pop)),
@@ -75,7 +77,7 @@ fn take<'a, U: Uses<'a>>(slots: &mut Slots<'a>) -> U {
     U::take(slots)
 }
 
-/// Runs one step. Some commands have no reply.
+/// Runs one step of a command. Returns `None` for a finished command that has no reply.
 pub(super) fn execute(
     cx: &mut Staging<'_>,
     slots: &mut Slots<'_>,

@@ -49,9 +49,10 @@ macro_rules! methods {
 }
 
 methods! {
-    /// Stores messages, and returns verdicts by group and item.
+    /// Stores messages, and returns the result for each message, by push batch.
     fn push(groups: Vec<PushGroup>) -> Vec<Vec<PushVerdict>> = store(groups);
-    /// Claims messages; dropping the future returns them. A reply that `is_to_be_admitted` is durable only after `admit`.
+    /// Claims messages; dropping the future returns them. If the reply's `is_to_be_admitted` is true, the claims are
+    /// durable only after `admit`.
     fn pop(pop: Pop) -> Delivery = claim(pop);
     /// Acknowledges messages.
     fn ack(call: AckCall) -> Vec<AckVerdict> = acknowledge(call, &[]);
@@ -67,7 +68,7 @@ methods! {
     /// Like [`Handle::configure`], and changes the queue's policy in the same commit.
     fn configure_with_policy(configure: Configure, policy: PolicyPatch) -> (ConfigureReply, QueuePolicy)
         = run(ConfigureQueue(configure, policy));
-    /// Deletes a queue, and returns whether it existed. `force` gives up its open operations.
+    /// Deletes a queue, and returns whether it existed. With `force`, its open operations are abandoned.
     fn delete_queue(queue: String, force: bool) -> bool = run(DeleteQueue { queue, force });
     /// Changes a consumer group. After an error, part of the change may be done.
     fn change_group(change: GroupChange) -> GroupReply = run(GroupWork::new(change));
@@ -108,7 +109,7 @@ methods! {
     /// Enters claimed messages into the ledger. `None` means that the lease has ended, so nothing may be delivered.
     fn admit(admit: Admit) -> Option<Vec<Admitted>> = run(AdmitVersioned { admit, details: Vec::new(), done: Vec::new() }),
         |reply| reply.map(|(admitted, _)| admitted);
-    /// Takes steps of operations.
+    /// Applies workflow steps to operations.
     fn take_steps(steps: Vec<StepRequest>) -> Vec<StepVerdict>
         = run(TakeSteps::new(steps.into_iter().map(Into::into).collect())),
         |outcomes| outcomes.into_iter().map(|outcome| outcome.verdict).collect();

@@ -18,52 +18,53 @@ use crate::broker::staging::task::{LIGHT_ITEMS, Task};
 use crate::broker::state::cursors::CursorKey;
 use crate::types::Offset;
 
-/// How far a command got.
+/// The result of running one step of a command.
 #[derive(Debug)]
 pub enum Step {
-    /// Done; the answer waits for durability.
+    /// The command has finished. Its reply must not be sent before the staged changes are durable.
     Done(Reply),
-    /// Done, and nobody waits.
+    /// The command has finished, and has no reply.
     Silent,
-    /// A pop was parked; its answer comes through `Core::answers`. Or a fetch; it goes on through `Core::resumed`.
+    /// A long poll is waiting. The reply to a pop arrives in `Core::answers`, and a fetch continues through
+    /// `Core::resumed`.
     Parked,
-    /// Waits; call again with the same work.
+    /// The command must wait. Call `execute` again with the same `Work` afterwards.
     Blocked(Block),
 }
 
-/// A command being carried out.
+/// A command together with its progress.
 #[derive(Debug)]
 pub enum Work {
     /// A push.
     Push(PushWork),
-    /// An ack call.
+    /// A batch of acks.
     Ack(AckWork),
     /// A transaction.
     Transaction(TransactionWork),
     /// A change of a consumer group.
     Group(GroupWork),
-    /// A count of what there is.
+    /// A count of messages.
     Survey(Box<SurveyWork>),
-    /// A read by offset or time, or of what changed.
+    /// A read by offset or time, or a listing of changed partitions.
     Read(Box<ReadWork>),
-    /// A list of dead letters.
+    /// A listing of dead letters.
     Letters(Box<ListWork>),
     /// A removal of dead letters.
     Removal(Box<RemovalWork>),
     /// A call about contracts and operations.
     Ledger(Box<LedgerWork>),
-    /// A message of a contracted group is to go to the lane.
+    /// A move of a message to the review queue of its consumer group.
     Park(CursorKey, Offset),
-    /// A page of messages.
+    /// A listing of messages.
     Browse(Box<BrowseWork>),
     /// A search for a message.
     Message(Box<MessageWork>),
-    /// Anything that is done in one step.
+    /// Any command that needs no progress between steps.
     Plain(Command),
 }
 
 impl Work {
-    /// Work for a command.
+    /// Prepares a command for its first step.
     #[must_use]
     pub fn new(command: Command) -> Work {
         match command {
@@ -82,7 +83,7 @@ impl Work {
         }
     }
 
-    /// Whether its memory may be kept for the moment until it is answered. What is large goes at once.
+    /// Whether the finished command is small enough to keep in memory until its reply is sent.
     #[must_use]
     pub fn is_light(&self) -> bool {
         match self {
@@ -97,14 +98,14 @@ impl Work {
         }
     }
 
-    /// Whether it only looks. Whoever wants something done goes first.
+    /// Whether the command is a read-only query, which has lower priority than other commands.
     #[must_use]
     pub fn only_looks(&self) -> bool {
         matches!(self, Work::Survey(_) | Work::Letters(_) | Work::Browse(_) | Work::Message(_))
     }
 }
 
-/// A call about the ledger, and its progress.
+/// A request about contracts or operations, together with its progress.
 #[derive(Debug)]
 pub struct LedgerWork {
     pub(super) call: LedgerCall,
@@ -114,7 +115,7 @@ pub struct LedgerWork {
 }
 
 impl LedgerWork {
-    /// Work for a call.
+    /// Prepares a request for its first step.
     #[must_use]
     pub fn new(call: LedgerCall) -> LedgerWork {
         LedgerWork { call, admitted: Vec::new(), steps: None, page: OperationPage::default() }

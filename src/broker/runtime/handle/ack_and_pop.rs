@@ -1,4 +1,4 @@
-//! Queues a worker's steps, acks and next pop as one sequence, so that they share a commit.
+//! Queues a worker's operation steps, acks and next pop as one sequence of tasks, so that they share a commit.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) struct WorkerReport {
     /// The redelivery delay of each ack, or empty.
     pub(crate) delays: Vec<Option<u32>>,
     pub(crate) release: Option<ReleaseLease>,
-    /// Each message has its own retry budget.
+    /// Whether retries are counted for each message separately.
     pub(crate) counts_per_message: bool,
 }
 
@@ -33,6 +33,7 @@ pub(crate) struct ReportResults {
     pub(crate) acks: Vec<AckVerdict>,
 }
 
+/// Collects tasks that are then linked through `QueuedTask::next` and queued as one entry.
 struct TaskSequence<'a> {
     handle: &'a Handle,
     entries: Vec<QueuedTask>,
@@ -89,8 +90,8 @@ impl<'a> TaskSequence<'a> {
 }
 
 impl Handle {
-    /// Queues a report and a pop, or nothing. Their results arrive separately, so a pop can fail or be dropped
-    /// without affecting the report.
+    /// Queues a report and an optional pop together; after an error, neither is queued. Their results arrive
+    /// separately, so the pop can fail or be dropped without affecting the report.
     pub(crate) fn report_and_pop(
         &self,
         report: WorkerReport,

@@ -1,4 +1,4 @@
-//! The requests that need more than `Handle::run`.
+//! The methods of `Handle` for requests that need more than a call of `Handle::run`, such as pushes and acks.
 
 use tokio::sync::oneshot;
 
@@ -20,12 +20,12 @@ use crate::broker::staging::task::Call;
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
 
 impl Handle {
-    /// Runs a push. Its permissions must have been checked.
+    /// Runs a push. The caller must have checked the client's permissions.
     pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
         self.store_naming(groups, None)
     }
 
-    /// Like `store`, and reports the automatic partitions that it used.
+    /// Like `store`, and records in `chosen` which partitions were chosen automatically.
     pub(crate) fn store_naming(
         &self,
         groups: Vec<PushGroup>,
@@ -39,7 +39,7 @@ impl Handle {
         self.relay().is_batching() && self.runs_tasks()
     }
 
-    /// Like `store`, for several requests. It wakes the storage thread now.
+    /// Queues the single pushes of several requests as one task, and wakes the storage thread at once.
     pub(crate) fn push_combined(
         &self,
         task: CombinedPush,
@@ -53,7 +53,8 @@ impl Handle {
         Ok(async move { receiver.await.map_err(|_| handle.dropped())? })
     }
 
-    /// `delays` holds the redelivery delay of each ack in milliseconds, or is empty.
+    /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack in
+    /// milliseconds, or is empty.
     pub(crate) async fn acknowledge(
         &self,
         mut call: AckCall,

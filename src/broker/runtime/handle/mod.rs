@@ -1,4 +1,9 @@
-//! The broker's handle. It sends tasks to the storage thread through one bounded queue and waits for their results.
+//! The handle through which other threads send tasks to the storage thread.
+//!
+//! `Handle::run` boxes a task together with a oneshot channel for its result, adds it to the bounded task queue, and
+//! wakes the storage thread through the `relay`. The result arrives on the channel once it is durable. Dropping the
+//! future does not remove a queued task, so its changes still take effect. Pops and fetches have guards that undo them
+//! (`polls`).
 
 pub(crate) mod ack_and_pop;
 mod calls;
@@ -24,12 +29,12 @@ use crate::broker::staging::task::{Call, Task};
 use crate::io::{IdSource, Waker};
 use crate::types::LogId;
 
-/// The future result of a task.
+/// A future that resolves to the result of a task.
 pub(crate) trait TaskFuture<T>: Future<Output = Result<T, RequestError>> {}
 
 impl<T, F: Future<Output = Result<T, RequestError>>> TaskFuture<T> for F {}
 
-/// Cheap to clone; one per connection.
+/// Sends requests to the broker. Clones are cheap, and all reach the same storage thread.
 #[derive(Clone)]
 pub struct Handle {
     inner: Arc<HandleInner>,
@@ -48,8 +53,8 @@ struct HandleInner {
 }
 
 impl Handle {
-    /// A handle to a storage thread that receives from the other end of `requests` and sleeps on `waker`. `remembered`: most
-    /// messages of leases that it knows the places of.
+    /// Creates a handle to a storage thread that receives from the other end of `requests` and is woken by `waker`.
+    /// `remembered` is the maximum number of leased messages whose offsets are cached for their acks.
     #[must_use]
     pub fn new(
         requests: mpsc::Sender<Request>,
@@ -75,8 +80,8 @@ impl Handle {
         }
     }
 
-    /// A handle whose tasks see what `caller` may see; `None` sees everything. Queue names in a task
-    /// are checked by `service::permissions`.
+    /// Returns a handle whose tasks see only the queues that `caller` may access; `None` sees all queues. Queue names
+    /// that a task contains are checked separately, by `service::permissions`.
     pub(crate) fn acting_as(&self, caller: Option<Arc<Identity>>) -> Handle {
         Handle { inner: Arc::clone(&self.inner), caller }
     }
@@ -89,25 +94,25 @@ impl Handle {
         self.caller()?.scope()
     }
 
-    /// Where messages are that leases were given out for.
+    /// The cached offsets of leased messages, which save an ack its index lookup.
     #[must_use]
     pub fn deliveries(&self) -> &Deliveries {
         &self.inner.deliveries
     }
 
-    /// Shared status.
+    /// The phase, log positions and meters of the broker.
     #[must_use]
     pub fn status(&self) -> &Arc<Status> {
         &self.inner.status
     }
 
-    /// Source of message ids.
+    /// The generator of message ids.
     #[must_use]
     pub fn ids(&self) -> &IdSource {
         &self.inner.ids
     }
 
-    /// Identity of the log, the seed of id hashes.
+    /// The id of the log, which also seeds the hashes of transaction ids.
     #[must_use]
     pub fn log(&self) -> LogId {
         self.inner.log
@@ -127,6 +132,7 @@ impl Handle {
         self.relay().announce(work, &self.inner.waker);
     }
 
+    /// Rejects a request while the broker is recovering, has failed or is stopping.
     pub(super) fn check_phase(&self, allowed_while_stopping: bool) -> Result<(), BrokerError> {
         match self.inner.status.phase() {
             Phase::Recovering => Err(BrokerError::Starting("recovering".to_owned())),
@@ -143,7 +149,8 @@ impl Handle {
         self.inner.status.cause().map_or(BrokerError::Stopping, BrokerError::OutcomeUnknown)
     }
 
-    /// The task queue. There is none if a program serves released commands instead of the storage thread.
+    /// The main task queue. It is `None` if no storage thread has opened it, as when a program serves the commands of
+    /// this handle itself (`compat::custom`).
     pub(super) fn queue(&self) -> Option<&mpsc::Sender<QueuedTask>> {
         self.senders().map(|senders| &senders.main)
     }
@@ -166,7 +173,7 @@ impl Handle {
         self.run_as(self.caller.clone(), task)
     }
 
-    /// Boxes the task at once, so that the future does not hold a copy of it.
+    /// Like `run`, for a given identity. The task is boxed at once, so that the future does not hold a copy of it.
     fn run_as<T: Task>(&self, identity: Option<Arc<Identity>>, task: T) -> impl TaskFuture<T::Output> {
         let (weight, (sender, receiver)) = (task.weight(), oneshot::channel());
         let entry = QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None };
@@ -180,6 +187,8 @@ impl Handle {
         }
     }
 
+    /// Queues a task and announces it to the storage thread. Without a storage thread, the task is sent as a command,
+    /// and the returned future must be awaited.
     fn submit(&self, entry: QueuedTask, weight: usize) -> Result<Option<Forwarded>, BrokerError> {
         let Some(senders) = self.senders() else { return self.forward(entry).map(Some) };
         enqueue(if entry.task.is_quick() { &senders.quick } else { &senders.main }, entry)?;
@@ -187,7 +196,8 @@ impl Handle {
         Ok(None)
     }
 
-    /// Queues a task that undoes a claim or a poll, even during shutdown. A full queue is harmless: both time out.
+    /// Queues a task that returns claims or cancels a poll, even during shutdown. If the queue is full, the task is
+    /// dropped. That is safe, because leases and polls also time out.
     fn undo(&self, task: impl Task) {
         if self.check_phase(true).is_ok() {
             drop(self.submit(Call::boxed(task, None).into(), usize::MAX));

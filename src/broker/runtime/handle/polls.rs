@@ -1,4 +1,8 @@
-//! Pops and fetches, and the guards that undo them if their caller leaves.
+//! Pops and fetches, and the guards that undo them if the client disconnects.
+//!
+//! While a request waits, a `PollGuard` cancels its long poll if the future is dropped. The result of a pop carries a
+//! `DeliveryGuard`, which returns the claimed messages to their consumer group unless the response was written to the
+//! socket. Messages that the client never received thus need not wait for their lease to expire.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +20,8 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::task::{Release, Wakeup, tasks};
 use crate::types::{LeaseId, PartitionId};
 
-/// Runs without an identity, because its step also serves other clients' polls. Its scope is in its `Presence`.
+/// The task of a pop. It runs without an identity, because its step also serves other clients' long polls. The queues
+/// that the client may access are in the pop's `Presence` instead.
 pub(in crate::broker::runtime) struct PopTask(
     pub(in crate::broker::runtime) Pop,
     pub(in crate::broker::runtime) Handle,
@@ -42,18 +47,21 @@ tasks! {
     }
 }
 
-/// Claims under a contract reach the client only after their admission, whose result waits for both.
+/// Decides when the result of a pop is released. Claims under a contract are released before they are durable, because
+/// they reach the client only after a second task has admitted them to the ledger. That task's result waits for both
+/// changes.
 pub(in crate::broker::runtime) fn release_of(reply: &PopReply) -> Release {
     match (reply.is_to_be_admitted(), reply.waited) {
         (false, _) => Release::Durable,
         (true, false) => Release::NowAndHold,
-        // A long poll does not delay the push that ended it.
+        // Do not hold the commit for a long poll: that would delay the push that woke it.
         (true, true) => Release::Now,
     }
 }
 
 impl Handle {
-    /// A ticket and presence for a new pop or fetch.
+    /// Creates the ticket that identifies a new pop or fetch, and the `Presence` that shows whether its client is still
+    /// connected.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
         self.pop_identity_within(None, None)
@@ -104,7 +112,7 @@ impl Handle {
     }
 }
 
-/// Cancels a pop or a fetch whose caller went away.
+/// Cancels a pop or a fetch if its future is dropped before the result arrives.
 pub(super) struct PollGuard<'a> {
     handle: &'a Handle,
     ticket: PopTicket,
@@ -129,29 +137,29 @@ impl Drop for PollGuard<'_> {
     }
 }
 
-/// What a pop claimed. Dropped without `delivered`, the claims are handed back.
+/// The result of a pop. Its claims are returned to the consumer group unless [`DeliveryGuard::delivered`] is called.
 pub struct Delivery {
-    /// The answer.
+    /// The lease and the claimed messages.
     pub reply: PopReply,
     guard: DeliveryGuard,
 }
 
 impl Delivery {
-    /// Splits the answer from the guard that hands the claims back when it is dropped armed.
+    /// Separates the reply from the guard, which the caller must keep until the response has been sent.
     #[must_use]
     pub fn split(self) -> (PopReply, DeliveryGuard) {
         (self.reply, self.guard)
     }
 }
 
-/// Hands claims back unless it is disarmed.
+/// Returns the claims of a lease to the consumer group when it is dropped, unless `delivered` was called.
 pub struct DeliveryGuard {
     handle: Handle,
     lease: Option<LeaseId>,
 }
 
 impl DeliveryGuard {
-    /// The answer was handed to the connection.
+    /// Records that the response was sent, so that the client keeps its lease.
     pub fn delivered(mut self) {
         self.lease = None;
     }

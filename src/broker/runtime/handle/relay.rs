@@ -1,10 +1,12 @@
 //! Batches the wake-ups between the daemon's HTTP runtime and the storage thread (`docs/adr/0016`).
 //!
-//! A wake-up costs more than a small request. Requests that the runtime reads together therefore share a wake-up of the
-//! storage thread and a commit, and the results of a commit wake the runtime once. Until [`run`] starts, each is immediate.
+//! Waking a thread costs more than a small request. A request therefore only notifies the Tokio task `wake_storage`,
+//! which runs after the other connections that are ready, and wakes the storage thread once for all of their requests.
+//! In the other direction, the storage thread puts the results of a commit into an outbox and wakes `complete_tasks`
+//! once, which sends each result to its caller. Until [`run`] has started, nothing is batched.
 //!
-//! A request that is alone has nothing to share, and the detour only delays it. After several such requests in a row, both
-//! wake-ups are immediate too, until two requests overlap. A wrong guess costs time, but never changes a result.
+//! Batching only delays a request that overlaps with no other. After `ALONE_AFTER` such requests in a row, both
+//! directions bypass the relay until two requests overlap again. This heuristic affects latency, but never a result.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
@@ -18,27 +20,29 @@ use crate::io::{Clock, Waker};
 use crate::sync::Mutex;
 use crate::tasks;
 
-/// Messages after which the storage thread is woken at once, so that it commits them while the runtime reads more.
+/// When this many messages are queued, the storage thread is woken at once, so that it commits them while the runtime
+/// reads more requests.
 const BATCH: u32 = 32;
 
-/// Requests in a row that must have been alone before the next one is expected to be.
+/// Batching stops after this many consecutive requests that overlapped with no other.
 const ALONE_AFTER: u8 = 8;
 
 #[derive(Default)]
 pub(in crate::broker::runtime) struct Relay {
     is_running: AtomicBool,
-    /// Queued work that the storage thread has not been woken for.
+    /// The number of queued messages for which the storage thread has not been woken yet.
     work: AtomicU32,
     has_work: Notify,
-    /// Requests that share their task with another one. `SpinPolicy` must not take them for a single client.
+    /// The number of requests that were combined into another request's task. They are added to the number of
+    /// responses, so that `SpinPolicy` does not mistake a combined push for a single client.
     combined: AtomicU32,
-    /// Requests in a row that were alone. It wraps around, so that sharing is tried again: on a very fast disk, the requests
-    /// of many clients may never overlap while each is submitted at once.
+    /// The number of consecutive requests that overlapped with no other. It wraps around, so that batching is tried
+    /// again: on a very fast disk, the requests of many clients may never overlap while each is submitted at once.
     alone: AtomicU8,
     outbox: Mutex<Option<Outbox>>,
 }
 
-/// What the storage thread uses while the relay runs.
+/// The finished tasks that wait for `complete_tasks`, and the state for deciding whether the storage thread polls.
 struct Outbox {
     tasks: Vec<AnyTask>,
     policy: SpinPolicy,
@@ -52,7 +56,8 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    /// Wakes the storage thread for queued work, at the latest after the tasks that are ready to run now.
+    /// Wakes the storage thread for `work` newly queued messages, at the latest after the Tokio tasks that are ready
+    /// now have run.
     pub(super) fn announce(&self, work: u32, waker: &Waker) {
         if work >= BATCH || !self.is_batching() {
             return waker.nudge(work);
@@ -64,14 +69,14 @@ impl Relay {
         }
     }
 
-    /// Wakes the storage thread now for a task that holds this many requests.
+    /// Wakes the storage thread at once for a task that combines this many requests.
     pub(super) fn announce_combined(&self, requests: u32, waker: &Waker) {
         self.combined.fetch_add(requests.saturating_sub(1), Ordering::Relaxed);
         self.work.fetch_add(requests, Ordering::AcqRel);
         self.flush(waker);
     }
 
-    /// Whether a request should wait for those that the runtime reads with it.
+    /// Whether wake-ups are being batched, so that a request waits for others that arrive with it.
     pub(super) fn is_batching(&self) -> bool {
         self.is_running.load(Ordering::Acquire) && self.alone.load(Ordering::Relaxed) < ALONE_AFTER
     }
@@ -82,8 +87,9 @@ impl Relay {
         }
     }
 
-    /// Takes finished tasks, while `has_others` says that more wait for a commit. Returns `true` if the relay completes
-    /// them, which it does when it receives the next batch.
+    /// Called by the storage thread with released results; `has_others` says that more results wait for a commit.
+    /// Returns `true` if the tasks were put into the outbox, and the caller must then wake `complete_tasks`. Otherwise
+    /// their results have been sent directly.
     pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>, has_others: bool) -> bool {
         if let Some(Outbox { tasks: relayed, policy, waker }) = &mut *self.outbox.lock() {
             let responses = tasks.len() + self.combined.swap(0, Ordering::Relaxed) as usize;
@@ -101,7 +107,8 @@ impl Relay {
     }
 }
 
-/// Empties the relay however it ends. A result can hold a handle, which would keep the relay and itself alive.
+/// Empties the outbox when `complete_tasks` ends or is cancelled. A result can hold a `Handle`, which would form a
+/// reference cycle with the relay.
 struct RelayGuard<'a>(&'a Relay);
 
 impl Drop for RelayGuard<'_> {
@@ -111,7 +118,8 @@ impl Drop for RelayGuard<'_> {
     }
 }
 
-/// Runs for the life of the broker. For a single fast client, the storage thread polls; see `SpinPolicy`.
+/// Runs both directions of the relay until the storage thread ends. `spin_us` is how long that thread may poll for the
+/// next request of a single fast client; see `SpinPolicy`.
 pub(crate) async fn run(handle: Handle, batches: mpsc::UnboundedReceiver<Answers>, spin_us: u32) {
     let waking = tasks::spawn(wake_storage(handle.clone()));
     complete_tasks(handle, batches, spin_us).await;

@@ -1,12 +1,14 @@
-//! Decides when to poll instead of sleeping (`docs/adr/0016`).
+//! Decides when the storage thread polls for the next event instead of sleeping (`docs/adr/0016`).
 //!
-//! Polling pays only if one client sends its next request at once, the disk is fast and a core is free. Small batches of
-//! responses at short intervals start it. Polls that time out end it.
+//! Polling helps only if a single client sends its next request at once, the disk is fast, and a core is free. The
+//! policy keeps a score. Small batches of responses at short intervals raise it, while large batches, long intervals
+//! and polls that time out lower it. The thread polls while the score is at least `START`.
 
-/// Responses of one request: an ack-and-pop has two.
+/// Maximum number of results in a batch that can belong to one request. An ack-and-pop has two.
 const RESPONSES_MAX: usize = 2;
 
-/// A short interval, in polling times: one for the request, two for its commit and one for the wake-ups that polling saves.
+/// The interval between batches is short if it is below this multiple of the polling time. One polling time is allowed
+/// for the request, two for its commit, and one for the wake-ups that polling would save.
 const INTERVAL: u64 = 4;
 
 /// Score at which polling starts. A fast, small batch adds 1.
@@ -15,10 +17,10 @@ const START: u64 = 64;
 /// Maximum score, which lets polling continue after an occasional slow commit.
 const FULL: u64 = 2 * START;
 
-/// Subtracted for a large batch, and for each interval that a batch is late.
+/// Subtracted from the score for a large batch, and for each whole `INTERVAL` since the previous batch.
 const PENALTY: u64 = 8;
 
-/// Subtracted for a poll that timed out. It limits futile polls to one in this many requests.
+/// Subtracted from the score for a poll that timed out. It limits useless polls to one in this many requests.
 const TIMEOUT_PENALTY: u64 = 24;
 
 pub(super) struct SpinPolicy {
@@ -32,8 +34,8 @@ impl SpinPolicy {
         SpinPolicy { spin_us, last_us: 0, score: 0 }
     }
 
-    /// Notes a batch of responses, and returns how long to poll for the next request. `is_spinning`: the storage thread
-    /// has polled without a timeout since the last batch.
+    /// Records a batch of responses, and returns how long to poll for the next request. `is_spinning` says that the
+    /// storage thread has polled since the last batch without timing out.
     pub(super) fn spin_us(&mut self, now_us: u64, responses: usize, is_spinning: bool) -> u32 {
         let gap_us = now_us.saturating_sub(std::mem::replace(&mut self.last_us, now_us));
         let misses =

@@ -1,6 +1,16 @@
-//! The storage thread: takes tasks, lets the core decide, lets the engine commit, sends answers.
+//! The loop of the storage thread, which owns the broker's state, the engine and the I/O ring.
 //!
-//! One thread owns the core, the engine and the ring. It never waits for anything but `Engine::poll`.
+//! Each step first waits in `Engine::poll` for an I/O completion, a wake-up or the next deadline. The thread does not
+//! wait for events anywhere else. `Storage::work` then does the following:
+//!
+//! 1. It reads the clock, and releases the results whose commits have become durable.
+//! 2. It resumes suspended tasks, and starts new ones while the open commit has capacity.
+//! 3. It runs timed work, such as retention and the expiry of leases.
+//! 4. It submits the open commit, advances checkpoints, and sends the released results.
+//!
+//! After each step of a task, `Storage::schedule` moves the task to the collection for what it waits for: `blocked`,
+//! `yielded`, `pending`, `parked` or, once it has finished, `completions`. `fail_all` empties all of them, so no caller
+//! is left waiting after a storage failure. `short_steps` has a shorter path for a single client.
 
 mod short_steps;
 
@@ -45,26 +55,27 @@ use crate::memory::buffer_bytes;
 use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, PartitionId, Seq};
 
-/// After a step this long, responses that are durable are sent before the next step's work instead of after it.
+/// If the previous step took this long, durable results are sent at the start of a step instead of at its end.
 const LONG_STEP_US: u64 = 200;
 
-/// Between slices of long work the thread sleeps for half a slice, up to this; requests and completions end the sleep.
-/// Otherwise the kernel worker that completes an fsync waits for this thread's whole time slice.
+/// Maximum pause between two slices of long work. The thread sleeps for half the duration of the last step, unless a
+/// request or a completion wakes it. Without the pause, the kernel worker that completes an fsync would wait for this
+/// thread's whole time slice.
 const PAUSE_US_MAX: u64 = 100;
 
-/// Longest wait of a step while the engine is being closed.
+/// Maximum time that a step waits for I/O while the engine is closing.
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
 
 /// How a storage thread ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Everything answered is durable and the files say so.
+    /// All confirmed changes are durable, and the files record a clean shutdown.
     Cleanly,
-    /// Storage failed.
+    /// Storage failed, with this cause.
     Poisoned(String),
 }
 
-/// The storage thread's state.
+/// The state of the storage thread: the broker's core, and every task that is in progress.
 pub struct Storage<R: Ring> {
     pub(super) core: Core<Engine<R>>,
     pub(super) space: Space,
@@ -77,31 +88,34 @@ pub struct Storage<R: Ring> {
     pub(super) status: Arc<Status>,
     pub(super) completions: Completions,
     pub(super) confirmations: LeaderConfirmations,
-    /// Results for the next batch.
+    /// Released results, which `send_results` sends as one batch.
     pub(super) ready: Vec<AnyTask>,
+    /// Tasks that wait until a feature wakes them, such as long polls.
     pub(super) parked: HashMap<Caller, QueuedTask>,
-    /// Woken tasks that need another step.
+    /// Tasks whose wait has ended and that need another step.
     pub(super) resumed: VecDeque<ActiveTask>,
+    /// Tasks that wait for capacity in the open commit or for a free read slot. While there are any, no new task
+    /// starts.
     blocked: VecDeque<ActiveTask>,
-    /// Long work that lets others go first; one of them has its turn in each step.
+    /// Long-running tasks that have yielded to others. One of them runs in each step.
     yielded: VecDeque<ActiveTask>,
     pub(super) pending: PendingReads,
     pub(super) pager: Pager,
     remote: AwaitingFetch,
-    /// Lookups for parked polls that are under way.
+    /// The key of the batch of index lookups that is in progress for long polls, if there is one.
     poll_lookup: Option<u64>,
-    /// Bytes of runs held for blocked tasks.
+    /// Total size of the messages that are being read or held for suspended tasks.
     pub(super) load_bytes: u64,
     next_id: u64,
-    /// How long the next step may wait when nothing happens before.
+    /// Maximum time that the next step waits for an event; `None` means no limit.
     pub(super) timeout: Option<Duration>,
-    /// Until when the last full step found nothing due.
+    /// The earliest known deadline. Short steps are allowed only before this time.
     quiet_until: LogTime,
-    /// The last step only responded, so a full one is owed.
+    /// Whether the last step only sent responses and postponed its other work.
     pub(super) is_postponed: bool,
-    /// Commits since the last full step.
+    /// The number of commits that short steps have submitted since the last full step.
     pub(super) short_commits: u8,
-    /// Everything is answered and the engine is being closed: nothing more is taken.
+    /// Whether the last phase of a shutdown has begun: all tasks have finished, and the engine is closing.
     closing: bool,
     last_step_us: u64,
     hold: CommitHold,
@@ -110,7 +124,7 @@ pub struct Storage<R: Ring> {
 }
 
 impl<R: Ring> Storage<R> {
-    /// A storage thread that is ready to `run`.
+    /// Creates the state of a storage thread, and opens its task queue in `status`. Call `run` or `step` next.
     #[must_use]
     pub fn new(
         mut core: Core<Engine<R>>,
@@ -157,7 +171,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Serves until the status says `Stopping` and everything is answered, or until storage fails.
+    /// Runs steps until the phase is `Stopping` and all tasks have finished, or until storage fails.
     pub fn run(mut self) -> Ended {
         crate::io::schedule::prefer_short_slices();
         loop {
@@ -167,8 +181,8 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// One turn: waits until something happens or is due, and does what there is to do. How it ended, once it has;
-    /// it must not be called again then.
+    /// Waits for an event or a deadline, and runs one step. Returns `Some` when the thread has ended; it must not be
+    /// called again after that.
     pub fn step(&mut self) -> Option<Ended> {
         self.core.journal.poll(self.timeout);
         if self.try_respond_only() {
@@ -178,7 +192,7 @@ impl<R: Ring> Storage<R> {
         self.work()
     }
 
-    /// A turn without the wait.
+    /// Runs one step without waiting for an event first. The module's documentation lists its phases.
     pub(super) fn work(&mut self) -> Option<Ended> {
         if let Some(poison) = self.core.journal.poison().cloned() {
             self.fail_all(&poison.0);
@@ -249,7 +263,7 @@ impl<R: Ring> Storage<R> {
             return None;
         }
         self.short_commits = 0;
-        // Behind `submit`: under steady load this is where the open group is empty every now and then.
+        // A checkpoint needs an empty open commit. Under steady load, that occurs only directly after `submit`.
         if self.has_turn(BulkWork::Tables) {
             self.checkpoint_and_page();
         }
@@ -283,7 +297,7 @@ impl<R: Ring> Storage<R> {
         self.status.meters().steps.duration_us.note(self.last_step_us);
     }
 
-    /// Time since the start of this step.
+    /// Microseconds since the start of this step.
     fn step_us(&self) -> u64 {
         self.core.journal.log_time().0.saturating_sub(self.core.now.0)
     }
@@ -293,7 +307,7 @@ impl<R: Ring> Storage<R> {
         self.turns.allows(work, self.core.state.store.is_used().then(|| self.step_us()))
     }
 
-    /// The tasks that were taken and are neither parked nor answered.
+    /// The number of started or delayed tasks whose results have not been released, without the parked ones.
     fn unfinished(&self) -> usize {
         self.completions.len()
             + self.blocked.len()
@@ -324,7 +338,8 @@ impl<R: Ring> Storage<R> {
         !self.blocked.is_empty() || self.core.wants_room() || self.core.sweep_wants_room()
     }
 
-    /// `None`: only a completion, a message or the waker brings something to do.
+    /// Computes how long the next step may wait. `None` means that nothing is due until an event arrives. `drained`
+    /// says that the task queue is empty.
     fn next_timeout(&self, drained: bool, has_new_capacity: bool, stopping: bool) -> Option<Duration> {
         let engine = &self.core.journal;
         let can_resume = (has_new_capacity && self.waits_for_capacity())
@@ -335,31 +350,33 @@ impl<R: Ring> Storage<R> {
             return Some(Duration::ZERO);
         }
         let pause = Duration::from_micros((self.last_step_us / 2).min(PAUSE_US_MAX));
-        // A batch can have arrived after its turn, and its wake-up is used up then.
+        // A batch of partitions may have been read after this step checked for it. Its wake-up has then been consumed.
         let awaits_turn = self.turns.is_interrupted() || self.pager.has_batch_arrived();
         if has_more || awaits_turn || self.pager.has_more || self.core.state.has_remains() {
             return Some(pause);
         }
         let space = self.space.next_due(self.core.state.index.changes());
-        // Nothing is swept while it stops, so that is not due either.
+        // `sweep` does not run during a shutdown, so its deadline is ignored.
         let core = if stopping { self.core.tick_due() } else { self.core.next_due() };
         let due = core
             .into_iter()
             .chain(space)
             .chain(self.shrinking.due())
-            // While no read may start, the end of one causes the next step.
+            // While all read slots are taken, a retry cannot start. The end of a read wakes the thread instead.
             .chain(self.remote_due().filter(|_| self.pending.file_reads() < MINOR_READS_MAX))
             .chain(self.accountant.due())
             .chain(self.pacer.due().filter(|_| self.blocked.is_empty() && engine.takes_more()))
             .chain(self.pager.due(&self.core.state))
             .min();
         let due = due.map(|due| Duration::from_micros(due.0.saturating_sub(self.core.now.0)).max(pause));
-        // Blocked work with nothing in flight waits for maintenance, which wakes; the cap only bounds the wait.
+        // Blocked tasks without any I/O in progress wait for the maintenance thread, which wakes this one. The timeout
+        // is only a safeguard.
         let retry = can_retry.then_some(Duration::from_millis(100));
         [due, engine.idle_timeout(), retry, self.hold.remaining(self.core.now)].into_iter().flatten().min()
     }
 
-    /// Takes tasks while the open group has room; whether all that came were taken.
+    /// Starts queued tasks while the open commit has capacity. Single pushes get extra time if the other tasks have
+    /// used up theirs or have no turn. Returns whether the task queue is now empty.
     fn take_tasks(&mut self) -> bool {
         if !self.has_turn(BulkWork::NewTasks) || !self.take_tasks_with(TaskReceivers::take) {
             self.take_tasks_with(TaskReceivers::take_quick);
@@ -367,7 +384,8 @@ impl<R: Ring> Storage<R> {
         self.tasks.is_empty()
     }
 
-    /// Returns whether the tasks or the room ran out before the time.
+    /// Starts the tasks that `take` returns, and the delayed pushes that are due. Returns `true` if no task or capacity
+    /// is left, and `false` if it stopped at the limit of time or tasks per step.
     fn take_tasks_with(&mut self, take: fn(&mut TaskReceivers) -> Option<QueuedTask>) -> bool {
         let end_us = self.step_us() + TASKS_US;
         for _ in 0..TASKS_PER_STEP {
@@ -392,7 +410,7 @@ impl<R: Ring> Storage<R> {
         false
     }
 
-    /// Continues tasks whose wait has ended.
+    /// Runs tasks whose wait has ended, up to the limit of time and tasks per step.
     fn resume(&mut self) {
         if self.resumed.is_empty() {
             return;
@@ -419,7 +437,8 @@ impl<R: Ring> Storage<R> {
         ActiveTask::new(Caller(self.next_id), entry)
     }
 
-    /// Starts background tasks. They come before new tasks, which may depend on their results.
+    /// Starts the background tasks that other tasks have spawned. They run before new requests, which may depend on
+    /// their results.
     fn start_spawned(&mut self) {
         for _ in 0..RESUMED_PER_STEP {
             let Some(task) = self.core.take_spawned() else { return };
@@ -428,7 +447,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Goes on with work that waited for room.
+    /// Runs the blocked tasks in order, until one of them blocks again.
     fn retry_blocked(&mut self) {
         while let Some(work) = self.blocked.pop_front() {
             let before = self.blocked.len();
@@ -439,7 +458,8 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Runs one step of a task.
+    /// Runs one step of a task, and serves the long polls that its changes satisfy. If the task has finished or parked,
+    /// the next task of its sequence starts at once.
     pub(super) fn run_task(&mut self, mut active: ActiveTask) {
         (self.core.shared.caller, self.core.shared.identity) = (active.caller, active.entry.identity.take());
         let progress = self.core.step_task(&mut active.entry.task);
@@ -453,7 +473,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Files a job under what it waits for.
+    /// Moves a task to the collection for what it waits for, and starts the read that it needs.
     fn schedule(&mut self, mut active: ActiveTask, progress: Progress) {
         let reads = self.pending.file_reads();
         match progress {
@@ -484,11 +504,12 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Starts reading the run that holds a message, and suspends the task until it has been read.
     fn load(&mut self, mut active: ActiveTask, partition: PartitionId, offset: Offset) {
         let state = &self.core.state;
         let partition_of = state.loaded(partition);
         let Some(Ok(run)) = partition_of.and_then(|known| state.runs(known, offset).next()) else {
-            // It was deleted between the decision and now: decide again.
+            // The message is no longer available. The task runs again and decides on the current state.
             self.blocked.push_front(active);
             return;
         };
@@ -525,7 +546,7 @@ impl<R: Ring> Storage<R> {
         self.core.journal.look_up(self.pending.insert(active, ReadSource::File), lookups);
     }
 
-    /// Asks for what parked polls need, one batch at a time.
+    /// Starts the index lookups that long polls need. Only one batch of them is in progress at a time.
     fn look_up_for_polls(&mut self) {
         if self.poll_lookup.is_some() || self.core.wanted.is_empty() {
             return;
@@ -535,6 +556,7 @@ impl<R: Ring> Storage<R> {
         self.core.journal.look_up(*self.poll_lookup.insert(self.pending.new_key()), lookups);
     }
 
+    /// Stores the results of index lookups, and resumes or fails the tasks that waited for them.
     fn finish_lookups(&mut self) {
         for (key, answers) in self.core.journal.take_looked_up() {
             let (mut failure, mut remote, mut cause) = (None, Vec::new(), Unavailable::Pending);
@@ -553,10 +575,11 @@ impl<R: Ring> Storage<R> {
                     Ok(found) => {
                         self.core.answer_lookup(lookup, found);
                         if self.poll_lookup == Some(key) {
-                            self.core.finds.remove(&lookup); // what polls need is kept elsewhere
+                            self.core.finds.remove(&lookup); // Polls use the copy in the state.
                         }
                     }
-                    // What is wanted is elsewhere by now: whoever waits for it looks again.
+                    // The segment was dropped during the lookup. Polls that waited for its rows look up their messages
+                    // again.
                     Err(_) if self.core.state.is_dropped(lookup.segment()) => {
                         self.core.rows_arrived(lookup.partition());
                     }
@@ -584,7 +607,7 @@ impl<R: Ring> Storage<R> {
                     self.resumed.push_back(active)
                 }
                 None => self.run_task(active),
-                // What was asked for moved on meanwhile: decide again.
+                // The lookup may have failed only because its segment was dropped, so the task runs again.
                 Some(_) if active.searched.iter().any(|segment| self.core.state.is_dropped(*segment)) => {
                     self.run_task(active)
                 }
@@ -593,13 +616,14 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Suspends a job until a fetch has ended, or fails it.
+    /// Suspends a task until a fetch from the archive has ended. If fetching has failed, a client's task is retried
+    /// once and then fails, while a background task keeps waiting.
     fn await_fetch(&mut self, mut active: ActiveTask, lookups: Vec<Lookup>, cause: Unavailable) {
-        // What it has loaded would keep other jobs from loading.
+        // Stop counting the task's loaded messages, which would otherwise block the reads of other tasks.
         self.load_bytes -= std::mem::take(&mut active.bytes);
         let outlasts_outage = active.entry.task.is_background() && self.status.phase().serves();
         match cause {
-            // A pop may find other partitions now.
+            // On its second attempt, a pop can choose partitions whose messages are local.
             Unavailable::Failed(_) if !std::mem::replace(&mut active.has_met_outage, true) => {
                 self.resumed.push_back(active)
             }
@@ -614,6 +638,7 @@ impl<R: Ring> Storage<R> {
         self.remote.due(&self.status.tier, self.pending.awaits_archive())
     }
 
+    /// Retries all work that waits for the archive, if a fetch has finished or the retry interval has passed.
     fn retry_remote(&mut self) {
         if self.remote_due().is_none_or(|due| due > self.core.now) {
             return;
@@ -634,6 +659,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Stores the messages that have been read, and resumes the tasks that waited for them.
     fn finish_loads(&mut self) {
         for (key, result) in self.core.journal.take_loaded() {
             let Some(mut active) = self.pending.remove(key) else { continue };
@@ -668,6 +694,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Queues a finished task's result. It normally waits until everything staged so far is durable.
     fn queue_result(&mut self, task: AnyTask, release: Release) {
         match release {
             Release::Durable => self.completions.push(self.confirmations.barrier(&mut self.core), task),
@@ -681,6 +708,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
+    /// Wakes the parked tasks, and starts the moves to the review queue, that features have requested.
     fn handle_signals(&mut self) {
         if self.core.shared.signals.is_empty() {
             return;
@@ -702,16 +730,17 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Moves the durable results into the batch.
+    /// Moves the results whose commits are durable from `completions` to `ready`.
     fn release_durable(&mut self) {
         let engine = &self.core.journal;
         let submitted = Seq(engine.staged().0 - u64::from(engine.has_open()));
         self.ready.extend(self.completions.release(self.confirmations.reached(engine), submitted));
     }
 
+    /// Sends the released results to their callers.
     fn send_results(&mut self) {
         if !self.ready.is_empty() {
-            // The position in a response must cover its own commit.
+            // Update the shared status first: the log position in a response must include the response's own commit.
             self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
             self.status.note_contracts(&self.core.state);
             self.status.shard.note(&self.core.state);
@@ -720,7 +749,7 @@ impl<R: Ring> Storage<R> {
         }
     }
 
-    /// Fails every task whose result is not durable.
+    /// Sends the results that are already durable, and fails every other task with `OutcomeUnknown`.
     pub(super) fn fail_all(&mut self, cause: &str) {
         self.status.poison(cause);
         self.release_durable();

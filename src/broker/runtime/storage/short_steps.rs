@@ -1,7 +1,7 @@
 //! Short steps for a client that sends one request at a time.
 //!
-//! Such a request takes two steps: one submits its commit, and one responds. If nothing else is in progress or due, both leave
-//! out the upkeep and the search for the next deadline. Work that a request or another thread has added meanwhile is only
+//! Such a request takes two steps of the storage thread: one submits its commit, and one sends its response. If nothing
+//! else is in progress or due, both skip the background work and the search for the next deadline. Skipped work is only
 //! delayed, because a full step follows after `POSTPONED_US` without a request, or after `SHORT_COMMITS_MAX` requests.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ const SHORT_COMMITS_MAX: u8 = 7;
 impl<R: Ring> Storage<R> {
     /// Sends the responses of a finished commit if nothing else is in progress or due. Returns whether it did.
     ///
-    /// No response is left waiting, so this cannot happen twice in a row.
+    /// No response is left waiting afterwards, so the next step cannot take this path again.
     pub(super) fn try_respond_only(&mut self) -> bool {
         let (engine, waiting) = (&self.core.journal, self.completions.len());
         let is_quiet = waiting > 0
@@ -40,7 +40,8 @@ impl<R: Ring> Storage<R> {
         true
     }
 
-    /// Ends a step after it has submitted a commit, if all of its tasks wait only for that commit. Returns whether it did.
+    /// Ends a step directly after it has submitted a commit, if all tasks wait only for that commit. Returns whether it
+    /// did.
     pub(super) fn try_end_after_submit(&mut self) -> bool {
         let (core, waiting) = (&self.core, self.completions.len());
         let is_quiet = self.short_commits < SHORT_COMMITS_MAX
@@ -53,7 +54,7 @@ impl<R: Ring> Storage<R> {
             && !core.journal.is_checkpoint_due()
             && self.space.is_idle()
             && !self.waits_for_capacity();
-        // A lease or a long poll of this step can end before the known deadlines.
+        // This step may have added a lease or a long poll whose deadline is before `quiet_until`.
         let due = is_quiet.then(|| core.tick_due().map_or(self.quiet_until, |due| due.min(self.quiet_until)));
         let Some(due) = due.filter(|due| core.now < *due) else { return false };
         self.quiet_until = due;

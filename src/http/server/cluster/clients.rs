@@ -1,4 +1,5 @@
-//! The client port of a cluster node: decides where each request runs, and stops without losing one.
+//! Serves the client port of a cluster node. It runs each request locally or forwards it to the leader, and retries it
+//! across a change of leader if it was not executed. At shutdown, it lets requests in progress finish.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -29,18 +30,18 @@ use crate::http::wire::conn::ConnState;
 
 /// How long a request waits for a leader.
 const HOLD: Duration = Duration::from_secs(5);
-/// The first and the longest pause before a request is sent to the same node again.
+/// The initial and the maximum pause before a request is sent to the same node again.
 const RETRY_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
-/// A larger body is read only for a client with a valid token.
+/// Maximum size of a body that is read for forwarding before the client's token has been checked.
 const ANONYMOUS_BYTES: u64 = 16 << 10;
-/// At a stop, idle connections stay open for this long. A client that is about to use one gets a response with
+/// At shutdown, idle connections stay open for this long. A client that is about to use one gets a response with
 /// `Connection: close` instead of a broken connection.
 const LINGER: Duration = Duration::from_millis(500);
-/// Time that requests get to finish at a stop.
+/// Maximum time that a shutdown waits for requests in progress.
 const DRAIN: Duration = Duration::from_secs(6);
 const END_POLLS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Headers that describe one connection.
+/// Headers that apply to a single connection, and are therefore not forwarded.
 const HOP_BY_HOP: [&str; 8] = [
     "connection",
     "keep-alive",
@@ -52,7 +53,7 @@ const HOP_BY_HOP: [&str; 8] = [
     "expect",
 ];
 
-/// Serves until `shutdown` ends and the requests in progress have their responses.
+/// Serves clients until `shutdown` resolves, and then waits for the requests in progress.
 pub(crate) async fn serve_clients(
     listener: TcpListener,
     gateway: Arc<Gateway>,
@@ -64,7 +65,7 @@ pub(crate) async fn serve_clients(
     let _ = timeout(LINGER, open.closed()).await;
     let end_polls = async {
         loop {
-            // Idle connections close first. The leader is asked only if requests remain.
+            // Let idle connections close first, so that long polls are ended only if requests remain.
             sleep(END_POLLS_INTERVAL / 10).await;
             gateway.end_polls().await;
             sleep(END_POLLS_INTERVAL).await;
@@ -132,7 +133,8 @@ async fn respond(
     Ok(response)
 }
 
-/// Runs a request here or on the leader.
+/// Runs a request on this node or on the leader. If it was certainly not executed, it is retried until `HOLD` has
+/// passed.
 async fn place(gateway: &Gateway, request: &mut Request, conn: &ConnState) -> RoutedResponse {
     let route = find_route(request);
     route.inspect(|route| conn.when_closed(route.when_closed));
@@ -142,11 +144,12 @@ async fn place(gateway: &Gateway, request: &mut Request, conn: &ConnState) -> Ro
     let is_public = route.is_some_and(|route| route.level == Level::Public);
     loop {
         let target = targets.borrow_and_update().clone();
-        // The leader cannot check the certificate of another node's client.
+        // This node does not require client certificates, and the leader cannot check them for a forwarded request.
         if !is_public && gateway.lacks_certificates.load(Ordering::Relaxed) {
             return unavailable(gateway);
         }
-        // A node that cannot verify tokens lets the leader decide who may read its own state.
+        // If this node cannot verify tokens, it also forwards a request for its own state. It serves the request only
+        // if the leader accepts it.
         let needs_token = || !is_public || request.parts.uri.path() == "/auth/me";
         if is_local && !(gateway.lacks_tokens.load(Ordering::Relaxed) && needs_token()) {
             break;
@@ -196,14 +199,14 @@ fn unavailable(gateway: &Gateway) -> RoutedResponse {
     RoutedResponse::Local(Err(ApiError::no_leader(&unavailable_because(&gateway.cluster.node.status()))))
 }
 
-/// Whether a large body comes without a valid token. This node then rejects the request itself, so that anonymous clients
-/// cannot fill its memory.
+/// Whether the request has a large body, or one of unknown size, and no valid token. This node then rejects it without
+/// reading the body, so that anonymous clients cannot fill its memory.
 async fn is_rejected_unread(request: &Request) -> bool {
     request.unread_bytes().is_none_or(|bytes| bytes > ANONYMOUS_BYTES)
         && request.authenticate().await.is_err()
 }
 
-/// Sends the request once. `None` means that it was not executed.
+/// Sends the request to the leader once. `Ok(None)` means that it was not executed and may be sent again.
 async fn forward(
     gateway: &Gateway,
     request: &mut Request,

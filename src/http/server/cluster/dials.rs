@@ -1,8 +1,8 @@
-//! Limits the concurrent handshakes with the leader to what both nodes can complete in time.
+//! Limits the number of concurrent TLS handshakes with the leader to what both nodes can complete in time.
 //!
 //! Concurrent handshakes share the CPU and finish together. With too many, all of them time out, and so do their
-//! retries. A distant leader needs many at once, however. So each quick handshake raises the limit by one, and each slow
-//! one lowers it by one.
+//! retries. However, a leader with a long round-trip time needs many at once. The limit therefore adapts: each quick
+//! handshake raises it by one, and each slow one lowers it by one.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::tasks;
 
 const LIMIT_MIN: usize = 2;
 const LIMIT_MAX: usize = 64;
-/// A handshake that takes this long is slow. It is shorter than every timeout of connecting.
+/// A handshake that takes this long counts as slow. The value is below every connection timeout.
 const SLOW: Duration = Duration::from_millis(500);
 
 pub(super) struct HandshakeLimiter {
@@ -25,7 +25,7 @@ pub(super) struct HandshakeLimiter {
     limit: Mutex<usize>,
 }
 
-/// The permission for one handshake.
+/// Allows one handshake to run.
 pub(super) struct HandshakePermit {
     dials: Arc<HandshakeLimiter>,
     permit: OwnedSemaphorePermit,
@@ -46,7 +46,8 @@ impl HandshakeLimiter {
 }
 
 impl HandshakePermit {
-    /// Completes the handshake even if the caller leaves. Turns go to the oldest requests, which are about to give up.
+    /// Runs the handshake in its own task, so that it completes even if the caller is cancelled. Permits go to the
+    /// oldest requests, which are the most likely to time out meanwhile.
     pub(super) async fn run<T: Send + 'static>(
         self,
         handshake: impl Future<Output = io::Result<T>> + Send + 'static,

@@ -1,11 +1,15 @@
-//! Serves clients on a cluster node. Each request runs on the local broker if this node leads, is forwarded to the
-//! leader otherwise, and is held while there is none.
+//! Serves clients on a cluster node. A request runs on the local broker if this node is the leader, and is forwarded to
+//! the leader otherwise. While there is no leader, it waits.
+//!
+//! `Gateway` holds the current target of requests. `clients` serves the client port and forwards through `upstream`,
+//! and `peers` executes forwarded requests. A *term* is one period in which this node is the leader.
 //!
 //! Invariants:
 //! - A request uses the `App` of one term from start to end.
 //! - A request is sent again only if it was certainly not executed.
 //! - A forwarded request is never forwarded again.
-//! - The node that the client connected to checks the framing and the browser rules; the leader authenticates and audits.
+//! - The node that the client connected to checks the framing and the browser rules; the leader authenticates and
+//!   audits.
 
 mod clients;
 mod dials;
@@ -31,14 +35,14 @@ use crate::http::App;
 use crate::replication::NodeId;
 use crate::replication::agreement::Profile;
 
-/// The client's address in a forwarded request. It is read only on the peer port.
+/// The header that carries the client's address in a forwarded request. It is trusted only on the peer port.
 static CLIENT: HeaderName = HeaderName::from_static("comb-client");
-/// Marks a request from a stopping node that asks the leader to end long polls. It is read only on the peer port.
+/// The header with which a stopping node asks the leader to end long polls. It is trusted only on the peer port.
 static END_POLLS: HeaderName = HeaderName::from_static("comb-end-polls");
-/// The response to a forwarded request that was not executed, and the status of `ApiError::not_leader`.
+/// The status of the response to a forwarded request that was not executed. `ApiError::not_leader` has the same status.
 const NOT_EXECUTED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
-/// Where requests go.
+/// Where requests are executed: nowhere while the leader is unknown, on this node, or on another node.
 #[derive(Clone)]
 enum RequestTarget {
     Unknown,
@@ -46,18 +50,20 @@ enum RequestTarget {
     Remote(Arc<Upstream>),
 }
 
-/// The state that connections share. They outlive terms, so they consult it for each request.
+/// The state that all connections of a cluster node share. A connection can outlast a change of leader, so it reads
+/// this state again for each request.
 pub(crate) struct Gateway {
     cluster: Arc<Cluster>,
     tls: Arc<PeerTls>,
-    /// The application of the data directory as it is open now. It has a broker only while this node leads.
+    /// The current application state. It is replaced when the data directory is reopened, and has a broker only while
+    /// this node is the leader.
     app: ArcSwap<App>,
     target: watch::Sender<RequestTarget>,
-    /// The client port is closed.
+    /// Whether the node is shutting down and has stopped accepting clients.
     is_draining: AtomicBool,
-    /// Another member requires tokens, and this node does not.
+    /// Whether another member requires tokens while this node does not.
     lacks_tokens: AtomicBool,
-    /// The same for client certificates.
+    /// Whether another member requires client certificates while this node does not.
     lacks_certificates: AtomicBool,
 }
 
@@ -82,7 +88,7 @@ impl Gateway {
         self.app.store(app);
     }
 
-    /// Takes the names of the settings in which this node is weaker than another member.
+    /// Records the security settings, by name, that another member has enabled and this node has not.
     pub(crate) fn set_weaknesses(&self, names: &[String]) {
         let lacks = |setting| names.iter().any(|name| name == setting);
         self.lacks_tokens.store(lacks(Profile::TOKENS), Ordering::Relaxed);
@@ -94,7 +100,7 @@ impl Gateway {
         self.aim(RequestTarget::Local(term));
     }
 
-    /// Forwards requests to this other node from now on, or holds them.
+    /// Forwards requests to `leader` from now on. With `None`, requests wait for a leader.
     pub(crate) fn follow(&self, leader: Option<(NodeId, Arc<str>)>) {
         let is_unchanged = match (&*self.target.borrow(), &leader) {
             (RequestTarget::Remote(upstream), Some((_, address))) => upstream.address == *address,
@@ -115,7 +121,8 @@ impl Gateway {
         }
     }
 
-    /// Ends the long polls of this node's clients, and with them all others on the leader.
+    /// Ends the long polls of this node's clients. The leader ends all its long polls for that, including those of
+    /// other nodes.
     async fn end_polls(&self) {
         let target = self.target.borrow().clone();
         match target {

@@ -21,7 +21,8 @@ use crate::http::wire::body::{ResponseBody, discard};
 use crate::http::wire::conn::ConnState;
 use crate::tasks;
 
-/// How long a request waits here while no leader serves. This node has often just been elected.
+/// How long a forwarded request waits while no leader is known. This node has often just been elected and is about to
+/// serve.
 const HOLD: Duration = Duration::from_millis(250);
 
 /// The server for forwarded requests.
@@ -31,7 +32,8 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Serves until the process ends. The other side closes each connection, so that no request can cross a close.
+    /// Serves forwarded requests until the process ends. The forwarding node closes idle connections first, so that it
+    /// never sends a request on a connection that this node is closing.
     pub(crate) fn start(gateway: Arc<Gateway>, mut accepted: mpsc::Receiver<ForwardConnection>) -> Peers {
         let limits = gateway.app().config.limits;
         let idle_timeout_ms = u32::try_from(4 * upstream::IDLE.as_millis()).unwrap_or(u32::MAX);
@@ -40,7 +42,7 @@ impl Peers {
         let peers = Peers { permits: Arc::clone(&permits), connections: limits.connections };
         tasks::spawn(async move {
             while let Some(forward) = accepted.recv().await {
-                // Over the limit, the connection is closed before its handshake, and the other node dials again.
+                // Over the connection limit, close the connection before its handshake. The other node connects again.
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
                 let handler = FromPeer(Arc::clone(&gateway));
                 tasks::spawn(async move {
@@ -96,7 +98,8 @@ async fn respond(
             return Ok(response);
         }
         (None, _) => {
-            // Closing with unread bytes would reset the connection, and the other node could not tell the outcome.
+            // Closing with unread bytes would reset the connection, and the other node would not learn that the request
+            // was not executed.
             if let Some(mut body) = request.take_unread() {
                 discard(&mut body, usize::MAX, request.app.config.limits.body_timeout()).await;
             }

@@ -1,4 +1,5 @@
-//! Counts the requests that run on the local broker in one term, so that a planned transfer can wait for them.
+//! Counts the requests that run on the local broker during one term as leader, so that a planned transfer of the
+//! leadership can wait for them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,18 +22,18 @@ pub(crate) struct Term {
     is_closed: AtomicBool,
 }
 
-/// A request that the term waits for.
+/// Counts one request as in progress until it is dropped.
 pub(super) struct TermPermit(Arc<Term>);
 
 impl Term {
-    /// `app` must have the term's broker.
+    /// Creates an open term. `app` must contain the broker of this term.
     pub(crate) fn new(app: Arc<App>) -> Arc<Term> {
         Arc::new(Term { app, requests: AtomicUsize::new(0), is_closed: AtomicBool::new(false) })
     }
 
-    /// `None` if the term takes no more requests.
+    /// Registers a request. Returns `None` if the term has been closed.
     pub(super) fn admit(self: Arc<Self>) -> Option<TermPermit> {
-        // Counted first: either this sees the closing, or `drain` sees the request.
+        // Increment before checking, so that either this request sees the closed term or `drain` sees the request.
         self.requests.fetch_add(1, Ordering::SeqCst);
         Some(TermPermit(self)).filter(|TermPermit(term)| !term.is_closed.load(Ordering::SeqCst))
     }
@@ -41,11 +42,11 @@ impl Term {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
-    /// Stops admitting, and waits for the requests in progress.
+    /// Closes the term, and waits until its requests have finished.
     pub(crate) async fn drain(&self) {
         self.close();
         while self.requests.load(Ordering::SeqCst) > 0 {
-            // Repeated, because an admitted poll may not have parked yet.
+            // End the polls repeatedly, because an admitted long poll may not have started waiting yet.
             self.end_polls().await;
             sleep(DRAIN_INTERVAL).await;
         }

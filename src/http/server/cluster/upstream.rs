@@ -1,4 +1,7 @@
-//! The connections on which a node forwards requests to one leader.
+//! The pool of connections on which a node forwards requests to one leader.
+//!
+//! Each connection carries one request at a time. When the leader changes, the pool is *retired*: it takes no new
+//! requests, and aborts those in progress if the former leader stops responding.
 
 use std::io;
 use std::pin::Pin;
@@ -26,17 +29,20 @@ use crate::http::wire::conn::ConnState;
 use crate::sync::Mutex;
 use crate::tasks;
 
-/// An unused connection is closed after this time. The leader waits longer, so it never closes one that is about to be used.
+/// An idle connection is closed after this time. The leader's timeout is longer, so it never closes a connection that
+/// is about to be used.
 pub(super) const IDLE: Duration = Duration::from_secs(15);
 /// Minimum time between two warnings about timeouts.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Connecting has stalled if no handshake completes in this time.
 const STALL: Duration = Duration::from_secs(1);
-/// A former leader that does not complete a handshake in this time is paused or unreachable.
+/// A former leader that does not complete a handshake in this time is considered paused or unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-/// The same for one that responded just before the change. It has probably handed over, and may only be busy.
+/// Replaces `PROBE_TIMEOUT` if the former leader responded just before the change. It has then probably transferred the
+/// leadership on purpose, and may only be busy.
 const HANDOVER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// After a failure, an election takes longer than this.
+/// If the last response is more recent than this, the change of leader was a planned transfer, because an election
+/// after a failure takes longer.
 const HANDOVER_SILENCE: Duration = Duration::from_millis(700);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -45,17 +51,17 @@ type RequestSender = SendRequest<Full<Bytes>>;
 pub(super) struct Upstream {
     pub(super) address: Arc<str>,
     tls: Arc<PeerTls>,
-    /// Unused connections and since when, the oldest first.
+    /// The idle connections, each with the time at which it became idle, oldest first.
     idle: Mutex<Vec<(RequestSender, Instant)>>,
     dials: Arc<HandshakeLimiter>,
     warned: Mutex<Option<Instant>>,
-    /// Completed handshakes.
+    /// The number of completed handshakes.
     opened: AtomicUsize,
-    /// Connections that carry a request.
+    /// The number of connections in use.
     busy: AtomicUsize,
     last_response: Mutex<Option<Instant>>,
     is_retired: AtomicBool,
-    /// Closes every connection.
+    /// Sending `true` closes every connection.
     abort: watch::Sender<bool>,
 }
 
@@ -83,7 +89,7 @@ impl Upstream {
         upstream
     }
 
-    /// A connection for one request. Cancelling this is safe, because nothing was sent.
+    /// Returns an idle or a new connection for one request. Cancelling this is safe, because no request has been sent.
     pub(super) async fn connect(self: &Arc<Self>) -> io::Result<LeaderConnection> {
         match self.reuse().await {
             Some(sender) => self.lend(sender),
@@ -99,9 +105,9 @@ impl Upstream {
         }
     }
 
-    /// If the connection is dropped unused, another request can take it.
+    /// Marks a connection as in use. If it is dropped before a request is sent, it returns to the pool.
     fn lend(self: &Arc<Self>, sender: RequestSender) -> io::Result<LeaderConnection> {
-        // Counted first: either this sees the retirement, or `retire` sees the connection.
+        // Increment before checking, so that either this sees the retirement or `retire` sees the connection.
         self.busy.fetch_add(1, Ordering::SeqCst);
         let connection =
             LeaderConnection { upstream: Arc::clone(self), sender: Some(sender), is_reusable: true };
@@ -111,8 +117,9 @@ impl Upstream {
         Ok(connection)
     }
 
-    /// Waits until `deadline` has passed and no new connection is being established. After a change of leader, thousands
-    /// of long polls need a handshake each, and they should not fail while the leader works through them.
+    /// Returns when `deadline` has passed and no handshake has completed for `STALL`. After a change of leader,
+    /// thousands of long polls need a handshake each, and they should not fail while the leader is making progress with
+    /// them.
     pub(super) async fn stalled_after(&self, deadline: Instant) {
         loop {
             let before = self.opened.load(Ordering::Relaxed);
@@ -149,7 +156,7 @@ impl Upstream {
         self.lend(sender)
     }
 
-    /// Other failures also affect the connections for packets, which report them.
+    /// Logs a connection timeout. Other failures also affect the replication connections, which report them.
     fn report(&self, error: &io::Error) {
         let mut warned = self.warned.lock();
         if error.kind() == io::ErrorKind::TimedOut
@@ -160,8 +167,8 @@ impl Upstream {
         }
     }
 
-    /// The node no longer leads. Requests in progress may finish for as long as it is responsive, as it is after a
-    /// planned transfer.
+    /// Retires the pool, because its node is no longer the leader. Requests in progress may finish as long as that node
+    /// responds to probes, which it does after a planned transfer.
     pub(super) fn retire(self: Arc<Self>) {
         self.is_retired.store(true, Ordering::SeqCst);
         self.idle.lock().clear();
@@ -178,7 +185,8 @@ impl Upstream {
     async fn will_respond(&self, limit: Duration) -> bool {
         match timeout(limit, dial(&self.tls, &self.address, Protocol::Forward)).await {
             Ok(Ok(_)) => true,
-            // If the process has exited, its connections end by themselves after their last responses.
+            // These errors mean that the process has exited. Its connections then end after their last responses, and
+            // need not be aborted.
             Ok(Err(error)) => matches!(
                 error.kind(),
                 io::ErrorKind::ConnectionRefused
@@ -207,7 +215,8 @@ async fn close_unused(upstream: Weak<Upstream>) {
     }
 }
 
-/// A connection in use. Dropping it before the end of the response closes it, which tells the leader that the client left.
+/// A connection to the leader that is in use. Dropping it before the end of the response closes it, which tells the
+/// leader that the client has disconnected.
 pub(super) struct LeaderConnection {
     upstream: Arc<Upstream>,
     sender: Option<RequestSender>,
@@ -243,11 +252,11 @@ impl Drop for LeaderConnection {
     }
 }
 
-/// The body of the leader's response.
+/// The body of the leader's response, which is streamed to the client.
 pub(super) struct Relayed {
     body: Incoming,
     connection: LeaderConnection,
-    /// The connection that the body goes out on.
+    /// The client's connection, which is notified when the body ends.
     pub(super) client: Option<Arc<ConnState>>,
 }
 
