@@ -93,7 +93,7 @@ impl Default for Clock {
 }
 
 impl ManualClock {
-    /// Moves both clocks forward.
+    /// Advances boot time and wall time by the same amount.
     pub fn advance_us(&self, us: u64) {
         self.0.boot_us.fetch_add(us, Ordering::AcqRel);
         self.0.wall_us.fetch_add(us, Ordering::AcqRel);

@@ -26,7 +26,7 @@ const NAME: &str = "ORIGIN";
 /// The file is also replaced at this interval, because inotify may be unavailable and does not see other machines.
 const INTERVAL: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
 
-/// The minimum time between two replacements.
+/// The minimum time between two replacements of the file.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
 
 /// Serializes writers, because they all use the same temporary file.

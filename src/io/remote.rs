@@ -17,7 +17,7 @@ pub(crate) enum Unavailable {
 }
 
 impl Unavailable {
-    /// The inverse of `to_string`.
+    /// Parses the text that `to_string` has produced.
     pub(crate) fn from_text(text: &str) -> Unavailable {
         if text == Unavailable::Pending.to_string() {
             Unavailable::Pending

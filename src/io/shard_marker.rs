@@ -15,7 +15,7 @@ pub(crate) fn path_of(directory: &Path) -> Option<PathBuf> {
     Some(directory.with_file_name(name))
 }
 
-/// The number of the shard, and the id of its deployment.
+/// Reads the number of the shard, and the id of its deployment, from a marker file.
 pub(crate) fn read(path: &Path) -> Option<(u8, String)> {
     let text = std::fs::read_to_string(path).ok()?;
     let (shard, deployment) = text.trim().strip_prefix("shard ")?.split_once(" of the deployment ")?;

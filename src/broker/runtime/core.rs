@@ -137,13 +137,13 @@ impl<J: Journal> Core<J> {
         self.features.dispatcher.time_passed(self.view(), &self.features.keeper)
     }
 
-    /// When `tick` has work next.
+    /// The next time at which `tick` has work to do.
     #[must_use]
     pub fn tick_due(&self) -> Option<LogTime> {
         self.features.dispatcher.tick_due(self.view(), &self.features.keeper, &self.features.fetches)
     }
 
-    /// When `tick` or `sweep` has work next.
+    /// The next time at which `tick` or `sweep` has work to do.
     #[must_use]
     pub fn next_due(&self) -> Option<LogTime> {
         self.tick_due().into_iter().chain(self.sweep_due()).min()

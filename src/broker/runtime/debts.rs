@@ -11,7 +11,7 @@ use crate::types::LogTime;
 
 /// Time between two measurements while no background work is in progress, in microseconds.
 const INTERVAL_US: u64 = 10_000;
-/// Minimum time between two log lines.
+/// Minimum time between two warnings that background work is behind.
 const LOG_SECONDS: u64 = 60;
 /// The number of index files that may wait to be written before producers are slowed.
 const INDEX_FILES: u64 = 4;

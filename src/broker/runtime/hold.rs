@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::types::{LogTime, Seq};
 
-/// Maximum delay, in microseconds.
+/// Maximum delay of a commit, in microseconds.
 const HOLD_US: u64 = 1000;
 
 /// The number of results of the same ack-and-pop request that can be waiting when it claims: those of its operation

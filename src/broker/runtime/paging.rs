@@ -200,7 +200,7 @@ impl Pager {
         let pays = store.unlisted_bytes > 0
             && (8 * store.unlisted_bytes >= engine.checkpoint_bytes() || engine.is_full());
         if pays && store.checkpoints_owed == 0 {
-            // The next step stages the commit that the checkpoint needs.
+            // Make sure that another step follows, which stages the commit that the checkpoint needs.
             self.is_tending_due = true;
             // An obsolete table is deleted only when neither of the two retained checkpoints lists it.
             let frees_most = store.unlisted_bytes > 4 * store.live_bytes();

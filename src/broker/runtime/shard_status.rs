@@ -23,7 +23,7 @@ use crate::types::WallTime;
 pub(crate) enum Verdict {
     #[default]
     Current,
-    /// Requests wait for the first comparison.
+    /// The comparison has no result yet, so requests wait.
     Checking,
     /// No other shard has confirmed that this log is current, so work under a contract waits.
     Unconfirmed,

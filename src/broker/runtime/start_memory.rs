@@ -89,7 +89,7 @@ pub fn recover_paged<F: Fs>(
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "for offline commands"))]
 pub enum Scope<'a> {
-    /// Every changed partition.
+    /// Every partition that changed since the checkpoint stays in memory.
     Unlimited,
     /// Changed partitions move to new tables when they exceed a limit (`docs/adr/0098`). Unlike a daemon's tables,
     /// these can refer to segments without an index file, so no checkpoint of the same directory may list them.
@@ -278,7 +278,7 @@ impl MemoryGuard<State> for RecoveryGuard<'_> {
             Some(Scope::Unlimited) | None => {}
         }
         state.allow_sharding(self.scope.is_none());
-        // `verify` uses `Within` to find out whether a start would succeed.
+        // `Within` behaves like a daemon here, because `verify` uses it to find out whether a start would succeed.
         state.store.allow_deferral(matches!(self.scope, None | Some(Scope::Within { .. })));
         true
     }

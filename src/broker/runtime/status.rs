@@ -143,7 +143,7 @@ impl Status {
 
     /// Sets the phase to `to` if it is `from`.
     pub fn turn(&self, from: Phase, to: Phase) {
-        // Failure means that another phase was entered already.
+        // The exchange fails if another thread has changed the phase, and that change then takes precedence.
         let _ = self.phase.compare_exchange(from as u8, to as u8, Ordering::AcqRel, Ordering::Acquire);
     }
 

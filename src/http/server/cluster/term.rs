@@ -55,7 +55,7 @@ impl Term {
     pub(super) async fn end_polls(&self) {
         self.app.ephemeral.end_polls();
         if let Ok(handle) = self.app.handle() {
-            // The callers repeat this, so an error does no harm.
+            // An error is ignored, because the callers call this function repeatedly.
             let _ = handle.run(EndPolls).await;
         }
     }
