@@ -104,9 +104,14 @@ impl<const SETTLES: bool> Harness<SETTLES> {
         }
     }
 
+    /// Runs a task until it ends, or waits for something that the harness does not serve.
+    pub(in crate::broker) fn attempt<T: Task>(&mut self, task: &mut T) -> Result<T::Output, Interrupt> {
+        self.drive(|core| core.run_step(task))
+    }
+
     /// Runs a task that must not finish, and returns what it waits for.
     pub(in crate::broker) fn blocked(&mut self, task: &mut impl Task) -> Wait {
-        wait_of(self.drive(|core| core.run_step(task)))
+        wait_of(self.attempt(task))
     }
 
     /// Runs a task to its end, or returns `None` if it parks.

@@ -73,6 +73,13 @@ impl Store {
         (self.loads.is_busy, self.loads.is_congested) = (is_busy, is_congested);
     }
 
+    /// Makes every request that would create a partition wait, as if too many partitions were in memory.
+    #[cfg(test)]
+    pub(in crate::broker) fn congest(&mut self) {
+        self.queues.entry(crate::types::QueueId(0)).or_default();
+        self.set_loading(false, true);
+    }
+
     /// Whether the end of a load will cause another step. Background work that waits for a partition is not due until then.
     pub(in crate::broker) fn is_loading(&self) -> bool {
         self.loads.is_busy
