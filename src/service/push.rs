@@ -8,10 +8,10 @@ use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::queue::import::{Import, Imported};
-use crate::broker::queue::push::check::{CheckPush, Handling};
+use crate::broker::queue::import::{ImportMessage, Imported};
+use crate::broker::queue::push::check::{CheckPush, BatchHandling};
 use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::push::routing::Chosen;
+use crate::broker::queue::push::routing::ChosenPartitions;
 pub(crate) use crate::broker::queue::push::routing::is_automatic;
 use crate::types::DEFAULT_PARTITION;
 
@@ -22,7 +22,7 @@ pub(crate) struct Stored {
     pub(crate) verdicts: Vec<Vec<PushVerdict>>,
     /// Request indexes of the duplicates whose payload differs from the stored one.
     pub(crate) differing: Vec<usize>,
-    pub(crate) chosen: Option<Chosen>,
+    pub(crate) chosen: Option<ChosenPartitions>,
 }
 
 impl Stored {
@@ -44,7 +44,7 @@ impl Service {
             return Ok(Stored::default());
         }
         let handle = self.handle()?;
-        let chosen = groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(Chosen::default);
+        let chosen = groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(ChosenPartitions::default);
         let verdicts = self
             .timed(&self.meters().requests.push_us, pin!(handle.store_naming(groups, chosen.clone())))
             .await?;
@@ -63,7 +63,7 @@ impl Service {
         groups: Vec<PushGroup>,
         places: &[Place<'_>],
         payloads: &[&str],
-    ) -> Result<(Vec<Handling>, Stored), Error> {
+    ) -> Result<(Vec<BatchHandling>, Stored), Error> {
         let (handling, verdicts) = self.run(CheckPush::new(groups)).await?;
         let differing = differing(self, &repeated(places, &verdicts, payloads)?).await?;
         Ok((handling, Stored { verdicts, differing, chosen: None }))
@@ -95,7 +95,7 @@ impl Service {
     pub(crate) async fn import(&self, item: Item<'_>) -> Result<Imported, Error> {
         let (handle, mut groups) = (self.handle()?, self.push_batch()?);
         groups.put(item, format_args!("message"))?;
-        let task = groups.finish().0.pop().and_then(Import::new).expect("one item makes one group");
+        let task = groups.finish().0.pop().and_then(ImportMessage::new).expect("one item makes one group");
         self.timed(&self.meters().requests.push_us, pin!(handle.run(task))).await
     }
 

@@ -172,6 +172,26 @@ fn nothing_new_uses_the_command_api() {
     report("run a task instead; the released API loses the details of errors", &faults);
 }
 
+/// The files that stage runs. The header of `queue/append/mod.rs` says why each of the others may bypass that module.
+const RUN_STAGERS: [&str; 7] = [
+    "evidence/archive.rs",
+    "evidence/lane.rs",
+    "queue/append/stage.rs",
+    "reclaim/compaction.rs",
+    "rules/dead_letter.rs",
+    "staging/records.rs",
+    "staging/tombstones.rs",
+];
+
+#[test]
+fn messages_of_clients_are_staged_only_after_admission() {
+    let stagers: BTreeSet<String> = daemon()
+        .filter(|source| !source.is_test() && source.text.contains(".stage_run("))
+        .filter_map(|source| source.path.strip_prefix("src/broker/").map(str::to_owned))
+        .collect();
+    assert_eq!(stagers, BTreeSet::from(RUN_STAGERS.map(str::to_owned)), "use src/broker/queue/append");
+}
+
 /// Lookups that cannot tell a deleted partition from one on disk.
 fn raw_lookups(text: &str) -> Vec<String> {
     let text: String = text.split_whitespace().collect();

@@ -20,7 +20,7 @@ pub(in crate::broker) fn declarations(state: &State) -> Vec<Declaration> {
     state.attributes.of::<Declaration>(Owner::Log).filter_map(|(key, _)| stored(state, key)).collect()
 }
 
-/// Replaces a declaration, or removes it if there are no options.
+/// Declares an ephemeral queue or replaces its options. If `options` is `None`, it removes the declaration.
 pub(crate) struct Declare {
     pub(crate) queue: String,
     pub(crate) options: Option<Options>,

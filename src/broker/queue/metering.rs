@@ -1,35 +1,30 @@
-//! Counts pushes and transactions.
+//! Updates the metrics of pushes and transactions, for the daemon and for each queue.
 
-use crate::broker::delivery::ack::AckSet;
-use crate::broker::delivery::metering::count_acked;
-use crate::broker::protocol::{AckStatus, AckVerdict, PushGroup, PushVerdict};
+use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::staging::Staging;
 use crate::meters::Event;
 
-/// A push was carried out as far as there are verdicts.
-pub(super) fn count_push(cx: &mut Staging<'_>, groups: &[PushGroup], verdicts: &[Vec<PushVerdict>]) {
+/// Counts one push request, and the messages of those batches that have verdicts.
+pub(super) fn count_push(cx: &mut Staging<'_>, batches: &[PushGroup], verdicts: &[Vec<PushVerdict>]) {
     cx.meters.begin(Event::PushRequests);
-    count_pushed(cx, groups, verdicts, Event::PushRequests);
-}
-
-fn count_pushed(cx: &mut Staging<'_>, groups: &[PushGroup], verdicts: &[Vec<PushVerdict>], command: Event) {
-    for (group, verdicts) in groups.iter().zip(verdicts) {
-        let queue = cx.state.queue_named(&group.queue).map(|queue| queue.id);
-        let duplicates = verdicts.iter().filter(|verdict| verdict.duplicate).count() as u64;
-        let stored = verdicts.len() as u64 - duplicates;
-        let events = [(Event::PushMessages, stored), (Event::PushDuplicates, duplicates)];
-        cx.meters.count_part(cx.state, queue, Some(command), &events);
+    for (batch, verdicts) in batches.iter().zip(verdicts) {
+        count_batch(cx, batch, verdicts, Some(Event::PushRequests));
     }
 }
 
-/// A transaction was committed.
-pub(super) fn count_transaction<'a>(
+/// Counts the stored messages and the duplicates of a batch, and returns the number of duplicates. `request` is the
+/// kind of request that the batch belongs to, which is counted once for each queue.
+#[inline]
+pub(super) fn count_batch(
     cx: &mut Staging<'_>,
-    acks: (&[AckSet], &[AckVerdict]),
-    status: impl Fn(usize) -> Option<AckStatus>,
-    pushes: (&'a [PushGroup], &'a [Vec<PushVerdict>]),
-) {
-    cx.meters.begin(Event::Transactions);
-    count_acked(cx, acks.0, acks.1, status, Event::Transactions);
-    count_pushed(cx, pushes.0, pushes.1, Event::Transactions);
+    batch: &PushGroup,
+    verdicts: &[PushVerdict],
+    request: Option<Event>,
+) -> u64 {
+    let queue = cx.state.queue_named(&batch.queue).map(|queue| queue.id);
+    let duplicates = verdicts.iter().filter(|verdict| verdict.duplicate).count() as u64;
+    let stored = verdicts.len() as u64 - duplicates;
+    let events = [(Event::PushMessages, stored), (Event::PushDuplicates, duplicates)];
+    cx.meters.count_part(cx.state, queue, request, &events);
+    duplicates
 }

@@ -1,12 +1,10 @@
 //! Configures and deletes queues.
 //!
-//! Purpose: the records that define a queue, and what its name says where nobody configured it.
+//! A configure request is planned first, which changes nothing and also serves previews. The plan merges the request
+//! into the queue's own options, and then applies the options that policies force. Staging writes the result.
 //!
-//! Invariants:
-//! - Ids are taken in ascending order and never again.
-//! - A queue that a push or a pop creates differs from a configured one in its lease length, namespace and task only.
-//!
-//! Must not: touch messages or cursors.
+//! Queue ids are assigned in ascending order and never reused, so a queue that is deleted and created again does not
+//! get the old queue's messages or cursors. Queues that a push or a pop creates are defined in `rules::create`.
 
 use crate::broker::delivery::subscriptions::remember_groups;
 use crate::broker::evidence::contracts::end_operations;
@@ -37,22 +35,23 @@ const SMALL_RECORD_BYTES: u64 = 2048;
 /// The labels and options of a queue.
 pub(crate) type Configuration = (ConfigureReply, QueuePolicy);
 
-/// What a configure request does.
+/// The effect of a configure request on one queue.
 #[derive(Debug)]
 pub(crate) struct QueueChange {
     /// `None` for a new queue.
     pub(crate) before: Option<Configuration>,
     pub(crate) after: Configuration,
-    /// What a reset of every option would give.
+    /// The configuration that resetting every option would give.
     pub(crate) defaults: Configuration,
     pub(crate) forced: Vec<ForcedOption>,
-    /// The queue's own options before and after the change, and their defaults. An unknown value that is still forced
-    /// appears as its default.
+    /// The queue's own options, without what policies force: before the change, after it, and their defaults. If an
+    /// older format version has overwritten an own value with a forced one, the own value is unknown and appears as its
+    /// default.
     pub(crate) own: [Configuration; 3],
 }
 
 impl QueueChange {
-    /// The maximum size of its records.
+    /// The maximum size of the records that stage this change.
     pub(in crate::broker) fn bytes(&self, queue: &str) -> u64 {
         let ((after, _), [_, (own, _), _]) = (&self.after, &self.own);
         let texts = [
@@ -65,6 +64,7 @@ impl QueueChange {
     }
 }
 
+/// An option whose value a policy determines.
 #[derive(Debug)]
 pub(crate) struct ForcedOption {
     pub(crate) name: &'static str,
@@ -72,7 +72,8 @@ pub(crate) struct ForcedOption {
     pub(crate) overrides_request: bool,
 }
 
-/// The released reply tells only the result.
+/// The released reply contains only the resulting configuration, so that also stands in for the defaults and own
+/// options.
 impl From<ConfigureReply> for QueueChange {
     fn from(reply: ConfigureReply) -> QueueChange {
         let after = (reply, QueuePolicy::default());
@@ -81,7 +82,7 @@ impl From<ConfigureReply> for QueueChange {
     }
 }
 
-/// Decides a configure request under some policies, without changing anything.
+/// Computes the effect of a configure request under the policies in `forcing`, without changing anything.
 pub(in crate::broker) fn plan_change(
     cx: &Staging<'_>,
     forcing: &Forcing<'_>,
@@ -196,7 +197,7 @@ pub(in crate::broker) fn plan_change(
     Ok((planned, resolved))
 }
 
-/// Stages a planned change. The caller has room for [`QueueChange::bytes`].
+/// Stages a planned change. The caller has checked that [`QueueChange::bytes`] fit the open commit.
 pub(in crate::broker) fn stage_change(
     cx: &mut Staging<'_>,
     name: &str,
@@ -251,15 +252,16 @@ pub(in crate::broker) fn configure(
     }
     stage_change(cx, &change.queue, &planned, &resolved);
     if before.is_none() {
-        // A suspended push may have been routed by the defaults.
+        // A suspended push may have been routed with the default `autoPartitions`. Deduplication must search there too.
         let assumed = options_on_use(cx, &change.queue).extensions.dispatch.auto_partitions;
         remember_count(cx, after.queue, assumed);
     }
     Ok(planned)
 }
 
-/// Deletes a queue with everything in it. `force`: open operations of its groups are given up. `prepare` removes what
-/// refers to the queue by name, once nothing can refuse the deletion.
+/// Deletes a queue with everything in it, and returns whether it existed. With `force`, the open operations of its
+/// groups are abandoned. `prepare` removes what refers to the queue by name; it runs once the deletion can no longer be
+/// rejected.
 pub(in crate::broker) fn delete_queue(
     cx: &mut Staging<'_>,
     name: &str,
@@ -271,7 +273,8 @@ pub(in crate::broker) fn delete_queue(
         Some(queue) if !cx.state.ledger.contracts.is_empty() => queue.groups.values().copied().collect(),
         _ => Vec::new(),
     };
-    groups.shared_sort(); // a log does not depend on chance
+    // The order of a hash map is random, and the order of the records must be deterministic.
+    groups.shared_sort();
     groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
     prepare(cx)?;

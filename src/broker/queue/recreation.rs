@@ -1,4 +1,4 @@
-//! Finds what would create a queue again after its deletion.
+//! Finds the timers, streams and consumer groups that use a queue, and could create it again after its deletion.
 
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
@@ -10,7 +10,8 @@ use crate::format::timer::row_key;
 /// Maximum number of names in each list.
 const NAMES_MAX: usize = 20;
 
-/// What uses a queue by its name. The lists are sorted, and have at most `NAMES_MAX` entries.
+/// The timers, streams and consumer groups that refer to a queue by name.
+/// The lists are sorted, and have at most `NAMES_MAX` entries.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueUsers {
     pub(crate) has_timers: bool,

@@ -1,8 +1,7 @@
 //! The tasks that store messages and change queues.
 
-use super::backpressure::cost_of;
 use super::dead_letters::removal::{RemovalWork, remove_letters};
-use super::push::{PushWork, push, spare};
+use super::push::{PushWork, pacing_cost, push, spare};
 use super::queues::{QueueChange, configure, plan_change};
 use super::transaction::{TransactionWork, transaction};
 use crate::broker::delivery::Dispatcher;
@@ -13,19 +12,22 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::task::tasks;
 use crate::format::attribute::policy::QueuePolicy;
 
-/// Maximum message bytes of a light push.
+/// A finished push with at most this many bytes of messages is freed on its caller's thread (`Task::is_light`).
 const LIGHT_BYTES: usize = 64 << 10;
 
+/// Creates a queue or changes its options, and returns the resulting configuration.
 pub(crate) struct ConfigureQueue(pub(crate) Configure, pub(crate) PolicyPatch);
 
 /// Like `ConfigureQueue`, and also returns what changed.
 pub(crate) struct ChangeQueue(pub(crate) Configure, pub(crate) PolicyPatch);
 
+/// Returns what `ChangeQueue` would return, without changing anything.
 pub(crate) struct PreviewChange(pub(crate) Configure, pub(crate) PolicyPatch);
 
+/// Returns the `QueuePolicy` of the queue with this name, or the default if the queue does not exist.
 pub(crate) struct ReadPolicy(pub(crate) String);
 
-/// Returns whether the queue existed. `force` gives up its open operations.
+/// Deletes a queue, and returns whether it existed. With `force`, the open operations of its groups are abandoned.
 pub(crate) struct DeleteQueue {
     pub(crate) queue: String,
     pub(crate) force: bool,
@@ -36,11 +38,11 @@ tasks! {
         |work, cx, keeper: EvidenceKeeper, retention: Retention| push(cx, keeper, retention, work);
 
         fn push_cost(&self) -> u64 {
-            cost_of(&self.groups)
+            pacing_cost(&self.batches)
         }
 
         fn weight(&self) -> usize {
-            self.groups.iter().map(|group| group.items.len()).sum()
+            self.batches.iter().map(|batch| batch.items.len()).sum()
         }
 
         fn is_quick(&self) -> bool {
@@ -48,11 +50,11 @@ tasks! {
         }
 
         fn is_light(&self) -> bool {
-            self.groups.iter().map(|group| group.entries.len()).sum::<usize>() <= LIGHT_BYTES
+            self.batches.iter().map(|batch| batch.entries.len()).sum::<usize>() <= LIGHT_BYTES
         }
 
         fn recycle(&mut self) {
-            spare::give(std::mem::take(&mut self.groups));
+            spare::give(std::mem::take(&mut self.batches));
         }
     }
     impl Task for TransactionWork => TransactionReply {
@@ -62,7 +64,7 @@ tasks! {
         fn push_cost(&self) -> u64 {
             let sent = &self.transaction;
             let is_producer = sent.acks.is_empty() && sent.required.is_empty() && self.steps.is_empty();
-            if is_producer { cost_of(&sent.pushes) } else { 0 }
+            if is_producer { pacing_cost(&sent.pushes) } else { 0 }
         }
 
         fn weight(&self) -> usize {

@@ -1,14 +1,16 @@
-//! Transactions: acknowledgements and pushes that stand or fall together.
+//! Runs transactions, which commit acks, pushes and steps of operations together or not at all.
 //!
-//! Purpose: decide all of a bundle against the state, then stage all of it as one unit.
+//! A transaction has two phases within one step of the storage thread. The first plans every part against the current
+//! state, checks that all of them fit the open commit, and admits the pushes. The second stages the parts and cannot
+//! fail. They all land in one group commit, so a crash keeps all of them or none. A transaction that has to wait drops
+//! its plans, and makes them again in its next step.
 //!
-//! Invariants:
-//! - Nothing is staged before everything is decided and room for all of it is certain.
-//! - Every refusal says that the transaction rolled back, and nothing of it happened. The ledger still notes an ack without evidence,
-//!   and the deliveries that it would have acknowledged are excused.
-//! - The repeat of a committed bundle rolls back: its acks do not pass as repeats, so its pushes cannot happen twice.
+//! A rejected transaction has two effects. The ledger records its `completed` acks if none had evidence, because their
+//! handlers ran regardless. And the deliveries that it would have acknowledged are excused, so that the rejection does
+//! not count as their failure.
 //!
-//! Must not: keep what was decided while a bundle waits; it is decided again.
+//! If a client resends a transaction that has committed, its acks are rejected instead of being accepted as repeats.
+//! The resend therefore rolls back, and its pushes are not stored twice.
 
 pub(crate) mod rider;
 
@@ -16,17 +18,18 @@ use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use self::rider::{Decided, Footprint, Rider};
-use super::backpressure::admit_pushes;
-use super::growth::admit_growth;
-use super::metering::count_transaction;
-use super::push::routing::Routes;
-use super::push::{PushPlan, delayed, plan_push, refuse_names, stage_push};
-use super::quotas::admit_quotas;
+use self::rider::{Decided, Rider, RiderFootprint};
+use super::append::admission::{AppendAdmission, AppendOrigin};
+use super::append::plan::{AdmittedAppend, AppendPlan, plan_append};
+use super::append::stage::stage_append;
+use super::metering::count_batch;
+use super::push::delayed;
+use super::push::routing::PushRoutes;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{
     self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
 };
+use crate::broker::delivery::metering::count_acked;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::follow_unit;
 use crate::broker::evidence::holes::{close_holes, step_bytes};
@@ -39,33 +42,35 @@ use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{
-    AckItem, AckRefusal, AckStatus, AckVerdict, PushVerdict, Reference, RequestError, RollbackReason,
-    Transaction, TransactionAck, TransactionReply,
+    AckItem, AckRefusal, AckStatus, AckVerdict, Reference, RequestError, RollbackReason, Transaction,
+    TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors;
 use crate::broker::state::journal::Fit;
 use crate::format::ledger::{Effect, Operation};
+use crate::meters::Event;
 use crate::sorted::SortedSet;
 use crate::types::{LeaseId, PartitionId};
 
-/// A transaction being carried out.
+/// A transaction request, with its acks grouped for planning.
 #[derive(Debug)]
 pub struct TransactionWork {
-    /// Without its steps.
+    /// The request. Its steps have been moved to `steps`.
     pub(in crate::broker) transaction: Transaction,
     pub(in crate::broker) steps: Vec<AnyStep>,
-    /// The acks by (partition, group, lease), in order of first appearance.
-    pub(in crate::broker) groups: Vec<AckSet>,
-    /// First ack that cannot be addressed.
+    /// The acks, grouped by partition, consumer group and lease, in order of first appearance.
+    pub(in crate::broker) ack_groups: Vec<AckSet>,
+    /// The index of the first ack that does not identify a message, and the reason.
     malformed: Option<(usize, AckRefusal)>,
     skips_duplicates: bool,
-    routes: Routes,
+    routes: PushRoutes,
 }
 
 impl TransactionWork {
-    /// Groups the acks and finds the lease that each is held to.
+    /// Groups the acks. An ack without a lease gets the lease that the rest of the transaction names, if there is just
+    /// one.
     #[must_use]
     pub fn new(mut transaction: Transaction) -> TransactionWork {
         let steps = transaction.steps.drain(..).map(AnyStep::from).collect();
@@ -94,10 +99,10 @@ impl TransactionWork {
         TransactionWork {
             transaction,
             steps,
-            groups,
+            ack_groups: groups,
             malformed,
             skips_duplicates: false,
-            routes: Routes::default(),
+            routes: PushRoutes::default(),
         }
     }
 
@@ -122,12 +127,12 @@ impl TransactionWork {
 
     /// Adds the `retryAfterMs` of each ack.
     pub(in crate::broker) fn with_delays(mut self, retry_after_ms: &[Option<u32>]) -> Self {
-        AckSet::share_delays(&mut self.groups, retry_after_ms);
+        AckSet::share_delays(&mut self.ack_groups, retry_after_ms);
         self
     }
 }
 
-/// The one lease that required leases and acks name; absent if they name none or several.
+/// The lease that the acks and the required leases name, or `Absent` if they name none or several.
 fn common_lease(transaction: &Transaction) -> Reference<LeaseId> {
     let own = transaction.acks.iter().map(|ack| ack.item.lease);
     let mut named =
@@ -139,7 +144,8 @@ fn common_lease(transaction: &Transaction) -> Reference<LeaseId> {
 }
 
 fn rolled_back(reason: RollbackReason, why: &str) -> Abort {
-    // The resend of a committed transaction fails on its own effects: stored ids, a released lease, a step already taken.
+    // The resend of a committed transaction fails on its own effects: stored ids, a released lease, a step already
+    // taken.
     let caveat = match reason {
         RollbackReason::TooLarge => "",
         _ => " (if this request was sent before, an earlier attempt may have committed)",
@@ -156,12 +162,12 @@ fn rejected(index: usize, refusal: AckRefusal) -> Abort {
     abort
 }
 
-/// A bundle, decided.
-struct Planned<'a> {
-    /// Operations as its steps leave them.
+/// The plans for the parts of a transaction. They are valid only in the step that made them.
+struct TransactionPlan<'a> {
+    /// The operations after the transaction's steps.
     steps: Ahead,
     acks: Vec<AckPlan<'a>>,
-    pushes: Vec<PushPlan>,
+    pushes: Vec<AppendPlan>,
 }
 
 pub(in crate::broker) fn transaction(
@@ -184,23 +190,31 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     work: &mut TransactionWork,
     rider: R,
 ) -> Result<Decided<R::Output, R::Rejection>, Interrupt> {
-    let TransactionWork { transaction, steps: requests, groups, malformed, skips_duplicates, routes } = work;
+    let TransactionWork {
+        transaction,
+        steps: requests,
+        ack_groups: groups,
+        malformed,
+        skips_duplicates,
+        routes,
+    } = work;
     routes.apply(cx, &mut transaction.pushes);
     let acked = cx.state.need(groups.iter().map(|group| group.partition));
-    Wait::both(acked, super::push::need_partitions(cx, &transaction.pushes))?;
-    let owned = cx.admit_owned(|parts| {
+    let mut admission = AppendAdmission::new(AppendOrigin::Transaction);
+    Wait::both(acked, admission.load(cx, &transaction.pushes))?;
+    let owned = admission.check_shard(cx, |parts| {
         parts.transaction(transaction.acks.iter().map(|ack| &ack.item), rider.is_split());
-        transaction.pushes.iter().for_each(|group| parts.messages(group));
+        transaction.pushes.iter().for_each(|batch| parts.messages(batch));
         rider.list(parts);
     });
-    match owned.and_then(|()| Ok(cx.encrypt_overtaken(&mut transaction.pushes)?)) {
+    let prepared = match owned.and_then(|()| admission.prepare(cx, &mut transaction.pushes)) {
         Err(Interrupt::Failed(error)) => {
             let is_temporary = !matches!(error, RequestError::CrossShard(_));
             excuse_deliveries(cx, dispatcher, transaction, groups, is_temporary)?;
             return Err(error.into());
         }
         other => other?,
-    }
+    };
     if !transaction.acks.is_empty() {
         cx.serve_consumer();
     }
@@ -208,23 +222,26 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     merge_leaseless(cx, groups, |group| ack_of(group).map_or("", |ack| &ack.group));
     let planned = match *malformed {
         Some((index, refusal)) => Err(rejected(index, refusal)),
-        None => plan_transaction(cx, keeper, transaction, requests, groups, *skips_duplicates),
+        None => {
+            plan_transaction(cx, keeper, &mut admission, transaction, requests, groups, *skips_duplicates)
+        }
     };
     let planned = planned.and_then(|planned| {
         let cursors = planned.acks.iter().map(|plan| (plan.key(), plan.state().next)).collect();
-        let mut footprint = Footprint { cursors, ..Footprint::default() };
-        let rider_plan = rider.plan(cx, &mut footprint)?;
-        if rider_plan.is_ok() {
-            check_capacity(cx, transaction, &planned, &footprint)?;
-            admit_quotas(cx, &transaction.pushes, planned.acks.iter().map(|plan| plan.key().1))?;
-            admit_pushes(cx, keeper, retention, &transaction.pushes, footprint.cursors)?;
-            admit_growth(cx, &transaction.pushes)?;
-        }
-        Ok((planned, rider_plan))
+        let mut footprint = RiderFootprint { cursors, ..RiderFootprint::default() };
+        let rider_plan = match rider.plan(cx, &mut footprint)? {
+            Ok(rider_plan) => rider_plan,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
+        check_capacity(cx, transaction, &planned, &footprint)?;
+        let (batches, finished) = (&transaction.pushes, planned.acks.iter().map(|plan| plan.key().1));
+        let admitted =
+            admission.admit(cx, (keeper, retention), &prepared, batches, finished, footprint.cursors)?;
+        Ok(Ok((planned, rider_plan, admitted)))
     });
-    let (Planned { steps, mut acks, pushes }, rider_plan) = match planned {
-        Ok((planned, Ok(rider_plan))) => (planned, rider_plan),
-        Ok((_, Err(rejection))) => {
+    let (TransactionPlan { steps, mut acks, pushes }, rider_plan, admitted) = match planned {
+        Ok(Ok(accepted)) => accepted,
+        Ok(Err(rejection)) => {
             excuse_deliveries(cx, dispatcher, transaction, groups, R::is_temporary(&rejection))?;
             cx.meters.all.rolled_back.add(1);
             return Ok(Err(rejection));
@@ -254,6 +271,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
             };
         }
     };
+    let append = AdmittedAppend::new(cx, (&prepared, &admitted), &transaction.pushes, &pushes, (0, 0))?;
     let (steps, changed) = stage_steps(cx, requests, steps);
     let moved: Vec<bool> = acks.iter().map(|plan| plan.cost().1 > 0).collect();
     let mut ack_verdicts = vec![AckVerdict::default(); transaction.acks.len()];
@@ -267,26 +285,24 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
             }
         }
     }
-    // Not before: they move cursors on which the acknowledgements were decided.
+    // These calls move cursors, so they must follow the acks, which were planned against the old positions.
     close_holes(cx, &changed);
     acks.iter().zip(moved).filter(|(_, moved)| *moved).for_each(|(plan, _)| follow_ack(cx, plan));
-    let push_verdicts: Vec<Vec<PushVerdict>> =
-        transaction.pushes.iter().zip(pushes).map(|(group, plan)| stage_push(cx, group, plan)).collect();
-    count_transaction(
-        cx,
-        (groups, &ack_verdicts),
-        |item| transaction.acks.get(item).map(|ack| ack.item.status),
-        (&transaction.pushes, &push_verdicts),
-    );
-    let output = rider.stage(cx, rider_plan);
-    // After the rider, which may itself withdraw or add a delayed push with one of these ids.
-    for (group, verdicts) in transaction.pushes.iter().zip(&push_verdicts) {
-        let overtaken = delayed::overtaken(cx, group, verdicts);
-        delayed::remove(cx, &group.queue, overtaken);
+    stage_append(cx, append);
+    cx.meters.begin(Event::Transactions);
+    let status = |item: usize| transaction.acks.get(item).map(|ack| ack.item.status);
+    count_acked(cx, groups, &ack_verdicts, status, Event::Transactions);
+    for (batch, plan) in transaction.pushes.iter().zip(&pushes) {
+        count_batch(cx, batch, &plan.verdicts, Some(Event::Transactions));
     }
-    let reply =
-        TransactionReply::Committed { acks: ack_verdicts, pushes: routes.restore(push_verdicts), steps };
-    Ok(Ok((reply, Some(output))))
+    let output = rider.stage(cx, rider_plan);
+    // This must follow the rider, which may itself withdraw or add a delayed push with one of these ids.
+    for (batch, plan) in transaction.pushes.iter().zip(&pushes) {
+        let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
+        delayed::remove(cx, &batch.queue, overtaken);
+    }
+    let pushes = routes.restore(pushes.into_iter().map(|plan| plan.verdicts).collect());
+    Ok(Ok((TransactionReply::Committed { acks: ack_verdicts, pushes, steps }, Some(output))))
 }
 
 /// Keeps the rejection of a transaction from counting against the messages that it acknowledges.
@@ -316,59 +332,58 @@ fn excuse_deliveries(
 fn plan_transaction<'a>(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
+    admission: &mut AppendAdmission,
     transaction: &'a Transaction,
     requests: &[AnyStep],
     groups: &[AckSet],
     skips_duplicates: bool,
-) -> Result<Planned<'a>, Abort> {
-    if let Some(error) = refuse_names(cx, &transaction.pushes) {
-        return Err(error.into());
-    }
+) -> Result<TransactionPlan<'a>, Abort> {
+    admission.check_names(cx, &transaction.pushes)?;
     check_required(cx, &transaction.required)?;
     let steps = plan_steps(cx, keeper, requests)?;
     let acks = plan_acks(cx, keeper, transaction, groups, &steps)?;
     let mut pushes = Vec::with_capacity(transaction.pushes.len());
-    let mut asked = Vec::new();
-    for group in &transaction.pushes {
-        let mut plan = plan_push(cx, group);
-        if !plan.asked.is_empty() {
-            asked.append(&mut plan.asked);
+    let mut lookups = Vec::new();
+    for batch in &transaction.pushes {
+        let mut plan = plan_append(cx, batch);
+        if !plan.lookups.is_empty() {
+            lookups.append(&mut plan.lookups);
             continue;
         }
         if let Some(original) =
-            plan.stored.filter(|_| !skips_duplicates).and_then(|index| plan.verdict(index))
+            plan.first_stored.filter(|_| !skips_duplicates).and_then(|index| plan.verdicts.get(index))
         {
             let why = format!(
                 "a transaction id is already stored in queue {:?}, partition {:?}, as message {} at offset {}",
-                group.queue, group.partition, original.id, original.offset
+                batch.queue, batch.partition, original.id, original.offset
             );
             return Err(rolled_back(RollbackReason::Duplicate, &why));
         }
         pushes.push(plan);
     }
-    if !asked.is_empty() {
-        return Err(Wait::Index(asked).into());
+    if !lookups.is_empty() {
+        return Err(Wait::Index(lookups).into());
     }
-    Ok(Planned { steps, acks, pushes })
+    Ok(TransactionPlan { steps, acks, pushes })
 }
 
 /// Checks that the whole transaction fits the open commit.
 fn check_capacity(
     cx: &Staging<'_>,
     transaction: &Transaction,
-    Planned { steps, acks, pushes }: &Planned<'_>,
-    rider: &Footprint,
+    TransactionPlan { steps, acks, pushes }: &TransactionPlan<'_>,
+    rider: &RiderFootprint,
 ) -> Result<(), Abort> {
     if rider.adds_data {
         cx.reserve(0)?;
     }
-    let stores = pushes.iter().any(|plan| !plan.idle());
+    let stores = pushes.iter().any(|plan| !plan.stores_nothing());
     let (mut run_bytes, mut delta_bytes) = (0, rider.record_bytes);
     let pushes = pushes.iter().zip(&transaction.pushes);
-    for (plan, group) in pushes.clone() {
-        delta_bytes += delayed::removal_bytes(&delayed::overtaken(cx, group, &plan.verdicts));
+    for (plan, batch) in pushes.clone() {
+        delta_bytes += delayed::removal_bytes(&delayed::overtaken(cx, batch, &plan.verdicts));
     }
-    let costs = acks.iter().map(|plan| plan.cost()).chain(pushes.map(|(plan, group)| plan.cost(group)));
+    let costs = acks.iter().map(|plan| plan.cost()).chain(pushes.map(|(plan, batch)| plan.cost(batch)));
     for (run, delta) in costs {
         run_bytes += run;
         delta_bytes += delta;
@@ -382,7 +397,8 @@ fn check_capacity(
             Fit::Full { free_bytes, copies } if stores || !copies => {
                 return Err(cx.storage_full(free_bytes).into());
             }
-            Fit::Full { .. } => {} // what acks take is held in reserve
+            // The only runs are copies of dead letters, and they fit the space that is reserved for those.
+            Fit::Full { .. } => {}
             Fit::TooLarge { limit } => {
                 let why = format!(
                     "it takes {} bytes, more than the {limit} of one atomic group (limits.atomic_group_bytes)",
@@ -395,7 +411,7 @@ fn check_capacity(
     Ok(())
 }
 
-/// Takes steps one on the other; operations as they leave them.
+/// Applies the steps in order to copies of their operations, so that each sees the previous ones. Returns the copies.
 fn plan_steps(cx: &Staging<'_>, keeper: &EvidenceKeeper, requests: &[AnyStep]) -> Result<Ahead, Abort> {
     let mut ahead = Ahead::default();
     if !requests.is_empty() && is_holding(cx.state) {
@@ -417,7 +433,7 @@ fn plan_steps(cx: &Staging<'_>, keeper: &EvidenceKeeper, requests: &[AnyStep]) -
     Ok(ahead)
 }
 
-/// Stages what steps made of operations; one verdict per step, and the operations.
+/// Stages the operations that `plan_steps` returned. Returns one verdict for each step, and those operations.
 fn stage_steps(
     cx: &mut Staging<'_>,
     requests: &[AnyStep],
@@ -457,7 +473,8 @@ fn lease_is_live(cx: &Staging<'_>, lease: LeaseId) -> bool {
     cx.state.leases.get(&lease).is_some_and(|holders| {
         holders.iter().any(|holder| {
             if !cx.state.groups.contains_key(&holder.1) {
-                return false; // gone with its queue, where the cursor may still be
+                // The group was deleted with its queue, although its cursor may not have been removed yet.
+                return false;
             }
             let cursor = cx.state.cursor(*holder);
             cursor.and_then(|cursor| cursors::live_lease(&cursor, cx.now)).is_some()
@@ -493,7 +510,8 @@ fn plan_acks<'a>(
         if let Some((index, refusal)) = refused {
             return Err(rejected(index, refusal));
         }
-        // Under a contract, the repeat of the ack that ended a lease succeeds. Here it would repeat everything else too.
+        // Under a contract, a repeat of the ack that ended a lease normally succeeds. A transaction rejects it, because
+        // its other parts would be repeated too.
         if let Reference::Id(named) = group.lease
             && plan.verdicts().iter().any(|verdict| verdict.noop)
             && cx.state.cursor(plan.key()).and_then(|cursor| cursor.lease).is_none_or(|held| held.id != named)
@@ -503,7 +521,8 @@ fn plan_acks<'a>(
         unit.cursors.insert(plan.key(), plan.state());
         let operations = plan.operations().iter();
         unit.operations.extend(operations.map(|(id, operation)| (*id, Arc::clone(operation))));
-        // Each plan may hold its own copy of an operation with thousands of messages. Stop once the caller must reject it.
+        // Each plan may hold its own copy of an operation with thousands of messages. To limit that memory, stop as
+        // soon as `check_capacity` is certain to reject the transaction.
         ledger_bytes += if plan.operations().is_empty() { 0 } else { plan.cost().1 };
         plans.push(plan);
         if ledger_bytes > 0 && matches!(cx.journal.fits(0, ledger_bytes), Fit::TooLarge { .. }) {
@@ -530,8 +549,8 @@ impl<T: Into<Interrupt>> From<T> for Abort {
     }
 }
 
-/// Records the `completed` acks of a rolled-back transaction that carried no evidence at all: its handler ran regardless.
-/// Call again after a block.
+/// Records the `completed` acks of a rolled-back transaction that carried no evidence at all: its handler ran
+/// regardless. If it returns a wait, call it again afterwards.
 fn record_rolled_back_acks(
     cx: &mut Staging<'_>,
     keeper: &EvidenceKeeper,

@@ -7,7 +7,7 @@ use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv;
 use crate::broker::protocol::Transaction;
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::queue::transaction::rider::{Decided, Footprint, Rider};
+use crate::broker::queue::transaction::rider::{Decided, RiderFootprint, Rider};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -115,7 +115,7 @@ impl<'a> Rider for Combined<'a> {
     fn plan(
         &self,
         cx: &Staging<'_>,
-        footprint: &mut Footprint,
+        footprint: &mut RiderFootprint,
     ) -> Result<Result<Self::Plan, RiderRejection>, Interrupt> {
         let (moves, position_bytes) = match positions::plan(cx, self.positions, &footprint.cursors)? {
             Ok(planned) => planned,

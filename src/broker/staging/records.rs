@@ -66,6 +66,8 @@ impl Staging<'_> {
 
     /// Stages messages at the end of a partition and applies them; the offset of the first. `parts` are their entries,
     /// or what a packed run has in their place; `ids` has one element per message, at least one.
+    ///
+    /// It checks no limits. The messages of clients must go through `queue::append` instead.
     pub(in crate::broker) fn stage_run(
         &mut self,
         partition: PartitionId,

@@ -15,7 +15,7 @@ use crate::broker::protocol::{
     AckItem, AckStatus, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::queue::transaction::rider::{Footprint, Rider};
+use crate::broker::queue::transaction::rider::{RiderFootprint, Rider};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -295,7 +295,7 @@ impl Rider for StateWrite<'_> {
     fn plan(
         &self,
         cx: &Staging<'_>,
-        footprint: &mut Footprint,
+        footprint: &mut RiderFootprint,
     ) -> Result<Result<Vec<Write>, Rejection>, Interrupt> {
         if self.is_lease_lost {
             return Ok(Err(Rejection::Lease));

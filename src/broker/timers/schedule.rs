@@ -7,9 +7,9 @@ use super::duplicates::{Collision, check_payloads, collision, repeats_id, stored
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
-use crate::broker::queue::backpressure::check_size;
-use crate::broker::queue::push::need_partitions;
-use crate::broker::queue::transaction::rider::{Footprint, Rider};
+use crate::broker::queue::append::backlog::check_size;
+use crate::broker::queue::append::need_partitions;
+use crate::broker::queue::transaction::rider::{RiderFootprint, Rider};
 use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
@@ -104,7 +104,7 @@ impl Rider for TimerRider<'_> {
     fn plan(
         &self,
         cx: &Staging<'_>,
-        footprint: &mut Footprint,
+        footprint: &mut RiderFootprint,
     ) -> Result<Result<Self::Plan, TableFull>, Interrupt> {
         need_partitions(cx, self.ops.iter().filter_map(|op| Some(&op.schedule.as_ref()?.message)))?;
         check_payloads(cx, self.ops)?;
@@ -237,7 +237,7 @@ impl Task for ChangeTimers {
     type Uses<'a> = &'a mut Timers;
 
     fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
-        let (rider, mut footprint) = (TimerRider::new(cx, timers, &mut self.0)?, Footprint::default());
+        let (rider, mut footprint) = (TimerRider::new(cx, timers, &mut self.0)?, RiderFootprint::default());
         cx.admit_owned(|parts| rider.list(parts))?;
         let plan = rider.plan(cx, &mut footprint)?;
         let bytes = footprint.record_bytes;

@@ -81,8 +81,8 @@ impl Task for SelectLetters {
     }
 }
 
-/// Describes the next batch of selected dead letters, and returns the keys that are left. Letters that are gone are skipped.
-/// Long reasons are not read, so a row may have only a prefix.
+/// Describes the next batch of selected dead letters, and returns the keys that are left. Dead letters that no
+/// longer exist are skipped. Long reasons are not read from disk, so a row may have only the start of its reason.
 #[derive(Default)]
 pub(crate) struct LocateLetters {
     keys: VecDeque<LetterKey>,
@@ -116,7 +116,7 @@ impl Task for LocateLetters {
     }
 }
 
-/// Moves dead letters in order. Each move is atomic, and the first error ends the task.
+/// Replays dead letters in order. Each replay is atomic, and the first error ends the task.
 pub(crate) struct ReplayLetters {
     pub(in crate::broker) replays: Vec<Replay>,
     pub(in crate::broker) scope: ReplayScope,
@@ -139,7 +139,7 @@ impl Task for ReplayLetters {
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<Self::Output, Interrupt> {
         if self.results.is_empty() {
-            // One read for the whole batch.
+            // Load the dead letters and their destinations for the whole batch, instead of waiting for each in turn.
             cx.state.need_letter_ids(self.replays.iter().map(|replay| replay.letter))?;
             cx.state.need_named(
                 self.replays.iter().map(|replay| (&*replay.group.queue, &*replay.group.partition)),

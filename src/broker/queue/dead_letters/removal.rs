@@ -1,6 +1,9 @@
-//! Dead letters on their way out: deleted by whoever looked at them, or moved back to a queue.
+//! Deletes dead letters, or replays one by appending its message to a queue.
 //!
-//! Must not: read payloads; what is moved was read and encoded anew before it came here.
+//! The storage thread does not read payloads here. The caller of a replay has already read the message and encoded it
+//! again.
+
+use std::slice;
 
 use super::bulk::ReplayScope;
 use crate::broker::delivery::audience::restrict_message;
@@ -8,72 +11,73 @@ use crate::broker::delivery::subscriptions::subscribe_recipient;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::replay::{Again, AskedAgain, stage_replayed};
 use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
-use crate::broker::queue::backpressure::admit_pushes;
-use crate::broker::queue::growth::admit_growth;
+use crate::broker::queue::append::admission::{AppendAdmission, AppendOrigin};
+use crate::broker::queue::append::plan::{AdmittedAppend, plan_append};
+use crate::broker::queue::append::stage::stage_append;
 use crate::broker::queue::metering::count_push;
-use crate::broker::queue::push::{need_partitions, plan_push, refuse_names, stage_push};
-use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::letters::LetterKey;
 use crate::format::delta::Delta;
 use crate::types::DeadLetterId;
 
-/// Bytes of the records that end a dead letter, and its group if that was deleted before.
+/// The maximum size of the records that remove a dead letter and, if it was the last one, its deleted consumer group.
 const REMOVAL_BYTES: u64 = 2 * DELTA_BYTES;
 
-/// Letters removed in one step: each leaves several tables, which takes about a microsecond.
+/// The maximum number of dead letters that one step removes. Each removal updates several tables and takes about a
+/// microsecond.
 const REMOVED_PER_STEP: usize = 256;
 
-/// A removal being carried out. What is staged before a wait stays; the answer comes when all of it is durable.
+/// A request to delete dead letters, and its progress. It is not atomic: removals that were staged before a wait
+/// remain. The response is sent when all of them are durable.
 #[derive(Debug)]
 pub struct RemovalWork {
     pub(in crate::broker) walk: Walk,
-    /// Found and not removed yet.
+    /// The dead letters that the walk has found and that are not removed yet.
     left: Vec<LetterKey>,
     removed: u64,
 }
 
 impl RemovalWork {
-    /// Removes the dead letters that match and are there at the first step.
+    /// Removes the dead letters that match the filter and exist when the first step runs.
     #[must_use]
     pub fn new(filter: LetterFilter) -> RemovalWork {
         RemovalWork { walk: Walk::new(filter), left: Vec::new(), removed: 0 }
     }
 }
 
-/// Puts a dead letter's message at the end of a partition and removes the letter.
+/// A request to append a dead letter's message to a partition and remove the dead letter.
 #[derive(Debug)]
 pub struct Replay {
-    /// The letter.
+    /// The dead letter to remove.
     pub letter: DeadLetterId,
-    /// One message: where it goes, and its new entry.
+    /// A batch with exactly one message: the destination and the newly encoded entry.
     pub group: PushGroup,
-    /// Under contracts: what it asks for.
+    /// The operations that the message requests again, for the consumer groups that have a contract.
     pub asked: Vec<AskedAgain>,
 }
 
-/// What became of a move.
+/// The result of replaying one dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replayed {
-    /// The message is at its new place and the letter is gone.
+    /// The message was appended, and the dead letter was removed.
     Moved(PushVerdict),
-    /// The partition has a message with this transaction id, by deduplication: nothing was done.
+    /// The destination already has a message with this transaction id, so nothing was changed.
     Duplicate(PushVerdict),
-    /// There is no such letter any more.
+    /// The dead letter no longer exists.
     Gone,
 }
 
-/// Carries a removal on.
+/// Runs one step of a removal. The last step returns the number of removed dead letters.
 pub(in crate::broker) fn remove_letters(
     cx: &mut Staging<'_>,
     work: &mut RemovalWork,
 ) -> Result<u64, Interrupt> {
-    let (mut steps, mut looked) = (REMOVED_PER_STEP, false);
+    let (mut steps, mut has_walked) = (REMOVED_PER_STEP, false);
     loop {
         while let Some(key) = work.left.last().copied() {
             if steps == 0 {
@@ -82,22 +86,22 @@ pub(in crate::broker) fn remove_letters(
             steps -= 1;
             cx.room(REMOVAL_BYTES)?;
             cx.state.need_letter(&key)?;
-            work.removed += u64::from(end_letter(cx, key.1));
+            work.removed += u64::from(remove_letter(cx, key.1));
             work.left.pop();
         }
         if work.walk.is_over() {
             return Ok(work.removed);
         }
         work.left = walk_letters(cx, &mut work.walk)?;
-        if work.left.is_empty() && !work.walk.is_over() && std::mem::replace(&mut looked, true) {
+        if work.left.is_empty() && !work.walk.is_over() && std::mem::replace(&mut has_walked, true) {
             return Err(Wait::Yield.into());
         }
     }
 }
 
-/// Stages the end of a dead letter, and of its group if that was deleted and this was its last one. Whether it was
-/// still there.
-fn end_letter(cx: &mut Staging<'_>, id: DeadLetterId) -> bool {
+/// Stages the removal of a dead letter, and returns whether it still existed. A deleted consumer group is removed with
+/// its last dead letter.
+fn remove_letter(cx: &mut Staging<'_>, id: DeadLetterId) -> bool {
     let letter = cx.state.letter_with_id(id);
     let Some((_, _, group)) = letter.and_then(|letter| origin(cx.state, letter)) else { return false };
     let group = group.id;
@@ -108,7 +112,7 @@ fn end_letter(cx: &mut Staging<'_>, id: DeadLetterId) -> bool {
     true
 }
 
-/// Moves a dead letter.
+/// Appends a dead letter's message and removes the dead letter, in one commit.
 pub(in crate::broker) fn replay_letter(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
@@ -116,61 +120,47 @@ pub(in crate::broker) fn replay_letter(
     replay: &mut Replay,
     scope: ReplayScope,
 ) -> Result<Replayed, Interrupt> {
-    cx.encrypt_overtaken([&mut replay.group])?;
-    let Replay { letter, group, asked } = &*replay;
+    let Replay { letter, group: batch, asked } = replay;
+    let mut admission = AppendAdmission::new(AppendOrigin::Replay);
+    admission.encrypt(cx, [&mut *batch])?;
     cx.state.need_letter_ids([*letter])?;
     let known = cx.state.letter_with_id(*letter);
     let Some((queue, partition, failed_in)) = known.and_then(|known| origin(cx.state, known)) else {
         return Ok(Replayed::Gone);
     };
-    cx.check_owner(|parts| parts.moved((&queue.name, partition), (&group.queue, &group.partition)))?;
+    let (queue, partition, group) = (queue.name.clone(), partition.clone(), failed_in.id);
     let audience = (scope == ReplayScope::Group).then(|| failed_in.name.clone());
+    admission.check_shard(cx, |parts| parts.moved((&queue, &partition), (&batch.queue, &batch.partition)))?;
     if let Some(audience) = &audience {
-        cx.state.check_group_name(&group.queue, audience)?;
+        cx.state.check_group_name(&batch.queue, audience)?;
     }
-    if let Some(error) = refuse_names(cx, std::slice::from_ref(group)) {
-        return Err(error.into());
+    admission.check_names(cx, slice::from_ref(batch))?;
+    let prepared = admission.prepare(cx, slice::from_mut(batch))?;
+    let (batches, plan) = (slice::from_ref(batch), plan_append(cx, batch));
+    if !plan.lookups.is_empty() {
+        return Err(Wait::Index(plan.lookups).into());
     }
-    need_partitions(cx, [group])?;
-    let plan = plan_push(cx, group);
-    if !plan.asked.is_empty() {
-        return Err(Wait::Index(plan.asked).into());
-    }
-    let Some(verdict) = plan.verdict(0) else { unreachable!("a move has one message") };
+    let verdict = *plan.verdicts.first().expect("a replay has one message");
     if verdict.duplicate {
         return Ok(Replayed::Duplicate(verdict));
     }
-    admit_quotas(cx, std::slice::from_ref(group), [failed_in.id])?;
-    admit_pushes(cx, keeper, retention, std::slice::from_ref(group), [])?;
-    // A replay frees a dead letter, so it must work when dead letters have filled the memory.
-    if plan.creates_partition() {
-        cx.serve_consumer();
-        admit_growth(cx, std::slice::from_ref(group))?;
-    }
-    let operations = keeper.operations_of(cx, asked, group, audience.as_deref())?;
+    let admitted = admission.admit(cx, (keeper, retention), &prepared, batches, [group], [])?;
+    let operations = keeper.operations_of(cx, asked, batch, audience.as_deref())?;
+    let records = REMOVAL_BYTES + audience.as_ref().map_or(0, |name| 4 * DELTA_BYTES + 2 * name.len() as u64);
     let costs = operations.iter().map(Again::cost);
-    let (runs, records) = costs.fold(plan.cost(group), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));
-    let run_bytes = runs;
-    let records = records + audience.as_ref().map_or(0, |name| 4 * DELTA_BYTES + 2 * name.len() as u64);
-    match cx.journal.fits(run_bytes, records + REMOVAL_BYTES) {
-        Fit::Now => {}
-        Fit::Later => return Err(Wait::Room.into()),
-        Fit::Full { free_bytes, .. } => return Err(cx.storage_full(free_bytes).into()),
-        Fit::TooLarge { limit } => {
-            return Err(BrokerError::GroupTooLarge { bytes: run_bytes, limit }.into());
-        }
-    }
+    let own_bytes = costs.fold((0, records), |sum, cost| (sum.0 + cost.0, sum.1 + cost.1));
+    let append = AdmittedAppend::new(cx, (&prepared, &admitted), batches, slice::from_ref(&plan), own_bytes)?;
     if let Some(audience) = &audience {
-        subscribe_recipient(cx, audience, &group.queue);
+        subscribe_recipient(cx, audience, &batch.queue);
     }
-    let verdicts = stage_push(cx, group, plan);
+    stage_append(cx, append);
     if let Some(audience) = audience {
-        let partition = partition_on_use(cx, &group.queue, &group.partition);
+        let partition = partition_on_use(cx, &batch.queue, &batch.partition);
         restrict_message(cx, partition, verdict.offset, &audience);
     }
     cx.meters.all.policies.replayed_letters.add(1);
-    stage_replayed(cx, &group.queue, &group.partition, verdict.offset, operations);
-    count_push(cx, std::slice::from_ref(group), &[verdicts]);
-    end_letter(cx, *letter);
+    stage_replayed(cx, &batch.queue, &batch.partition, verdict.offset, operations);
+    count_push(cx, batches, &[plan.verdicts]);
+    remove_letter(cx, *letter);
     Ok(Replayed::Moved(verdict))
 }

@@ -1,18 +1,19 @@
 //! Runs the pushes of several requests in one task (`docs/adr/0045`).
 //!
-//! Each is admitted, planned and stored like any other push, and has its own result. One that would have to wait is left
-//! untouched, so that it does not delay the others; its caller sends it again by itself.
+//! Each push is admitted, planned and stored like any other, and has its own result. A push that would have to wait for
+//! anything but the next commit is left untouched, so that it does not delay the others. Its caller then sends it again
+//! as an ordinary push.
 
 use std::slice;
 
-use super::{admit, plan_push, plan_unseen, probe, refuse_names, routing, store};
+use super::{pacing_cost, routing, store_batch};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict, RequestError};
-use crate::broker::queue::backpressure::cost_of;
-use crate::broker::queue::growth::admit_if_ample;
+use crate::broker::queue::append::admission::AppendAdmission;
+use crate::broker::queue::append::plan::{plan_append, plan_probed};
+use crate::broker::queue::append::probe::probe;
 use crate::broker::queue::metering::count_push;
-use crate::broker::queue::quotas::admit_quotas;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Notice, Task};
@@ -23,7 +24,7 @@ pub(crate) struct CombinedPush {
     pub(crate) pushes: Vec<PushGroup>,
     /// `Ok(None)` if the push was left untouched.
     pub(crate) results: Vec<Result<Option<PushVerdict>, RequestError>>,
-    /// Gets the indexes of the untouched pushes, if there are any, without waiting for the commit of the others.
+    /// Receives the indexes of the untouched pushes, if there are any, before the other pushes are durable.
     pub(crate) untouched: Option<Notice<Vec<usize>>>,
 }
 
@@ -38,7 +39,7 @@ impl Task for CombinedPush {
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
     fn push_cost(&self) -> u64 {
-        cost_of(&self.pushes)
+        pacing_cost(&self.pushes)
     }
 
     fn is_quick(&self) -> bool {
@@ -53,42 +54,39 @@ impl Task for CombinedPush {
     ) -> Result<CombinedPush, Interrupt> {
         let CombinedPush { pushes, results, untouched } = self;
         pushes.iter_mut().skip(results.len()).for_each(|push| routing::route_single(cx, push));
-        let rest = pushes.get(results.len()..).unwrap_or_default();
-        let are_admitted =
-            !cx.backlogs.has_limits && refuse_names(cx, rest).is_none() && admit_if_ample(cx, rest).is_some();
+        let checks = AppendAdmission::for_each_of(cx, pushes.get(results.len()..).unwrap_or_default());
         let mut probes = Vec::new().into_iter();
         while let Some(rest) = pushes.get_mut(results.len()..) {
             if probes.len() == 0 {
-                probes = probe::probe(cx, rest).into_iter();
+                probes = probe(cx, rest).into_iter();
             }
-            let (Some(push), unseen) = (rest.first_mut(), probes.next().flatten()) else { break };
-            let result = cx.encrypt_overtaken([&mut *push]).map_err(Interrupt::from).and_then(|()| {
-                cx.admit_owned(|parts| parts.messages(push))?;
-                if unseen.is_none() {
-                    super::need_partitions(cx, [&*push])?;
+            let (Some(push), probed) = (rest.first_mut(), probes.next().flatten()) else { break };
+            let mut admission = checks.clone();
+            let result = admission.encrypt(cx, [&mut *push]).map_err(Interrupt::from).and_then(|()| {
+                if let Some(probed) = &probed {
+                    admission.note_loaded(probed);
                 }
-                if !are_admitted {
-                    admit(cx, keeper, retention, slice::from_ref(push))?;
-                } else {
-                    admit_quotas(cx, slice::from_ref(push), [])?;
-                }
-                let plan = unseen.and_then(|unseen| plan_unseen(cx.state, push, unseen));
-                let plan = plan.unwrap_or_else(|| plan_push(cx, push));
-                // It needs an index read, the name of another partition, or a comparison of payloads.
-                if !plan.asked.is_empty()
+                let prepared = admission.prepare(cx, slice::from_mut(push))?;
+                let batches = slice::from_ref(push);
+                let admitted = admission.admit(cx, (keeper, retention), &prepared, batches, [], [])?;
+                let plan = probed.and_then(|probed| plan_probed(cx.state, push, probed));
+                let plan = plan.unwrap_or_else(|| plan_append(cx, push));
+                // This task cannot read an index file, report another partition's name, or compare payloads.
+                if !plan.lookups.is_empty()
                     || !plan.elsewhere.is_empty()
                     || plan.verdicts.iter().any(|verdict| verdict.contracted.is_some())
                 {
                     return Ok(None);
                 }
-                let verdicts = store(cx, push, plan)?;
-                count_push(cx, slice::from_ref(push), slice::from_ref(&verdicts));
-                Ok(verdicts.first().copied())
+                store_batch(cx, (&prepared, &admitted), push, &plan)?;
+                count_push(cx, batches, slice::from_ref(&plan.verdicts));
+                Ok(plan.verdicts.first().copied())
             });
             results.push(match result {
                 Ok(verdict) => Ok(verdict),
                 Err(Interrupt::Blocked(Wait::Room)) => return Err(Wait::Room.into()),
-                // A result would wait for a commit, which a full disk may not accept.
+                // The task's results are delivered only after a commit, which a full disk may not accept. An error of
+                // the whole task does not wait for one.
                 Err(Interrupt::Failed(error))
                     if error.is_storage_full() && results.iter().flatten().all(Option::is_none) =>
                 {

@@ -33,14 +33,15 @@ fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<
         let Some(id) = peek_transaction_text(entry).filter(|_| !item.minted && !verdict.duplicate) else {
             continue;
         };
-        // A redelivery is exempt from deduplication. Under a contract, other data is a conflict, not a duplicate.
+        // A timer that repeats its id on purpose, to deliver a message again, is exempt from deduplication. Under a
+        // contract, the same id with other data is a conflict, not a duplicate.
         let is_same = |timer: Timer<'_>| {
             !timer.repeats_id
                 && peek_transaction_text(timer.entry).is_some_and(|pending| *pending == *id)
                 && destination(timer.partition, timer.entry, count) == batch.partition
                 && !(has_contract(cx, &batch.queue) && data_differs(cx, timer.entry, entry))
         };
-        // Besides its own partition, only `Default` can lead a timer here.
+        // A timer for this partition either names it, or names `Default` and is routed here.
         let own = Some(batch.partition.as_str());
         let routed = Some(DEFAULT_PARTITION).filter(|name| count > 0 && *name != batch.partition);
         for partition in [own, routed].into_iter().flatten() {
@@ -56,7 +57,8 @@ pub(in crate::broker::queue) fn removal_bytes(rows: &[Row]) -> u64 {
     rows.iter().map(|row| record_bytes(row.key().len(), 0)).sum()
 }
 
-/// Removes the result of `overtaken` after the batch has been staged, unless its queue does not deduplicate.
+/// Removes the rows that `overtaken` found, if the queue deduplicates. Call it after the batch has been staged, because
+/// that may create the queue.
 #[inline]
 pub(in crate::broker::queue) fn remove(cx: &mut Staging<'_>, queue: &str, rows: Vec<Row>) {
     if rows.is_empty()

@@ -1,4 +1,8 @@
-//! Regroups the messages that a request sends to `Default` by their automatic partitions.
+//! Routes the messages that a request sends to the partition `Default` to their automatic partitions.
+//!
+//! In a queue with `autoPartitions`, the transaction id of such a message selects its partition. The request is
+//! therefore regrouped into one batch for each selected partition. The client expects its verdicts in the original
+//! order, so [`PushRoutes`] remembers where each item went.
 
 use std::sync::{Arc, OnceLock};
 
@@ -27,7 +31,7 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
     if cx.allows_format(options.format_version()) { options.auto_partitions } else { 0 }
 }
 
-/// Routes a push of one message.
+/// Routes a push of one message by changing its partition name, which needs no regrouping.
 #[inline]
 pub(super) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
     if push.partition == DEFAULT_PARTITION
@@ -42,29 +46,34 @@ pub(crate) fn is_automatic(partition: &str) -> bool {
 }
 
 /// The index of a batch, and of an item in it.
-type Position = (usize, usize);
+type ItemPosition = (usize, usize);
 
-/// The automatic partitions that hold the messages of a push, by their original positions. The released result of a
-/// push has no place for them.
-pub(crate) type Chosen = Arc<OnceLock<SortedMap<Position, SmolStr>>>;
+/// The names of the automatic partitions that hold the messages of a push, by the messages' positions in the request.
+/// They are returned through this cell because the released result of a push has no field for them.
+pub(crate) type ChosenPartitions = Arc<OnceLock<SortedMap<ItemPosition, SmolStr>>>;
 
-/// Where the items of each original batch went, which is empty if the request was not regrouped; and the partitions of
-/// the duplicates that were stored under another `autoPartitions`.
+/// Remembers how a request was regrouped.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Routes(Vec<Vec<Position>>, SortedMap<Position, SmolStr>);
+pub(in crate::broker) struct PushRoutes {
+    /// The new position of each item of each original batch. It is empty if the request was not regrouped.
+    positions: Vec<Vec<ItemPosition>>,
+    /// The partitions of the duplicates whose original was stored under another value of `autoPartitions`.
+    elsewhere: SortedMap<ItemPosition, SmolStr>,
+}
 
-impl Routes {
+impl PushRoutes {
     pub(super) fn note_elsewhere(&mut self, batch: usize, items: Vec<(usize, SmolStr)>) {
-        self.1.extend(items.into_iter().map(|(item, name)| ((batch, item), name)));
+        self.elsewhere.extend(items.into_iter().map(|(item, name)| ((batch, item), name)));
     }
 
-    pub(super) fn report(&self, batches: &[PushGroup], chosen: &Chosen) {
-        let mut names = if self.0.is_empty() { self.1.clone() } else { SortedMap::new() };
-        for (batch, positions) in self.0.iter().enumerate() {
+    /// Publishes the automatic partition of each message in `chosen`.
+    pub(super) fn report(&self, batches: &[PushGroup], chosen: &ChosenPartitions) {
+        let mut names = if self.positions.is_empty() { self.elsewhere.clone() } else { SortedMap::new() };
+        for (batch, positions) in self.positions.iter().enumerate() {
             names.extend(positions.iter().enumerate().filter_map(|(item, at)| {
                 let routed =
                     batches.get(at.0).map(|batch| &batch.partition).filter(|name| is_automatic(name));
-                Some(((batch, item), self.1.get(at).cloned().or_else(|| routed.map(SmolStr::new))?))
+                Some(((batch, item), self.elsewhere.get(at).cloned().or_else(|| routed.map(SmolStr::new))?))
             }));
         }
         chosen.get_or_init(|| names);
@@ -75,9 +84,9 @@ impl Routes {
     pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_>, batches: &mut Vec<PushGroup>) {
         let is_routed =
             |batch: &PushGroup| batch.partition == DEFAULT_PARTITION && auto_partitions(cx, &batch.queue) > 0;
-        if self.0.is_empty() && batches.iter().any(is_routed) {
+        if self.positions.is_empty() && batches.iter().any(is_routed) {
             let mut regrouped = Regrouped::default();
-            self.0 = batches
+            self.positions = batches
                 .drain(..)
                 .map(|batch| regrouped.add(auto_partitions(cx, &batch.queue), batch))
                 .collect();
@@ -88,27 +97,28 @@ impl Routes {
     /// Arranges the verdicts like the original batches.
     #[inline]
     pub(in crate::broker) fn restore(&self, verdicts: Vec<Vec<PushVerdict>>) -> Vec<Vec<PushVerdict>> {
-        if self.0.is_empty() {
+        if self.positions.is_empty() {
             return verdicts;
         }
-        let verdict = |(batch, item): &Position| {
+        let verdict = |(batch, item): &ItemPosition| {
             *verdicts.get(*batch).and_then(|all| all.get(*item)).expect("every item has a verdict")
         };
-        self.0.iter().map(|positions| positions.iter().map(verdict).collect()).collect()
+        self.positions.iter().map(|positions| positions.iter().map(verdict).collect()).collect()
     }
 }
 
+/// The batches of a request while it is being regrouped.
 #[derive(Default)]
 struct Regrouped {
     batches: Vec<PushGroup>,
     by_name: HashMap<(SmolStr, SmolStr), usize>,
-    /// The first item with each transaction id in a batch.
+    /// The index of the first item with each transaction id, by batch and id.
     seen: HashMap<(usize, IdHash), usize>,
 }
 
 impl Regrouped {
-    fn add(&mut self, count: u32, batch: PushGroup) -> Vec<Position> {
-        let mut positions: Vec<Position> = Vec::with_capacity(batch.items.len());
+    fn add(&mut self, count: u32, batch: PushGroup) -> Vec<ItemPosition> {
+        let mut positions: Vec<ItemPosition> = Vec::with_capacity(batch.items.len());
         // A batch that names an automatic partition is merged with the messages that are routed there.
         if count == 0 || !batch.partition.starts_with(DEFAULT_PARTITION) {
             positions.extend((0..batch.items.len()).map(|item| (self.batches.len(), item)));
@@ -140,13 +150,13 @@ impl Regrouped {
     }
 
     fn append(&mut self, index: usize, item: PushItem, entry: &[u8]) -> usize {
-        let batch = self.batches.get_mut(index).expect("an index of this list");
+        let batch = self.batches.get_mut(index).expect("`index_of` returned this index");
         let number = batch.items.len();
         let first = *self.seen.entry((index, item.hash)).or_insert(number);
         if first == number {
             batch.entries.extend_from_slice(entry);
         }
-        // A batch of that size is rejected before its items are read.
+        // Clamping is safe, because admission rejects a batch of 4 GiB before its items are read.
         let end = u32::try_from(batch.entries.len()).unwrap_or(u32::MAX);
         batch.items.push(PushItem { repeat_of: (first < number).then_some(first as u32), end, ..item });
         number

@@ -1,28 +1,32 @@
 //! Reuses the buffers of pushes that spread over many partitions.
 //!
-//! Such a push needs four allocations per partition, all live at once, which is more than the allocator caches per thread.
-//! Like the allocator's caches, this one belongs to the process, is bounded, and is emptied when the heap is trimmed.
+//! Such a push needs four allocations per partition, all live at once, which is more than the allocator caches per
+//! thread. Like the allocator's caches, this one belongs to the process, is bounded, and is emptied when the heap is
+//! trimmed.
 
 use crate::broker::protocol::PushGroup;
 use crate::sync::Mutex;
 
-/// Partitions of a push from which on reuse pays.
+/// The minimum number of partitions in a push for which reusing buffers is worthwhile.
 pub(crate) const WIDE: usize = 4;
 
+/// The maximum number of pushes whose buffers are kept.
 const REQUESTS_MAX: usize = 32;
 
+/// The buffers of a push with more partitions than this are freed.
 const PARTITIONS_MAX: usize = 256;
 
+/// A batch whose buffer of entries is larger than this is freed.
 const ENTRY_BYTES_MAX: usize = 1024;
 
 static SPARE: Mutex<Vec<Vec<PushGroup>>> = Mutex::new(Vec::new());
 
-/// Empty batches with allocated buffers; possibly none.
+/// Returns the emptied batches of one earlier push, or an empty list if none are kept.
 pub(crate) fn take() -> Vec<PushGroup> {
     SPARE.lock().pop().unwrap_or_default()
 }
 
-/// Up to `count` empty batches. None if reuse does not pay.
+/// Returns up to `count` emptied batches, or an empty list if `count` is below [`WIDE`].
 pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
     if count < WIDE {
         return Vec::new();

@@ -14,7 +14,7 @@ use crate::broker::protocol::{
 use crate::broker::queue::append::append_deferred;
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::Replay;
-use crate::broker::queue::import::Import;
+use crate::broker::queue::import::ImportMessage;
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::check::CheckPush;
 use crate::broker::queue::push::combined::CombinedPush;
@@ -198,7 +198,7 @@ fn send(bench: &mut Bench, sender: Sender, batch: PushGroup, ack: TransactionAck
         Sender::Combined => bench
             .attempt(&mut CombinedPush::new(vec![batch]))
             .and_then(|mut task| Ok(task.results.remove(0)?.is_none().then_some('u'))),
-        Sender::Import => bench.attempt(&mut Import::new(batch).unwrap()).map(|_| None),
+        Sender::Import => bench.attempt(&mut ImportMessage::new(batch).unwrap()).map(|_| None),
         Sender::Transaction | Sender::Consumer => {
             let acks = matches!(sender, Sender::Consumer).then_some(ack).into_iter().collect();
             let transaction = Transaction { acks, pushes: vec![batch], ..Transaction::default() };

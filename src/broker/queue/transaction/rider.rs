@@ -1,4 +1,5 @@
-//! Riders: changes of other features that commit with a transaction or not at all.
+//! Defines *riders*: changes of other features, such as keys, timers or stream state, that commit together with a
+//! transaction or not at all.
 
 use std::convert::Infallible;
 
@@ -9,7 +10,7 @@ use crate::broker::staging::ownership::Parts;
 use crate::broker::state::cursors::CursorKey;
 use crate::types::Offset;
 
-/// A part of a transaction besides its steps, acks and pushes. It is decided after them, and staged after them.
+/// A part of a transaction besides its steps, acks and pushes. It is planned and staged after those.
 pub(in crate::broker) trait Rider {
     /// What `plan` decided. It is dropped if the transaction waits or rolls back.
     type Plan;
@@ -25,14 +26,14 @@ pub(in crate::broker) trait Rider {
         false
     }
 
-    /// Decides against the state before the transaction, and adds its needs to `footprint`.
+    /// Plans the change against the state before the transaction, and adds the space that it needs to `footprint`.
     fn plan(
         &self,
         cx: &Staging<'_>,
-        footprint: &mut Footprint,
+        footprint: &mut RiderFootprint,
     ) -> Result<Result<Self::Plan, Self::Rejection>, Interrupt>;
 
-    /// Whether the same transaction can succeed later.
+    /// Whether a transaction that got this rejection can succeed later without being changed.
     fn is_temporary(_: &Self::Rejection) -> bool {
         false
     }
@@ -44,12 +45,12 @@ pub(in crate::broker) trait Rider {
 /// The transaction's reply, with the rider's output if it committed; or the rider's rejection.
 pub(crate) type Decided<Output, Rejection> = Result<(TransactionReply, Option<Output>), Rejection>;
 
-/// What a rider needs from the commit.
+/// The space that a rider needs in the commit, and the cursors that it moves.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Footprint {
-    /// Maximum size of its records.
+pub(in crate::broker) struct RiderFootprint {
+    /// The maximum size of the rider's records.
     pub(in crate::broker) record_bytes: u64,
-    /// Whether a full disk must reject it.
+    /// Whether the rider adds data, so that the transaction must be rejected if the disk is full.
     pub(in crate::broker) adds_data: bool,
     /// The cursors that the transaction moves, with their next offsets. It starts with those of the acks.
     pub(in crate::broker) cursors: Vec<(CursorKey, Offset)>,
@@ -60,7 +61,7 @@ impl Rider for () {
     type Output = ();
     type Rejection = Infallible;
 
-    fn plan(&self, _: &Staging<'_>, _: &mut Footprint) -> Result<Result<(), Infallible>, Interrupt> {
+    fn plan(&self, _: &Staging<'_>, _: &mut RiderFootprint) -> Result<Result<(), Infallible>, Interrupt> {
         Ok(Ok(()))
     }
 

@@ -7,7 +7,7 @@ use crate::broker::protocol::{
     AckRefusal, AckStatus, Configure, Patch, PushGroup, PushVerdict, RequestError,
 };
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork};
-use crate::broker::queue::import::Import;
+use crate::broker::queue::import::ImportMessage;
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::queues::configure;
 use crate::broker::queue::tasks::ConfigureQueue;
@@ -143,12 +143,12 @@ fn a_repeated_import_is_a_duplicate_after_a_removal() {
     let group = bench.group_named("q", "p", &[1], &["a"]);
     let mut again = bench.group_named("q", "p", &[1], &["a"]);
     again.items[0].id = group.items[0].id;
-    assert!(!bench.run_task(Import::new(group).unwrap()).duplicate);
+    assert!(!bench.run_task(ImportMessage::new(group).unwrap()).duplicate);
     let reply = bench.pop(pop("q"));
     bench.complete(GROUP, &reply);
     bench.pass_us(SWEEP_US);
     assert_eq!(partitions(&bench), 0);
-    assert!(bench.run_task(Import::new(again).unwrap()).duplicate);
+    assert!(bench.run_task(ImportMessage::new(again).unwrap()).duplicate);
 }
 
 #[test]

@@ -55,13 +55,13 @@ impl Handle {
             )*};
         }
         pairs! { task;
-            PushWork => Command::Push(task.groups), Reply::Push(out) => out;
+            PushWork => Command::Push(task.batches), Reply::Push(out) => out;
             PopTask => Command::Pop(task.0), Reply::Pop(out) => handle.delivery(out);
             CancelPoll => Command::Gone(task.0), _none => ();
             ReturnLease => Command::Return { lease: task.0, only: task.1 }, _none => ();
             AckWork where has_no_delays(&task.sets) => Command::Ack(task.call), Reply::Ack(out) => out;
             ExtendLease => Command::Extend { lease: task.0, seconds: task.1 }, Reply::Extend(out) => out;
-            TransactionWork where has_no_delays(&task.groups)
+            TransactionWork where has_no_delays(&task.ack_groups)
                 => Command::Transaction(Transaction { steps: released_steps(task.steps)?, ..task.transaction }),
                 Reply::Transaction(out) => out;
             ConfigureQueue where task.1 == Default::default() => Command::Configure(task.0),

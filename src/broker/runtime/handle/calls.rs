@@ -13,7 +13,7 @@ use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::push::routing::Chosen;
+use crate::broker::queue::push::routing::ChosenPartitions;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::runtime::task_queue::{enqueue, no_storage};
 use crate::broker::staging::task::Call;
@@ -29,7 +29,7 @@ impl Handle {
     pub(crate) fn store_naming(
         &self,
         groups: Vec<PushGroup>,
-        chosen: Option<Chosen>,
+        chosen: Option<ChosenPartitions>,
     ) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
         self.run_as(None, PushWork::independent(groups, chosen))
     }

@@ -1,8 +1,12 @@
-//! Rejects pushes that would exceed the backlog limit of a queue, and weighs pushes for pacing.
+//! Rejects appends that would exceed the `maxBacklog` of a queue.
+//!
+//! The backlog is measured in `staging::backlog`. This module adds what suspended pushes have reserved, subtracts what
+//! the request itself acknowledges, and compares the sum with the limit. Duplicates are subtracted only if the request
+//! would otherwise be rejected, because finding them takes time.
 
 use std::ops::Add;
 
-use super::push::plan_push;
+use super::plan::plan_all;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::error::BacklogFull;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -18,13 +22,8 @@ use crate::problems::Code;
 use crate::sorted::SortedMap;
 use crate::types::{Offset, QueueId};
 
-/// Cursors and runs that one step examines.
+/// The maximum number of cursors and runs that one step examines to measure backlogs.
 const STEP_BUDGET: usize = 4096;
-
-/// The `Task::push_cost` of these pushes: one unit for each partition and for each KiB.
-pub(super) fn cost_of(pushes: &[PushGroup]) -> u64 {
-    pushes.iter().map(|push| 1 + push.entries.len() as u64 / 1024).sum()
-}
 
 fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> Option<BacklogFull> {
     [
@@ -47,7 +46,8 @@ fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> 
 /// The limit for a request that may bring the backlog to `allowed`, which is at most twice the configured one.
 ///
 /// Consumers that ack and push in one transaction never free capacity, and rejecting them would stop the queue. Due
-/// timers may therefore add as much as those consumers have pushed meanwhile, and a transaction may replace what it acks.
+/// timers may therefore add as much as those consumers have pushed meanwhile, and a transaction may replace what it
+/// acks.
 fn raised(limit: BacklogLimit, allowed: Size) -> BacklogLimit {
     let raise = |limit: u64, allowed: u64| allowed.clamp(limit, limit.saturating_mul(2));
     BacklogLimit {
@@ -61,50 +61,28 @@ fn limit_of(cx: &Staging<'_>, name: &str) -> BacklogLimit {
     stored.unwrap_or_else(|| options_on_use(cx, name).extensions).max_backlog
 }
 
-/// Rejects a message that exceeds its queue's limit by itself. As a timer, it would hold back all later ones.
+/// Rejects a delayed push that exceeds its queue's limit by itself. When due, it would hold back all later timers.
 pub(in crate::broker) fn check_size(cx: &Staging<'_>, message: &PushGroup) -> Result<(), RequestError> {
     let size = Size { messages: 1, bytes: message.entries.len() as u64 };
     let full = exceeded(&message.queue, limit_of(cx, &message.queue), Size::default(), size);
     full.map_or(Ok(()), |full| Err(RequestError::BacklogFull(Box::new(full))))
 }
 
-/// Checks all pushes of a request against `maxBacklog`. `moved` are the cursors that the same commit advances.
-pub(super) fn admit_pushes(
+/// Checks all batches of a request against `maxBacklog`, and reserves their share. `moved` are the cursors that the
+/// same commit advances. The messages of due timers (`are_timers`) get free capacity before those of producers.
+pub(super) fn admit_backlog(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
-    pushes: &[PushGroup],
-    moved: impl IntoIterator<Item = (CursorKey, Offset)>,
-) -> Result<Option<Reservation>, Interrupt> {
-    admit(cx, keeper, retention, pushes, moved, false)
-}
-
-/// Like `admit_pushes`, for the messages of due timers, which get free capacity first.
-pub(super) fn admit_timers(
-    cx: &mut Staging<'_>,
-    keeper: &mut EvidenceKeeper,
-    retention: &mut Retention,
-    pushes: &[PushGroup],
-) -> Result<Option<Reservation>, Interrupt> {
-    admit(cx, keeper, retention, pushes, [], true)
-}
-
-fn admit(
-    cx: &mut Staging<'_>,
-    keeper: &mut EvidenceKeeper,
-    retention: &mut Retention,
-    pushes: &[PushGroup],
+    batches: &[PushGroup],
     moved: impl IntoIterator<Item = (CursorKey, Offset)>,
     are_timers: bool,
 ) -> Result<Option<Reservation>, Interrupt> {
-    if !cx.backlogs.has_limits {
-        return Ok(None);
-    }
     let mut by_queue: SortedMap<&str, Vec<&PushGroup>> = SortedMap::new();
-    pushes.iter().for_each(|push| by_queue.entry(&push.queue).or_default().push(push));
+    batches.iter().for_each(|batch| by_queue.entry(&batch.queue).or_default().push(batch));
     let (moved, mut budget): (SortedMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
     let mut admitted = SortedMap::new();
-    for (name, pushes) in by_queue {
+    for (name, batches) in by_queue {
         let queue = cx.state.queue_named(name).map(|queue| queue.id);
         let limit = limit_of(cx, name);
         if limit == BacklogLimit::default() {
@@ -116,11 +94,11 @@ fn admit(
             (total, freed) = cx.backlogs.measure(cx.state, queue, &moved, &mut budget)?;
             (used, share) = (used + total - freed, *cx.backlogs.timer_share(queue));
         }
-        let sizes = pushes
+        let sizes = batches
             .iter()
-            .map(|push| Size { messages: push.items.len() as u64, bytes: push.entries.len() as u64 });
+            .map(|batch| Size { messages: batch.items.len() as u64, bytes: batch.entries.len() as u64 });
         let mut incoming = sizes.fold(Size::default(), Size::add);
-        // The queue's own consumers must not wait for timers, which wait for them.
+        // The queue's own consumers must not wait for due timers, because the timers wait for those consumers.
         let mut groups = moved.keys().filter_map(|(_, group)| cx.state.groups.get(group));
         let is_consumer = groups.any(|group| queue.is_some_and(|queue| queue == group.queue));
         let waiting = cx.backlogs.due_timers(name);
@@ -134,7 +112,8 @@ fn admit(
             })
         };
         if check(incoming).is_some() {
-            incoming = without_duplicates(cx, &pushes)?;
+            // The resend of a stored push must succeed even if the backlog is full.
+            incoming = plan_all(cx, batches)?.iter().map(|plan| plan.added).fold(Size::default(), Size::add);
         }
         if let Some(mut full) = check(incoming) {
             if let Some(queue) = queue {
@@ -178,20 +157,10 @@ fn expire_backlog(
     if cx.backlogs.is_stale(queue) {
         return Err(Wait::Yield);
     }
-    // There may be too many other candidates for a push to wait for, so a sweep checks them before its retry.
+    // Partitions on disk may hold expired messages too. There can be too many for a push to wait for, so the retention
+    // sweep checks them soon, before the client retries.
     if cx.state.stored_older(queue, cutoff).next().is_some() {
         retention.hurry_stored();
     }
     Ok(())
-}
-
-/// The size of the new messages. The resend of a stored push must succeed even if the backlog is full.
-fn without_duplicates(cx: &Staging<'_>, pushes: &[&PushGroup]) -> Result<Size, Wait> {
-    let (mut size, mut lookups) = (Size::default(), Vec::new());
-    for push in pushes {
-        let mut plan = plan_push(cx, push);
-        size = size + plan.size();
-        lookups.append(&mut plan.asked);
-    }
-    if lookups.is_empty() { Ok(size) } else { Err(Wait::Index(lookups)) }
 }

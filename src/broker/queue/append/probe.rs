@@ -12,17 +12,17 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::partitions::Predecessors;
 use crate::types::{Offset, PartitionId};
 
-/// An existing partition that holds none of a batch's ids. It is valid until the partition is appended to.
+/// An existing partition that holds none of a batch's ids. This result is valid until the partition is appended to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unseen {
+pub(in crate::broker) struct ProbedPartition {
     pub(super) partition: PartitionId,
     /// The partition's next offset at the time of the probe.
     pub(super) next: Offset,
 }
 
-/// Probes the first batches, as far as they belong to one queue. `None` means that a batch needs the full check. The
-/// result is empty if there is nothing to gain.
-pub(super) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<Unseen>> {
+/// Probes up to `NAMES_TOGETHER` leading batches that belong to one queue. `None` means that a batch needs
+/// `plan_append`. The result is empty if the queue does not exist, or if only one batch could be probed.
+pub(in crate::broker) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<ProbedPartition>> {
     let (state, now) = (&*cx.state, cx.now);
     let batches = batches.get(..NAMES_TOGETHER).unwrap_or(batches);
     let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()
@@ -31,7 +31,8 @@ pub(super) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<Unsee
     };
     let Some(queue) = state.queue_named(&first.queue) else { return Vec::new() };
     let partitions = queue.partitions.candidates(state, batches.iter().map(|batch| batch.partition.as_str()));
-    // The ids of a predecessor are under another partition id.
+    // A partition that replaces a removed one needs the full search, because the index has the older ids under the id
+    // of the removed partition.
     let has_successors = state.attributes.count::<Predecessors>() > 0;
     let is_successor =
         |id| has_successors && state.attributes.get::<Predecessors>(Owner::Partition(id)).is_some();
@@ -40,11 +41,11 @@ pub(super) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<Unsee
             partition.filter(|partition| partition.name == batch.partition && !is_successor(partition.id))?;
         Siblings::of(cx, queue, &batch.partition)
             .is_none()
-            .then_some(Unseen { partition: partition.id, next: partition.next })
+            .then_some(ProbedPartition { partition: partition.id, next: partition.next })
     });
-    let mut probes: Vec<Option<Unseen>> = verified.collect();
+    let mut probes: Vec<Option<ProbedPartition>> = verified.collect();
     for partition in partitions.iter().flatten() {
-        // The append reads the last span.
+        // This brings the last span into the processor's cache, because the append reads it.
         std::hint::black_box(partition.spans.end());
     }
     let window = u64::from(queue.options.dedup_window_seconds);

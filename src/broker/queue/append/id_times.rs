@@ -1,6 +1,9 @@
-//! Shortens the search for time-ordered transaction ids, and records the ids for which that would be wrong.
+//! Shortens the duplicate search for transaction ids that contain a time (`UUIDv7`).
 //!
-//! Every message that a later push can duplicate is stored by `stage_push`, which calls [`record`] for the same commit.
+//! An id is normally stored after the time that it contains, so the search can skip the older segments. A client with a
+//! fast clock breaks that assumption, so such ids are recorded in [`IdTimes`], which then widens the search. The record
+//! is complete because `stage_append` stores every message that a push can duplicate, and calls [`record`] for the same
+//! commit.
 
 use crate::broker::protocol::PushGroup;
 use crate::broker::staging::Staging;
@@ -10,7 +13,8 @@ use crate::format::attribute::id_times::{IdTimes, seconds};
 use crate::format::entry::id_seconds;
 use crate::types::LogTime;
 
-/// The entries of a batch whose ids can be stored already.
+/// The entries whose ids deduplication must search for. Ids that the daemon generated and repeats within the batch are
+/// left out.
 pub(super) fn searched(batch: &PushGroup) -> impl Iterator<Item = &[u8]> {
     batch.messages().filter(|(item, _)| !item.minted && item.repeat_of.is_none()).map(|(_, entry)| entry)
 }
@@ -32,7 +36,8 @@ pub(super) fn earliest<'a>(
     bound.unwrap_or(since)
 }
 
-/// Call before these entries are staged. The record is small enough for the space that a push reserves.
+/// Updates [`IdTimes`] for the ids of these entries, if necessary. Call it before the entries are staged. The record
+/// fits the space that `batch_cost` reserves.
 #[inline]
 pub(super) fn record(cx: &mut Staging<'_>, entries: &[&[u8]]) {
     let (ids, now) = (entries.iter().filter_map(|entry| id_seconds(entry)), seconds(cx.now.0));

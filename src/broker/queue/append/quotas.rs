@@ -1,8 +1,11 @@
-//! Admits pushes against the quotas of their teams.
+//! Checks an append against the quotas of the policies that match its queues: stored bytes, partitions and queues.
+//!
+//! The first estimate assumes that every message is new. Only a request that does not fit by that estimate is
+//! deduplicated, so that it is rejected only for what it really adds.
 
 use hashbrown::HashMap;
 
-use super::push::plan_push;
+use super::plan::{is_new_partition, plan_append};
 use crate::broker::protocol::PushGroup;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
@@ -11,32 +14,29 @@ use crate::format::attribute::policy_definition::Quota;
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::types::GroupId;
 
-/// Admits all pushes of a request or none. `finished` are the consumer groups whose messages the same commit acknowledges
-/// or replays. A request that takes several steps keeps the result until it ends.
+/// Admits all batches of a request or none. `finished` are the consumer groups whose messages the same commit
+/// acknowledges or replays. The result keeps the admitted amounts from other requests until it is dropped.
 #[inline]
 pub(super) fn admit_quotas(
     cx: &Staging<'_>,
-    pushes: &[PushGroup],
+    batches: &[PushGroup],
     finished: impl IntoIterator<Item = GroupId>,
 ) -> Result<Vec<QuotaHold>, Interrupt> {
     if cx.policies.is_empty() {
         return Ok(Vec::new());
     }
-    let mut demand = demand_of(cx, pushes, |push| {
-        let queue = cx.state.queue_named(&push.queue);
-        let partition = queue.and_then(|queue| cx.state.loaded_named(queue, &push.partition));
-        ((RUN_HEADER_BYTES + push.entries.len()) as u64, partition.is_none())
+    let mut demand = demand_of(cx, batches, |batch| {
+        ((RUN_HEADER_BYTES + batch.entries.len()) as u64, is_new_partition(cx, batch))
     });
     if cx.awaits_measurement(&demand) {
         return Err(Wait::Yield.into());
     }
-    // Only a request that may not fit is planned twice.
     if !cx.fits_quotas(&demand) {
         let mut lookups = Vec::new();
-        demand = demand_of(cx, pushes, |push| {
-            let mut plan = plan_push(cx, push);
-            lookups.append(&mut plan.asked);
-            (plan.cost(push).0, plan.creates_partition())
+        demand = demand_of(cx, batches, |batch| {
+            let mut plan = plan_append(cx, batch);
+            lookups.append(&mut plan.lookups);
+            (plan.cost(batch).0, plan.partition.is_none())
         });
         let groups = finished.into_iter().filter_map(|id| cx.state.group_of_letters(id));
         demand.drained.extend(groups.flat_map(|group| cx.policies.of_queue(group.queue)).copied());
@@ -49,27 +49,28 @@ pub(super) fn admit_quotas(
     Ok(cx.hold_quotas(&demand))
 }
 
-/// `growth` returns the bytes that a push stores, and whether it creates its partition.
+/// Sums what the batches add to each policy. `growth` returns the bytes that a batch stores, and whether it creates its
+/// partition.
 fn demand_of(
     cx: &Staging<'_>,
-    pushes: &[PushGroup],
+    batches: &[PushGroup],
     mut growth: impl FnMut(&PushGroup) -> (u64, bool),
 ) -> Demand {
     let (mut demand, mut new_queues) = (Demand::default(), HashMap::new());
-    for push in pushes {
-        let policies = match cx.state.queue_named(&push.queue) {
+    for batch in batches {
+        let policies = match cx.state.queue_named(&batch.queue) {
             Some(queue) => cx.policies.of_queue(queue.id),
             None => new_queues
-                .entry(&push.queue)
+                .entry(&batch.queue)
                 .or_insert_with(|| {
-                    let policies = cx.policies.matching(&push.queue);
+                    let policies = cx.policies.matching(&batch.queue);
                     demand.add(&policies, Quota::Queues, 1);
                     policies
                 })
                 .as_slice(),
         };
         if !policies.is_empty() {
-            let (bytes, creates_partition) = growth(push);
+            let (bytes, creates_partition) = growth(batch);
             demand.add(policies, Quota::StoredBytes, bytes);
             demand.add(policies, Quota::Partitions, (bytes > 0 && creates_partition).into());
         }

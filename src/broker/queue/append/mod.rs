@@ -1,0 +1,95 @@
+//! The gate through which every message of a client enters a queue.
+//!
+//! Pushes, imports, transactions (including those of streams), due timers, schedules and replays of dead letters all
+//! append *batches*. A batch is a [`PushGroup`]: the messages that one request sends to one partition. An append has
+//! three parts, and each requires a value that only the previous one can create:
+//!
+//! 1. `admission` checks the request against every limit, and returns an `AdmittedRequest`. It has the table of
+//!    exceptions by origin. **A new limit on pushes goes there.**
+//! 2. `plan` separates the new messages from the duplicates, checks that they fit the open commit, and returns an
+//!    `AdmittedAppend`.
+//! 3. `stage` adds the new messages to the open commit. It cannot fail, so a rejected batch leaves no message behind.
+//!
+//! The storage thread runs one step of one task at a time, so no other request changes a partition between the plan and
+//! the staging. A task that has to wait drops its plans and makes them again in its next step.
+//!
+//! The runs that the daemon writes for itself do not pass this gate, because they are not new messages of a client.
+//! These are the copies of dead letters (`rules::dead_letter`), the copies in the review queue (`evidence::lane`), the
+//! cold ledger (`evidence::archive`), the tombstones of removed partitions (`staging::tombstones`), and the runs that
+//! compaction moves (`reclaim::compaction`). The messages of ephemeral queues never reach the storage thread.
+
+pub(super) mod admission;
+pub(in crate::broker) mod backlog;
+mod id_times;
+mod memory;
+pub(super) mod plan;
+pub(super) mod probe;
+mod quotas;
+pub(super) mod stage;
+
+use self::admission::{AppendAdmission, AppendOrigin};
+use self::plan::{AdmittedAppend, plan_all};
+use self::stage::stage_append;
+use super::metering::count_batch;
+use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::{PushGroup, RequestError};
+use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::auto_partitions::Siblings;
+use crate::broker::staging::Staging;
+use crate::sorted::SortedSet;
+use crate::types::DEFAULT_PARTITION;
+
+/// Appends the messages of due timers or of a schedule, which were accepted earlier and have no waiting client.
+///
+/// It stages all new messages or none, and returns the number of duplicates. The caller can then stage `record_bytes`
+/// of its own in the same commit. The batches must name different partitions.
+pub(in crate::broker) fn append_deferred(
+    cx: &mut Staging<'_>,
+    keeper: &mut EvidenceKeeper,
+    retention: &mut Retention,
+    batches: &mut [PushGroup],
+    record_bytes: u64,
+) -> Result<u64, Interrupt> {
+    let mut admission = AppendAdmission::new(AppendOrigin::Timer);
+    admission.check_shard(cx, |parts| batches.iter().for_each(|batch| parts.queue(&batch.queue)))?;
+    admission.load(cx, batches)?;
+    let prepared = admission.prepare(cx, batches)?;
+    // A message larger than the whole backlog limit would wait forever, so an empty queue accepts it.
+    let is_single = matches!(batches, [batch] if batch.items.len() == 1);
+    match admission.check_backlog(cx, (keeper, retention), batches, []) {
+        Err(Interrupt::Failed(RequestError::BacklogFull(full))) if full.backlog == 0 && is_single => {}
+        checked => drop(checked?),
+    }
+    let admitted = admission.admit(cx, (keeper, retention), &prepared, batches, [], [])?;
+    let plans = plan_all(cx, &*batches)?;
+    let append = AdmittedAppend::new(cx, (&prepared, &admitted), batches, &plans, (0, record_bytes))?;
+    stage_append(cx, append);
+    Ok(batches.iter().zip(&plans).map(|(batch, plan)| count_batch(cx, batch, &plan.verdicts, None)).sum())
+}
+
+/// Suspends the task until the partitions of these batches are in memory or known to be new. The same applies to the
+/// other automatic partitions in which an earlier value of `autoPartitions` may have stored their transaction ids.
+#[inline]
+pub(in crate::broker) fn need_partitions<'a>(
+    cx: &Staging<'_>,
+    batches: impl IntoIterator<Item = &'a PushGroup>,
+) -> Result<(), Wait> {
+    let mut others = SortedSet::new();
+    // Without partition tables, `need_named` does not run this iterator.
+    let own = cx.state.need_named(batches.into_iter().map(|batch| {
+        if batch.partition.starts_with(DEFAULT_PARTITION)
+            && let Some(queue) = cx.state.queue_named(&batch.queue)
+            && let Some(siblings) = Siblings::of(cx, queue, &batch.partition)
+        {
+            let sent = batch.messages().filter(|(item, _)| !item.minted && item.repeat_of.is_none());
+            others
+                .extend(sent.flat_map(|(_, entry)| siblings.names(entry)).map(|name| (&*batch.queue, name)));
+        }
+        (&*batch.queue, &*batch.partition)
+    }));
+    if others.is_empty() {
+        return own;
+    }
+    Wait::both(own, cx.state.need_named(others.iter().map(|(queue, name)| (*queue, name.as_str()))))
+}

@@ -1,0 +1,45 @@
+//! Adds admitted messages to the open commit.
+//!
+//! Each batch becomes one run, so it is stored whole or not at all. A queue or a partition that does not exist is
+//! created in the same commit, unless the batch has only duplicates. The messages are durable when that commit is, and
+//! the runtime holds back the task's result until then.
+
+use smallvec::SmallVec;
+
+use super::id_times;
+use super::plan::AdmittedAppend;
+use crate::broker::rules::create::partition_on_use;
+use crate::broker::staging::Staging;
+use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::Predecessors;
+use crate::format::run::Packing;
+use crate::types::{IdHash, MessageId};
+
+/// Stages the new messages of each batch at the offsets that its plan has assigned.
+pub(in crate::broker) fn stage_append(cx: &mut Staging<'_>, append: AdmittedAppend<'_>) {
+    for (batch, plan) in append.into_parts() {
+        if plan.stores_nothing() {
+            continue;
+        }
+        let count = plan.added.messages as usize;
+        let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(count);
+        let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(count);
+        for ((item, entry), verdict) in batch.messages().zip(&plan.verdicts) {
+            if !verdict.duplicate {
+                entries.push(entry);
+                ids.push((item.hash, item.id));
+            }
+        }
+        let partition =
+            plan.partition.unwrap_or_else(|| partition_on_use(cx, &batch.queue, &batch.partition));
+        if let Some(predecessors) = &plan.predecessors {
+            cx.set_attribute(Owner::Partition(partition), Predecessors::clone(predecessors));
+        }
+        id_times::record(cx, &entries);
+        let base = match plan.compressed(batch) {
+            Some(compressed) => cx.stage_run(partition, compressed.packing(), &compressed.parts(), &ids),
+            None => cx.stage_run(partition, Packing::NONE, &entries, &ids),
+        };
+        debug_assert_eq!(base, plan.base, "a plan is staged in the step that made it, once per partition");
+    }
+}
