@@ -9,7 +9,7 @@ use super::evidence::differing::{Repeated, differing};
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{ImportMessage, Imported};
-use crate::broker::queue::push::check::{CheckPush, BatchHandling};
+use crate::broker::queue::push::check::{BatchHandling, CheckPush};
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::routing::ChosenPartitions;
 pub(crate) use crate::broker::queue::push::routing::is_automatic;
@@ -44,7 +44,8 @@ impl Service {
             return Ok(Stored::default());
         }
         let handle = self.handle()?;
-        let chosen = groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(ChosenPartitions::default);
+        let chosen =
+            groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(ChosenPartitions::default);
         let verdicts = self
             .timed(&self.meters().requests.push_us, pin!(handle.store_naming(groups, chosen.clone())))
             .await?;

@@ -7,7 +7,7 @@ use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv;
 use crate::broker::protocol::Transaction;
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::queue::transaction::rider::{Decided, RiderFootprint, Rider};
+use crate::broker::queue::transaction::rider::{Decided, Rider, RiderFootprint};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;

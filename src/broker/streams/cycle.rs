@@ -15,7 +15,7 @@ use crate::broker::protocol::{
     AckItem, AckStatus, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::queue::transaction::rider::{RiderFootprint, Rider};
+use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;

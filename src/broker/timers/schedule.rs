@@ -9,7 +9,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::queue::append::backlog::check_size;
 use crate::broker::queue::append::need_partitions;
-use crate::broker::queue::transaction::rider::{RiderFootprint, Rider};
+use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
 use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
