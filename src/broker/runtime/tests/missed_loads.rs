@@ -22,6 +22,7 @@ tasks! {
         |task, cx| {
             let exists = cx.state.loaded(task.id).is_some();
             if task.stages {
+                cx.reserve(8)?;
                 cx.set_attribute(Owner::Log, Label(exists.into()));
             }
             Ok(exists)
