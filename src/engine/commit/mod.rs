@@ -424,8 +424,9 @@ impl<R: Ring> Engine<R> {
         let is_in_raft_log = self.write_behind.is_enabled() && self.replication.is_some();
         let may_wait = is_copied || (is_in_raft_log && frame.data.len() <= MEMBER_FRAME_BYTES_MAX);
         let batch_slot = lane.active.batch_slot.as_ref().filter(|_| may_wait);
-        // Linux reports a write error once per open file description, so concurrent commits must not share one.
-        let slot = (seq.0 % u64::from(self.settings.pipeline_depth.max(1))) as usize;
+        // Linux reports a write error once per open file description, so concurrent commits must not share one. They
+        // have consecutive seqs, and the file's own depth limits their number, whatever the settings are now.
+        let slot = (seq.0 % lane.active.depth() as u64) as usize;
         let file = Arc::clone(batch_slot.unwrap_or_else(|| lane.active.slot(slot)));
         let (number, is_deferred) = (lane.active.number(), batch_slot.is_some());
         let write = FrameWrite { seq, ticket, kind, number, file, frame, is_deferred };
