@@ -6,6 +6,7 @@
 //! - State changes in one place, `state::State::apply`, by the live path and by recovery alike.
 //! - Every answer waits for the last group commit that was staged when it was decided.
 //!
+//! All messages of clients enter through `queue::append`, which checks the limits on them.
 //! The folders form no import cycle; `docs/internals/ARCHITECTURE.md` lists them in order.
 //!
 //! Must not: touch files, sockets, clocks; know HTTP or JSON.

@@ -2,7 +2,7 @@
 //!
 //! Each file passes through three states. The maintenance thread *prepares* it in advance, so that no commit waits for
 //! the creation of a file. A *roll* makes it the *active* file, to which frames are appended. After the next roll it is
-//! *unsealed* until all of its frames are durable, and then it receives its last frame, the seal.
+//! *unsealed* until all of its commits are durable, and then it receives its last frame, the seal.
 
 use std::collections::VecDeque;
 use std::io;

@@ -3,7 +3,7 @@
 //! Replay stops at the first commit that is incomplete or fails its checksums; call its seq `S`. A checksum cannot show
 //! the cause, so recovery scans the rest of the segments and cursor files and collects [`Findings`]. [`decide`] then
 //! applies the first rule that matches:
-//! 1. A recorded watermark is at least `S`. Every frame header stores the watermark at the time when it was built, and
+//! 1. A recorded watermark is at least `S`. Every frame header stores the last commit that was then durable in the files, and
 //!    checkpoints and a clean shutdown record one too. So `S` was durable, may have been acknowledged, and is now
 //!    corrupt.
 //! 2. A later commit has a seq of at least `S` plus the pipeline depth. It could not have been submitted before `S` was
@@ -35,9 +35,10 @@ pub struct Findings {
     pub highest_seq: Option<Seq>,
     /// Whether a valid frame header lies further on in a file than the commits in flight could have written.
     pub too_wide: bool,
-    /// Whether a frame has valid checksums but contents that the engine never writes.
+    /// Whether a frame has valid checksums but contents that the engine never writes. This is corruption. Only other
+    /// callers of [`decide`] set it, because recovery fails as soon as it meets such a frame.
     pub impossible: bool,
-    /// Whether a file is missing between two files that hold frames.
+    /// Whether a file is missing between two files that hold frames. It is treated like `impossible`.
     pub gap: bool,
     /// Whether any non-zero bytes follow the last complete commit.
     pub damage: bool,

@@ -43,13 +43,13 @@ impl LeaderConfirmations {
 
     /// The highest barrier that has been reached. Results up to it may be released.
     pub(super) fn reached(&self, engine: &Engine<impl Ring>) -> ReleaseBarrier {
-        ReleaseBarrier { commit: engine.released(), confirmation: self.confirmed }
+        ReleaseBarrier { commit: engine.confirmed_seq(), confirmation: self.confirmed }
     }
 
     /// Returns the number of a new confirmation to request, if the barrier `last` is still ahead and no commit or
     /// confirmation is in progress.
     pub(super) fn request(&mut self, last: ReleaseBarrier, engine: &Engine<impl Ring>) -> Option<u64> {
-        let is_idle = self.confirmed == self.requested && engine.released() == engine.staged();
+        let is_idle = self.confirmed == self.requested && engine.confirmed_seq() == engine.staged();
         (is_idle && last > self.reached(engine)).then(|| {
             self.requested += 1;
             self.requested

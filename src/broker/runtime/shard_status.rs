@@ -42,8 +42,8 @@ pub(crate) struct PeerView {
     pub(crate) position: Option<Position>,
     /// `None` before the first response or failure. An error says why the peer does not confirm this shard.
     pub(crate) outcome: Option<Result<(), String>>,
-    /// Whether the peer has reported a restart that `position` does not include, so that it should be contacted at
-    /// once.
+    /// Whether the peer should be contacted at once, because it has reported a restart that `position` does not
+    /// include, or because the shard map has changed.
     pub(crate) has_restarted: bool,
 }
 

@@ -10,7 +10,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
-use crate::broker::queue::append::append_deferred;
+use crate::broker::queue::append::append_due_timers;
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::destination;
@@ -200,7 +200,7 @@ impl Batch {
             return Ok(Err(EncryptionError::MissingKey(missing).to_string()));
         }
         let record_bytes = self.record_bytes + self.restored.len() as u64 * DELTA_BYTES;
-        match append_deferred(cx, keeper, retention, &mut self.partitions, record_bytes) {
+        match append_due_timers(cx, keeper, retention, &mut self.partitions, record_bytes) {
             Ok(duplicates) => {
                 for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {
                     doubt_fired_timers(cx, &group.queue, &group.partition);

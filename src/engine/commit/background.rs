@@ -207,6 +207,7 @@ impl<R: Ring> Engine<R> {
     ) -> mpsc::Receiver<T> {
         let (sender, receiver) = mpsc::channel();
         self.extractions.lock().push(request(sender));
+        // The maintenance thread serves extractions as part of a filter step.
         self.indexing.queue_filter_step(Job::Filters(None));
         receiver
     }

@@ -1,8 +1,8 @@
 //! Decides when to write the no-op frames and the shutdown mark that tell recovery which commits were durable.
 //!
 //! Recovery must distinguish a torn write, which no client was told about and which can be discarded, from corruption
-//! of a confirmed commit, which must stop the start. For this, every frame records the watermark at the time of its
-//! writing. An invalid commit is corrupt if any valid frame records a watermark at or above its seq. Under load, each
+//! of a confirmed commit, which must stop the start. For this, every frame records as its watermark the last commit
+//! known to be durable in the files. An invalid commit is corrupt if any valid frame records a watermark at or above its seq. Under load, each
 //! commit is *marked* as durable in this way by a later one. The last commits before a pause have no successor, so the
 //! engine writes a *no-op frame*, a header without a body, once it has been idle for `noop_idle_us`. A clean shutdown
 //! does the same, and then records the last seq in the superblock.

@@ -1,7 +1,7 @@
 //! The engine, which turns staged messages and records into durable group commits.
 //!
 //! The storage thread repeats three steps. It *stages* the effects of requests into the open commit (`requests.rs`).
-//! [`Engine::submit`] turns that commit into frames and passes them to the kernel in one system call.
+//! [`Engine::submit`] turns that commit into frames and hands them to the I/O back end together.
 //! [`Engine::poll`] collects the finished writes and raises the watermark. Up to `pipeline_depth` commits can be in
 //! flight, each in one *pipeline slot*. While all slots are taken, requests accumulate in the open commit.
 //!
@@ -26,8 +26,19 @@
 //!
 //! # No-op frames
 //!
-//! Every frame records the watermark, which lets recovery tell a corrupt commit from a torn write. When no further
-//! commit follows, a frame without a body records the watermark and the log time (`markers.rs`).
+//! Every frame records up to which commit the files were durable when it was built, which lets recovery tell a corrupt
+//! commit from a torn write. When no further commit follows, a frame without a body records this and the log time
+//! (`markers.rs`).
+//!
+//! # Positions
+//!
+//! | method | the highest seq such that all commits up to it are |
+//! |---|---|
+//! | `staged` | staged; it includes the open commit |
+//! | `watermark` | durable on this node |
+//! | `written` | durable in both of their files, with no frame waiting in a batch |
+//! | `recoverable` | found by recovery in this node's segments and cursor files, if necessary through copies |
+//! | `confirmed_seq` | safe to confirm to clients: durable on a single node, or on a majority of a cluster |
 //!
 //! # Parts
 //!
@@ -267,7 +278,7 @@ impl<R: Ring> Engine<R> {
         self.ring.name()
     }
 
-    /// Starts all writes that are due, in one system call: the open commit, a no-op frame, seals and batches. Returns
+    /// Hands all writes that are due to the I/O back end: the open commit, a no-op frame, seals and batches. Returns
     /// whether it submitted the open commit or began a segment, so that requests that did not fit should be retried.
     pub fn submit(&mut self) -> bool {
         if self.poison().is_some() {
@@ -341,7 +352,7 @@ impl<R: Ring> Engine<R> {
         true
     }
 
-    /// The header fields that are common to all frames that are written now.
+    /// The header fields of a frame that is written now. A commit's cursor frame may record a higher watermark.
     fn stamp(&self) -> Stamp {
         Stamp { log: self.log, epoch: self.epoch, watermark: self.written(), log_time: self.frame_time() }
     }
@@ -384,7 +395,7 @@ impl<R: Ring> Engine<R> {
         } else {
             cursor::write_body(&mut body, None, &commit.deltas);
         }
-        // On a single node, a cursor frame also marks the commits as durable whose message frames wait in a batch.
+        // On a single node, message frames that wait in a batch have copies in the cursor file, so their commits count.
         let stamp = Stamp { watermark: self.recoverable(), ..stamp };
         let frame = self.cursors.active.commit(seq, commit.records, stamp, body);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
@@ -472,7 +483,7 @@ impl<R: Ring> Engine<R> {
         self.cursors.active.takes(frame_bytes(FRAME_HEADER_BYTES)) || self.cursors.has_next()
     }
 
-    /// Writes a no-op frame to the cursor file, and also to the segment if there are new commits to mark as durable.
+    /// Writes a no-op frame to the cursor file, and to the segment of a single node if that has space and new commits.
     /// The no-op takes a pipeline slot, so that no later commit is confirmed while a crash could still tear it.
     fn submit_noop(&mut self) {
         let (stamp, seq) = (self.stamp(), self.pipeline.submitted());
@@ -493,7 +504,7 @@ impl<R: Ring> Engine<R> {
         write_and_sync(&mut self.ring, self.cursors.active.slot(0), &frame, ticket);
     }
 
-    /// Seals the oldest unsealed segment and cursor file, each only if all of its frames are durable.
+    /// Seals the oldest unsealed segment and cursor file, each only if all of its commits are durable in it.
     fn submit_seals(&mut self) {
         let stamp = self.stamp();
         for is_segment in [true, false] {

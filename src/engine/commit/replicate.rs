@@ -39,7 +39,7 @@ impl<R: Ring> Engine<R> {
 
     /// The highest seq for which responses may be sent: durable on this node or, for a leader, on a majority.
     #[inline]
-    pub(crate) fn released(&self) -> Seq {
+    pub(crate) fn confirmed_seq(&self) -> Seq {
         self.replication.as_ref().and_then(|replication| replication.committed()).unwrap_or(self.watermark())
     }
 

@@ -30,7 +30,7 @@ pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
 /// The largest frame that a cluster member adds to a batch.
 pub(super) const MEMBER_FRAME_BYTES_MAX: usize = 256 << 10;
 
-/// A batch is written when it reaches this size.
+/// The largest size at which a batch becomes due.
 const BATCH_BYTES: u64 = 1 << 20;
 
 /// A smaller batch is written half of `noop_idle_us` after its first frame, but waits at most this many microseconds.

@@ -1,4 +1,4 @@
-//! Checks a request against every limit on appends.
+//! Checks a request against the limits on appends.
 //!
 //! An [`AppendAdmission`] is the list of the checks that a request still has to pass. [`AppendAdmission::new`] fills it
 //! from the table of exceptions by origin. Two calls then run the checks in this order, and the first failure decides
@@ -102,7 +102,7 @@ pub(in crate::broker) struct AppendAdmission {
     loading: bool,
     /// The names of queue and partition must not exceed the length limit.
     names: bool,
-    /// Each batch must fit an empty commit, and all batches together must fit the disk.
+    /// Each batch must fit an empty commit, and the disk must not be too full to begin.
     size: bool,
     /// The quotas of the queues' policies must allow the new bytes, partitions and queues.
     quota: bool,
@@ -292,10 +292,10 @@ pub(in crate::broker) fn check_names(cx: &Staging<'_>, batches: &[PushGroup]) ->
     sizes.find(|bytes| *bytes > limit).map_or(Ok(()), |bytes| Err(BrokerError::NameTooLong { bytes, limit }))
 }
 
-/// Rejects a request that has a batch too large for any commit, or whose batches do not all fit the disk.
+/// Rejects a request that has a batch too large for any commit, or that the disk is known to have no space for.
 ///
-/// Nothing is stored in either case, so the error is true of the whole request. A push can still be stored in part if
-/// the disk fills up while it waits between two batches.
+/// Nothing is stored in either case, so the error is true of the whole request. The check of the disk covers at most
+/// the size of one commit, so a push of several batches can still be stored in part when the disk becomes full.
 fn check_size(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
     let mut upper_bound = 0;
     for batch in batches {

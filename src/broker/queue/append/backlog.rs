@@ -43,7 +43,7 @@ fn exceeded(queue: &str, limit: BacklogLimit, backlog: Size, incoming: Size) -> 
     })
 }
 
-/// The limit for a request that may bring the backlog to `allowed`, which is at most twice the configured one.
+/// Raises the limit to `allowed`, but at most to twice its value.
 ///
 /// Consumers that ack and push in one transaction never free capacity, and rejecting them would stop the queue. Due
 /// timers may therefore add as much as those consumers have pushed meanwhile, and a transaction may replace what it

@@ -4,8 +4,9 @@
 //! append *batches*. A batch is a [`PushGroup`]: the messages that one request sends to one partition. An append has
 //! three parts, and each requires a value that only the previous one can create:
 //!
-//! 1. `admission` checks the request against every limit, and returns an `AdmittedRequest`. It has the table of
-//!    exceptions by origin. **A new limit on pushes goes there.**
+//! 1. `admission` checks the request against every limit that depends on the state, and returns an `AdmittedRequest`. It has the table of
+//!    exceptions by origin. **A new limit on pushes goes there**, unless the request alone decides it: `service::batch`
+//!    checks the form and the size of a request before it reaches the storage thread.
 //! 2. `plan` separates the new messages from the duplicates, checks that they fit the open commit, and returns an
 //!    `AdmittedAppend`.
 //! 3. `stage` adds the new messages to the open commit. It cannot fail, so a rejected batch leaves no message behind.
@@ -44,7 +45,7 @@ use crate::types::DEFAULT_PARTITION;
 ///
 /// It stages all new messages or none, and returns the number of duplicates. The caller can then stage `record_bytes`
 /// of its own in the same commit. The batches must name different partitions.
-pub(in crate::broker) fn append_deferred(
+pub(in crate::broker) fn append_due_timers(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,

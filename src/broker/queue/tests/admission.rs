@@ -11,7 +11,7 @@ use crate::broker::protocol::{
     AckStatus, BrokerError, Configure, Patch, PushGroup, RequestError, RollbackReason, Transaction,
     TransactionAck, TransactionReply,
 };
-use crate::broker::queue::append::append_deferred;
+use crate::broker::queue::append::append_due_timers;
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::Replay;
 use crate::broker::queue::import::ImportMessage;
@@ -116,7 +116,7 @@ impl Task for DueTimer {
     type Uses<'a> = (&'a mut EvidenceKeeper, &'a mut Retention);
 
     fn step(&mut self, cx: &mut Staging<'_>, (keeper, retention): Self::Uses<'_>) -> Result<u64, Interrupt> {
-        append_deferred(cx, keeper, retention, std::slice::from_mut(&mut self.0), 64)
+        append_due_timers(cx, keeper, retention, std::slice::from_mut(&mut self.0), 64)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Runs a command as the task that replaced it, and encodes the result as a `Reply`.
+//! Runs a `Command` of the released API as the equivalent task, and encodes the result as a `Reply`.
 
 use super::command::{Command, Reply};
 use super::work::{LedgerWork, Step, Work};

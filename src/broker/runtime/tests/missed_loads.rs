@@ -35,7 +35,7 @@ fn run(bench: &mut Bench, task: Exists) -> Result<bool, RequestError> {
     let mut call = Call::boxed(task, Some(sender));
     bench.core.step_task(&mut call);
     call.complete();
-    result.try_recv().unwrap()
+    result.try_recv().expect("a result")
 }
 
 fn with_a_partition_on_disk() -> Bench {
@@ -47,7 +47,7 @@ fn with_a_partition_on_disk() -> Bench {
 #[test]
 fn a_missed_load_fails_its_request_and_no_other() {
     let mut bench = with_a_partition_on_disk();
-    let error = run(&mut bench, Exists { id: ON_DISK, stages: false }).unwrap_err().to_string();
+    let error = run(&mut bench, Exists { id: ON_DISK, stages: false }).expect_err("a failure").to_string();
     assert!(error.contains("missed_loads.rs") && error.contains("without loading it"), "{error}");
     assert_eq!(run(&mut bench, Exists { id: PartitionId(8), stages: true }), Ok(false));
 }

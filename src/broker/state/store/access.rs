@@ -5,8 +5,9 @@
 //! - `partition` and `partition_named` return the partition, its absence, or the wait that loads it.
 //! - `loaded`, `loaded_named` and `cursor` are for code that cannot wait. Its task has already waited in this step, or
 //!   something keeps the partition in memory (`State::can_store`). If it is on disk all the same, that is a bug, which
-//!   must not pass for a deletion: the state remembers a [`MissedLoad`], `Core::step_task` fails the request with it,
-//!   and a step that tries to stage anything afterwards stops the daemon before the wrong decision is durable.
+//!   must not pass for a deletion: the state remembers a [`MissedLoad`], `Core::step_task` fails a request that
+//!   finishes in that step, and a step that tries to stage anything afterwards stops the daemon before the wrong
+//!   decision is durable.
 //! - `resident`, `resident_named` and `resident_cursor` are for code that is right to skip what is on disk, such as a
 //!   hint, or a search for a live lease.
 
@@ -75,7 +76,7 @@ impl State {
         found
     }
 
-    /// Must precede everything that is staged.
+    /// Panics if this step has missed a load. `Staging::writer` calls it before anything is staged.
     #[inline]
     pub(in crate::broker) fn assert_loads(&self) {
         if let Some(missed) = self.store.missed_load.get() {
