@@ -701,7 +701,12 @@ impl<R: Ring> Storage<R> {
             Release::Now => self.ready.push(task),
             Release::NowAndHold => {
                 let engine = &self.core.journal;
-                self.hold.begin(engine.staged(), engine.confirmed_seq(), self.completions.len(), self.core.now);
+                self.hold.begin(
+                    engine.staged(),
+                    engine.confirmed_seq(),
+                    self.completions.len(),
+                    self.core.now,
+                );
                 self.ready.push(task);
             }
             Release::Never => {}
