@@ -20,15 +20,11 @@ pub use crate::log::content::{Content, compress_segment};
 /// Partition tables, for offline commands.
 pub mod tables {
     pub use crate::broker::runtime::start_memory::{Scope, recover_paged, recover_scoped, replay_unchecked};
-    pub use crate::broker::state::store::browse::{
-        PartitionsBySegment, is_on_disk, load_letters, load_named, load_partitions, peek_partition,
-        release_partitions,
-    };
-    pub use crate::broker::state::store::expected::expected_messages;
     pub use crate::broker::state::store::offline::{
-        TableFiles, copy_tables, is_stored_in, list_tables, load_contracted,
+        PartitionsBySegment, TableFiles, copy_tables, is_on_disk, is_stored_in, list_tables, load_contracted,
+        load_letters, load_named, load_partitions, peek_partition, release_partitions,
     };
-    pub use crate::broker::state::store::salvage::recover_salvaging;
+    pub use crate::broker::state::store::salvage::{expected_messages, recover_salvaging};
     pub use crate::format::table::manifest::reencode_manifest;
 }
 

@@ -16,7 +16,6 @@ pub(crate) mod cluster;
 mod command_line;
 mod effective;
 mod environment;
-mod ephemeral;
 mod memory;
 mod network;
 pub mod parse;

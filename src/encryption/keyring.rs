@@ -1,19 +1,24 @@
-//! The configured keys, and decryption with them.
+//! Parses the configured keys, and decrypts with them. Errors describe a line of the key list and never quote it.
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use zeroize::Zeroizing;
 
+use super::EncryptionError;
 use super::cipher::{Key, Session, Subkey};
-use super::{EncryptionError, key_text};
 use crate::auth::KeyError;
 use crate::auth::files::parse_file;
 use crate::config::Settings;
 use crate::format::entry::Entry;
 use crate::format::envelope::{EnvelopeHeader, KeyId};
 use crate::types::MessageId;
+
+const REMEDY: &str = "create one with `openssl rand -hex 32`";
 
 /// A list of keys, possibly empty. The first one encrypts, and all of them decrypt.
 #[derive(Default)]
@@ -27,7 +32,7 @@ impl Keyring {
     pub fn load(file: Option<&Path>, text: Option<&str>) -> Result<Keyring, KeyError> {
         let from_file =
             file.map(read_file).transpose().map_err(|error| error.about("encryption.key_file"))?;
-        let from_text = text.map(key_text::parse).transpose();
+        let from_text = text.map(parse_keys).transpose();
         let from_text = from_text.map_err(|error| error.about("encryption.key (QUEEN_ENCRYPTION_KEY)"))?;
         let keys = from_file.into_iter().chain(from_text).flatten().map(Arc::new);
         Ok(Keyring(ArcSwap::from_pointee(distinct(keys)?)))
@@ -81,7 +86,7 @@ impl fmt::Debug for Keyring {
 }
 
 fn read_file(path: &Path) -> Result<Vec<Key>, KeyError> {
-    parse_file(path, key_text::parse).map_err(|error| match key_text::parse(&path.to_string_lossy()) {
+    parse_file(path, parse_keys).map_err(|error| match parse_keys(&path.to_string_lossy()) {
         // The usual message would print the key.
         Ok(_) => KeyError::new("this is a key, not a path; save it in a file"),
         Err(_) => error,
@@ -133,4 +138,40 @@ impl Decryptor<'_> {
     pub fn entry<'a>(&'a mut self, entry: &Entry<'a>) -> Result<Entry<'a>, EncryptionError> {
         Ok(Entry { payload: self.payload(entry.id, entry.payload)?, ..entry.clone() })
     }
+}
+
+/// Keys are separated by white space, commas or semicolons. Comments, quotes and a `NAME=` prefix are ignored.
+fn parse_keys(text: &str) -> Result<Vec<Key>, KeyError> {
+    let mut keys = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let line = line.split('#').next().unwrap_or_default();
+        let is_separator = |c: char| c.is_whitespace() || ",;\"'“”‘’\u{200b}\u{feff}\u{1a}".contains(c);
+        for word in without_name(line).split(is_separator).filter(|word| !word.is_empty()) {
+            let invalid = || {
+                let length = word.chars().count();
+                KeyError::new(format!(
+                    "line {number} has an invalid key of {length} characters; a key is 32 bytes, written as \
+                     64 hex digits or 44 Base64 characters: {REMEDY}"
+                ))
+            };
+            keys.push(decode_key(word).ok_or_else(invalid)?);
+        }
+    }
+    if keys.is_empty() { Err(KeyError::new(format!("contains no key; {REMEDY}"))) } else { Ok(keys) }
+}
+
+/// The value of an assignment such as `export QUEEN_ENCRYPTION_KEY=...`. Other variables are not taken for keys.
+fn without_name(line: &str) -> &str {
+    let is_name = |name: &str| name.len() < 43 && name.to_ascii_uppercase().ends_with("ENCRYPTION_KEY");
+    line.split_once('=').filter(|(name, _)| is_name(name.trim())).map_or(line, |(_, value)| value)
+}
+
+fn decode_key(word: &str) -> Option<Key> {
+    let mut bytes = Zeroizing::new([0; 32]);
+    let length = if word.ends_with('=') {
+        [STANDARD, URL_SAFE].iter().find_map(|engine| engine.decode_slice(word, &mut *bytes).ok())?
+    } else {
+        base16ct::mixed::decode(word.strip_prefix("0x").unwrap_or(word), &mut *bytes).ok()?.len()
+    };
+    (length == bytes.len()).then(|| Key::new(&bytes))
 }

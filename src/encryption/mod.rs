@@ -8,7 +8,6 @@
 //! Must not: know partitions, cursors or HTTP.
 
 mod cipher;
-mod key_text;
 mod keyring;
 mod queues;
 #[cfg(test)]

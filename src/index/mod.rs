@@ -38,12 +38,11 @@
 pub mod cold;
 pub(crate) mod demand;
 pub(crate) mod id_map;
-pub(crate) mod id_query;
 pub(crate) mod memory;
 mod row_lists;
 pub mod rows;
 pub mod runs;
-mod search;
+pub(crate) mod search;
 pub(crate) mod sizes;
 pub mod spans;
 pub mod tiers;

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use hashbrown::{HashMap, HashTable};
 use smallvec::SmallVec;
 
-use super::id_query::IdQuery;
 use super::row_lists::RowLists;
 use super::runs::{Place, Run};
+use super::search::IdQuery;
 use super::{IdHit, Ids};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};

@@ -21,7 +21,6 @@ pub mod appender;
 pub mod cache;
 pub(crate) mod content;
 pub mod files;
-mod location;
 pub(crate) mod offloaded;
 pub mod sealed;
 pub mod tail;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::files::{Kind, LiveFile};
-use crate::engine::tables::check::check_copy;
+use crate::engine::tables::read::check_copy;
 use crate::format::checkpoint::Decoder;
 use crate::format::file_header::FileKind;
 use crate::format::frame::FrameKind;

@@ -1,28 +1,40 @@
 //! Pauses, limits and diagnoses consumer groups.
+//!
+//! Attempts and permits wait briefly for their group's rate limit, so that a worker at the limit is rarely rejected.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::Number;
+use tokio::time::{Instant, sleep};
 
 use super::json::schema::Timestamp;
 use super::names::check_names;
 use super::{Error, Service};
-use crate::broker::delivery::controls::change::ChangeControls;
-pub(crate) use crate::broker::delivery::controls::change::{ControlChange, TEXT_BYTES};
-use crate::broker::delivery::controls::diagnosis::{Diagnose, Reason};
-use crate::broker::delivery::controls::partition::{ActionOutcome, ActionRejection};
-pub(crate) use crate::broker::delivery::controls::partition::{ControlPartition, PartitionAction};
-use crate::broker::delivery::controls::status::{self, GroupName, ListControlled, ReadStatuses};
+use crate::broker::delivery::controls::change::{ActionOutcome, ActionRejection, ChangeControls};
+use crate::broker::delivery::controls::status::{
+    self, Diagnose, GroupName, ListControlled, ReadStatuses, Reason,
+};
+use crate::broker::delivery::controls::{ControlledSteps, TakePermit};
+use crate::broker::evidence::perform::{AnyStep, Outcome, TakeSteps};
+use crate::broker::operation::rejection::Rejection;
 use crate::broker::query::survey::{GroupRow, PairRow};
 use crate::format::attribute::controls::Limits;
-use crate::types::{Offset, PartitionId};
+use crate::types::{LeaseId, Offset, PartitionId};
+
+pub(crate) use crate::broker::delivery::controls::change::{
+    ControlChange, ControlPartition, PartitionAction, TEXT_BYTES,
+};
 
 /// The highest rate and concurrency.
 pub(crate) const LIMIT_MAX: u32 = 1_000_000;
 
 pub(crate) const RATE_MIN: f64 = 0.01;
+
+/// Just over one window of the limit. Workers deduct the time of an `attempt` request from that of their call.
+const RATE_WAIT_MAX: Duration = Duration::from_millis(1100);
 
 /// Validates new limits.
 pub(crate) fn limits(rate: Option<f64>, concurrency: Option<u64>) -> Result<ControlChange, Error> {
@@ -228,6 +240,12 @@ impl From<ActionRejection> for Error {
     }
 }
 
+/// The time until another try of a request that `began` then, if there is one.
+fn retry_delay(rejection: Option<Rejection>, began: Instant) -> Option<Duration> {
+    let Rejection::RateLimited { wait_ms } = rejection? else { return None };
+    Some(Duration::from_millis(wait_ms.into())).filter(|wait| began.elapsed() + *wait <= RATE_WAIT_MAX)
+}
+
 impl Service {
     /// Applies a change, if there is one, and returns the status.
     pub(crate) async fn control_group(
@@ -329,5 +347,31 @@ impl Service {
             }
         });
         Ok(rows.collect())
+    }
+
+    pub(super) async fn take_controlled(&self, steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
+        let take = |steps| self.run(ControlledSteps(TakeSteps::new(steps)));
+        let began = Instant::now();
+        let (mut outcomes, steps) = take(steps).await?;
+        while let Some(wait) = outcomes.iter().find_map(|outcome| retry_delay(outcome.rejection, began)) {
+            sleep(wait).await;
+            let (waiting, again): (Vec<_>, Vec<_>) = (outcomes.iter_mut().zip(&steps))
+                .filter(|(outcome, _)| matches!(outcome.rejection, Some(Rejection::RateLimited { .. })))
+                .map(|(outcome, step)| (outcome, step.clone()))
+                .unzip();
+            let (results, _) = take(again).await?;
+            waiting.into_iter().zip(results).for_each(|(outcome, result)| *outcome = result);
+        }
+        Ok(outcomes)
+    }
+
+    /// If the lease's holder may start one message, returns whether a rate limit applies.
+    pub(crate) async fn take_permit(&self, lease: LeaseId) -> Result<Option<bool>, Error> {
+        let began = Instant::now();
+        loop {
+            let result = self.run(TakePermit(lease)).await?;
+            let Some(wait) = retry_delay(result.err(), began) else { return Ok(result.ok()) };
+            sleep(wait).await;
+        }
     }
 }

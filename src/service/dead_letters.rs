@@ -1,15 +1,29 @@
-//! Lists, counts and removes dead letters. `replay` moves them back to a queue.
+//! Lists, counts and removes dead letters, and replays them to a queue.
+//!
+//! A replay takes two tasks. The first locates the copy, which is read and encoded again here. The second stores the
+//! message and removes the dead letter atomically. If two replays of one dead letter overlap, the first to finish wins.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::{Error, Service};
-pub(crate) use crate::broker::query::dead_letters::LetterFilter;
+use super::evidence::admission::asked_before;
+use super::json::put_text;
+use super::names::check_names;
+use super::{Error, Service, headers, read};
+use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::dead_letters::by_error::{CountByError, ErrorCounts};
 use crate::broker::query::dead_letters::list::{DeadLetterPage, ListWork};
-pub(crate) use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
-pub(crate) use crate::broker::queue::dead_letters::bulk::SelectLetters;
-use crate::broker::queue::dead_letters::removal::RemovalWork;
+use crate::broker::queue::dead_letters::bulk::{LocateLetters, ReplayLetters};
+use crate::broker::queue::dead_letters::removal::{RemovalWork, Replay};
 use crate::broker::state::LetterKey;
+use crate::format::entry::Entry;
+use crate::format::headers::{SINCE_FORMAT, join_headers};
+use crate::format::id_hash;
+
+pub(crate) use crate::broker::query::dead_letters::LetterFilter;
+pub(crate) use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
+pub(crate) use crate::broker::queue::dead_letters::bulk::{ReplayScope, SelectLetters};
+pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
 
 impl Service {
     pub(crate) async fn dead_letters(&self, query: DeadLetterQuery) -> Result<DeadLetterPage, Error> {
@@ -31,4 +45,112 @@ impl Service {
     pub(crate) async fn remove_letters(&self, filter: LetterFilter) -> Result<u64, Error> {
         self.run(RemovalWork::new(filter)).await
     }
+}
+
+/// Where replayed messages go. The default is the partition that they came from.
+#[derive(Default)]
+pub(crate) struct Destination {
+    pub(crate) queue: Option<String>,
+    pub(crate) partition: Option<String>,
+    pub(crate) scope: ReplayScope,
+}
+
+/// A replay, with the message's old and new transaction id.
+pub(crate) struct Prepared {
+    pub(crate) replay: Replay,
+    pub(crate) original: String,
+    pub(crate) transaction: String,
+}
+
+/// Reads a dead letter's payload and encodes it as a new message.
+pub(crate) async fn prepare(
+    service: &Service,
+    row: &DeadLetterRow,
+    destination: &Destination,
+) -> Result<Prepared, Error> {
+    let handle = service.handle()?;
+    let queue = destination.queue.clone().unwrap_or_else(|| row.queue.to_string());
+    let partition = destination.partition.clone().unwrap_or_else(|| row.partition_name.to_string());
+    check_names(&queue, &partition, "", service.config.limits.name_bytes)?;
+    let (id, transaction) = (handle.ids().message_id(), format!("dlq:{}", row.id.text()));
+    let hash = id_hash(handle.log(), &transaction);
+    let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
+    let stores_headers = handle.status().format_version() >= SINCE_FORMAT;
+    let copied = read::one(service, row.copy.clone(), |entry| {
+        let (mut first_id, mut payload) = (entry.original_id.to_vec(), Vec::new());
+        if first_id.is_empty() {
+            put_text(&mut first_id, &entry.transaction_id);
+        }
+        let headers = headers::with_original_id(&first_id, entry.headers);
+        join_headers(if stores_headers { &headers } else { entry.headers }, entry.payload, &mut payload);
+        let moved =
+            Entry { id, hash, transaction_id: (&*transaction).into(), payload: &payload, ..*entry.entry };
+        let appended = service.status.encryption.encryptor().append(&queue, &moved, &mut group.entries);
+        payload.drain(..payload.len() - entry.payload.len());
+        appended.map(|()| (entry.transaction_id.to_string(), payload))
+    });
+    let (original, payload) = copied.await??;
+    let end = u32::try_from(group.entries.len())
+        .map_err(|_| Error::internal("a stored message exceeds the maximum message size"))?;
+    group.items.push(PushItem { id, hash, minted: false, repeat_of: None, end });
+    let asked = asked_before(service, row, (&original, &transaction), &payload).await?;
+    Ok(Prepared { replay: Replay { letter: row.id, group, asked }, original, transaction })
+}
+
+/// Stores a prepared replay and removes its dead letter.
+pub(crate) async fn replay_one(
+    service: &Service,
+    replay: Replay,
+    scope: ReplayScope,
+) -> Result<Replayed, Error> {
+    service.within(Duration::ZERO, service.handle()?.replay_letter(replay, scope)).await
+}
+
+/// Counts of a bulk replay.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) replayed: u64,
+    pub(crate) duplicates: u64,
+    /// Moved or removed by another request.
+    pub(crate) gone: u64,
+    /// The first dead letter that was skipped because its message cannot be read.
+    pub(crate) unreadable: Option<Error>,
+}
+
+/// Moves a batch from the front of `keys`.
+pub(crate) async fn replay_batch(
+    service: &Service,
+    keys: &mut VecDeque<LetterKey>,
+    destination: &Destination,
+    progress: &mut Progress,
+) -> Result<(), Error> {
+    let (handle, selected) = (service.handle()?, keys.len());
+    let (rows, rest) =
+        service.within(Duration::ZERO, handle.run(LocateLetters::new(std::mem::take(keys)))).await?;
+    progress.gone += (selected - rest.len() - rows.len()) as u64;
+    *keys = rest;
+    let (mut replays, mut outcome) = (Vec::with_capacity(rows.len()), Ok(()));
+    for row in &rows {
+        match prepare(service, row, destination).await {
+            Ok(prepared) => replays.push(prepared.replay),
+            Err(error) if error.is_internal() => {
+                let skipped = error.followed_by(&format!("; the dead letter {} was skipped", row.id.text()));
+                progress.unreadable.get_or_insert(skipped.with("dlqId", row.id.text()));
+            }
+            Err(error) => {
+                outcome = Err(error.with("dlqId", row.id.text()));
+                break;
+            }
+        }
+    }
+    for result in
+        service.within(Duration::ZERO, handle.run(ReplayLetters::new(replays, destination.scope))).await?
+    {
+        match result? {
+            Replayed::Moved(_) => progress.replayed += 1,
+            Replayed::Duplicate(_) => progress.duplicates += 1,
+            Replayed::Gone => progress.gone += 1,
+        }
+    }
+    outcome
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::Service;
 use crate::broker::query::survey::{QueueRow, SurveyQuery};
 use crate::broker::query::survey_slice::{FullSurvey, SurveySlice};
-use crate::broker::state::expiry::is_limited;
+use crate::broker::state::age::is_limited;
 use crate::config::Settings;
 use crate::problems::{Code, Problem};
 use crate::sorted::SharedSort as _;

@@ -1,8 +1,14 @@
 //! Validates the headers of a pushed message, and renders stored ones.
+//!
+//! The *original id* is the transaction id that a message had before its first replay (`docs/adr/0090`). It is stored
+//! among the message's headers, so that it is copied, encrypted and exported with them. Responses show it as a field
+//! of its own.
 
 use std::borrow::Cow;
 use std::fmt;
 
+use hashbrown::HashSet;
+use serde::Deserialize as _;
 use serde::de::{Deserializer as _, Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use smallvec::SmallVec;
@@ -11,8 +17,11 @@ use super::error::clip;
 use super::json::put_text;
 use super::json::schema::inline_schema;
 use super::read::Message;
-use super::{Error, ErrorKind, original_id};
-use crate::broker::evidence::details::PushedAgain;
+use super::{Error, ErrorKind};
+use crate::broker::delivery::deliveries::Delivered;
+use crate::broker::evidence::admit::PushedAgain;
+use crate::format::id_hash;
+use crate::types::{LogId, Offset, PartitionId};
 
 const HEADERS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
@@ -23,6 +32,9 @@ const SENT_BYTES_MAX: usize = 8 * BYTES_MAX;
 
 /// The header of a message that may repeat one from a lost interval.
 const IN_DOUBT: &str = "comb-in-doubt";
+
+/// The name of the stored header.
+pub(super) const ORIGINAL_ID: &str = "comb-original-id";
 
 /// The type under which schemas describe headers.
 pub(crate) enum Headers {}
@@ -71,7 +83,7 @@ pub(crate) fn compact(json: &str, at: fmt::Arguments<'_>) -> Result<Vec<u8>, Err
 /// The header that a replay adds does not count towards the limits, so that every exported message can be imported.
 fn fits_without_original_id(headers: &[u8]) -> bool {
     u16::try_from(headers.len()).is_ok()
-        && original_id::split(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
+        && split_original_id(headers).is_some_and(|(_, others)| others.len() <= BYTES_MAX)
 }
 
 /// What has pushed a message, if its compact headers mark it as a possible repeat of one from a lost interval.
@@ -109,7 +121,7 @@ impl<'de> Visitor<'de> for Compactor {
             if names.contains(&name) {
                 return Err(wrong(&"duplicate name"));
             }
-            limit += usize::from(name == original_id::HEADER || name == IN_DOUBT);
+            limit += usize::from(name == ORIGINAL_ID || name == IN_DOUBT);
             if names.len() == limit {
                 return Err(wrong(&"too many headers"));
             }
@@ -136,4 +148,43 @@ pub(crate) fn put_headers(out: &mut Vec<u8>, message: &Message<'_>) {
         out.extend_from_slice(b",\"originalTransactionId\":");
         out.extend_from_slice(message.original_id);
     }
+}
+
+/// A delivered replay, with its original id.
+pub(crate) type Replayed = (PartitionId, String, Offset);
+
+/// Lets an ack under this lease name a replay by its original id, which is the one that a handler sees. An id that the
+/// lease already has keeps its meaning, so an ack never reaches further than it would without the alias.
+pub(super) fn add_aliases(log: LogId, replays: &[Replayed], delivered: &mut Vec<Delivered>) {
+    if replays.is_empty() {
+        return;
+    }
+    let mut taken: HashSet<_> = delivered.iter().map(|&(partition, hash, _)| (partition, hash)).collect();
+    let aliases = replays.iter().map(|(partition, id, offset)| (*partition, id_hash(log, id), *offset));
+    delivered.extend(aliases.filter(|&(partition, hash, _)| taken.insert((partition, hash))));
+}
+
+/// Divides compact headers into the original id, as a JSON string, and the other headers.
+pub(super) fn split_original_id(headers: &[u8]) -> Option<(&[u8], Vec<u8>)> {
+    let text = std::str::from_utf8(headers).ok()?;
+    // Quotes inside strings are escaped, so only a name can have these neighbours.
+    let (before, value) = text.match_indices(ORIGINAL_ID).find_map(|(at, _)| {
+        let before = text.get(..at)?.strip_suffix('"')?.strip_suffix(['{', ','])?;
+        Some((before, text.get(at + ORIGINAL_ID.len()..)?.strip_prefix("\":")?))
+    })?;
+    let id = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(value)).ok()?.get();
+    let after = value.get(id.len()..)?;
+    let others = match before {
+        "" => after.strip_prefix(',').map(|rest| ["{", rest].concat()).unwrap_or_default(),
+        _ => [before, after].concat(),
+    };
+    Some((id.as_bytes(), others.into_bytes()))
+}
+
+/// Adds the original id, as a JSON string, to compact headers. It is left out if they would exceed their stored length field.
+pub(super) fn with_original_id(id: &[u8], headers: &[u8]) -> Vec<u8> {
+    let mut joined = split_original_id(headers).map_or_else(|| headers.to_vec(), |(_, others)| others);
+    let separator: &[u8] = if joined.pop().is_some() { b",\"" } else { b"{\"" };
+    joined.extend([separator, ORIGINAL_ID.as_bytes(), b"\":", id, b"}"].concat());
+    if joined.len() > usize::from(u16::MAX) { headers.to_vec() } else { joined }
 }

@@ -11,13 +11,11 @@
 //! Must not: know HTTP, or decide anything that depends on queue state.
 
 pub(crate) mod ack;
-pub(crate) mod ack_and_pop;
 pub(crate) mod batch;
 pub(crate) mod configure;
 pub(crate) mod controls;
 mod corruption;
 pub(crate) mod dead_letters;
-pub(crate) mod deletion;
 pub(crate) mod disk_use;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
@@ -28,24 +26,18 @@ pub(crate) mod ignored;
 pub(crate) mod inflight;
 pub(crate) mod json;
 pub(crate) mod kv;
-pub(crate) mod lease;
 pub(crate) mod locks;
 pub(crate) mod messages;
 pub(crate) mod names;
-mod original_id;
 pub(crate) mod permissions;
 pub(crate) mod pop;
-pub(crate) mod positions;
 pub(crate) mod push;
 pub(crate) mod queues;
 pub(crate) mod read;
-pub(crate) mod replay;
 pub(crate) mod replay_trail;
-mod resend;
 pub(crate) mod schedules;
 pub(crate) mod scrapes;
 pub(crate) mod shards;
-mod starts;
 pub(crate) mod streams;
 pub(crate) mod surveys;
 pub(crate) mod time;
@@ -85,7 +77,7 @@ pub struct Service {
     /// The memory of requests and responses.
     pub(crate) inflight: Arc<Pool>,
     handle: OnceLock<Handle>,
-    timed_out: Arc<resend::TimedOutTransactions>,
+    timed_out: Arc<transaction::TimedOutTransactions>,
     contract_versions: Arc<evidence::reader::VersionCache>,
 }
 

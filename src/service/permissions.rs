@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::error::clip;
 use super::{Error, Service};
 use crate::auth::{Identity, QueueScope};
-use crate::broker::evidence::access::GoverningContracts;
-use crate::broker::evidence::request::AnyStep;
+use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::view::GoverningContracts;
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
-use crate::broker::state::ledger::versions::Additions;
+use crate::broker::state::ledger::report::Additions;
 use crate::format::contract::Contract;
 use crate::types::OperationId;
 

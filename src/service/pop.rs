@@ -1,4 +1,6 @@
 //! Claims messages, reads them, admits them to the ledger and passes them to the caller's renderer.
+//!
+//! It also extends the leases of pops, and returns those of abandoned polls.
 
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -7,26 +9,30 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde_json::Value;
 use tokio::time::Instant;
 
 use super::batch::name_bytes;
 use super::corruption::{Depth, leave_out, messages};
+use super::error::clip;
 use super::evidence::admission::{Operations, admit};
+use super::headers::add_aliases;
 use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
-pub(crate) use super::original_id::Replayed;
-use super::original_id::add_aliases;
 use super::{Error, Service, read};
-pub(crate) use crate::broker::delivery::deliveries::Delivered;
 use crate::broker::delivery::deliveries::LeaseHolder;
-use crate::broker::delivery::tasks::IsRegistered;
-use crate::broker::protocol::BrokerError;
-pub(crate) use crate::broker::protocol::pop::{Autopilot, Hints, Piece, PopReply, PopTarget, StartRequest};
+use crate::broker::delivery::tasks::{ExtendLease, IsRegistered, ReturnLease};
 use crate::broker::protocol::pop::{Claim, Open, Pop};
+use crate::broker::protocol::{BrokerError, ExtendReply, Reference};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
 use crate::config::Limits;
+use crate::config::parse::duration;
 use crate::encryption::Keyring;
-use crate::types::QUEUE_MODE_GROUP;
+use crate::types::{LeaseId, QUEUE_MODE_GROUP};
+
+pub(crate) use super::headers::Replayed;
+pub(crate) use crate::broker::delivery::deliveries::Delivered;
+pub(crate) use crate::broker::protocol::pop::{Autopilot, Hints, Piece, PopReply, PopTarget, StartRequest};
 
 /// The parameters of a pop before validation. `None` selects the default.
 pub(crate) struct PopParams<'a> {
@@ -318,6 +324,20 @@ impl Service {
         }
         Ok(Some(rendered))
     }
+
+    pub(crate) async fn extend(&self, lease: Reference<LeaseId>, seconds: u32) -> Result<ExtendReply, Error> {
+        self.run(ExtendLease(lease, seconds)).await
+    }
+
+    /// The leases that were sent in response to the polls with this id, as far as this node remembers.
+    pub(crate) fn leases_of_poll(&self, poll: u128) -> Result<Vec<LeaseId>, Error> {
+        Ok(self.handle()?.deliveries().leases_of_poll(poll))
+    }
+
+    /// Returns messages that their worker has not seen, without counting the delivery.
+    pub(crate) async fn return_lease(&self, lease: LeaseId) -> Result<(), Error> {
+        self.run(ReturnLease(lease, None)).await
+    }
 }
 
 /// The published clients abandon a poll 5 s after its timeout, and the Python consumer then stops. They retry after a 503.
@@ -343,4 +363,23 @@ pub(crate) async fn before_client_gives_up<T>(
     tokio::time::timeout_at(deadline, poll).await.unwrap_or_else(|_| {
         Err(BrokerError::Timeout { seconds: u32::try_from(limit.as_secs()).unwrap_or(u32::MAX) }.into())
     })
+}
+
+/// Validates the length of an extension: a number of seconds or a duration with a unit. The minimum is one second.
+pub(crate) fn extension_seconds(value: &Value, limit: u32) -> Result<u32, Error> {
+    if value.as_i64().is_some_and(|seconds| seconds < 1) {
+        return Ok(1);
+    }
+    value
+        .as_u64()
+        .or_else(|| Some(duration(value.as_str()?).ok().filter(|time| time.subsec_nanos() == 0)?.as_secs()))
+        .and_then(|seconds| u32::try_from(seconds).ok())
+        .filter(|seconds| (1..=limit).contains(seconds))
+        .ok_or_else(|| {
+            let value = value.to_string();
+            let value = clip(&value, 100);
+            Error::bad_request(format!(
+                "seconds is {value}, it must be a whole number up to {limit} (limits.lease_seconds_max)"
+            ))
+        })
 }

@@ -1,23 +1,30 @@
-//! Surveys and deletes queues.
+//! Surveys queues, deletes queues and partitions, and requests the compaction and erasure of deleted data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::error::ErrorKind;
 use super::inflight::account::charge_read;
+use super::names::check_names;
 use super::surveys::{Subject, Surveys};
 use super::{Error, Service};
-pub(crate) use crate::broker::query::catalog::Catalog;
+use crate::broker::deletion::DeletePartition;
 use crate::broker::query::catalog::ListCatalog;
 use crate::broker::query::evidence_bytes::MeasureEvidence;
-pub(crate) use crate::broker::query::survey::{Counts, GroupRow, QueueRow, Survey, SurveyQuery};
-pub(crate) use crate::broker::query::survey_slice::FullSurvey;
 use crate::broker::query::survey_slice::TakeSurvey;
 use crate::broker::queue::recreation::FindQueueUsers;
-pub(crate) use crate::broker::queue::recreation::QueueUsers;
 use crate::broker::queue::tasks::{DeleteQueue, ReadPolicy};
+use crate::broker::reclaim::rounds::RequestCompaction;
 use crate::format::attribute::policy::QueuePolicy;
 use crate::types::QueueId;
+
+pub(crate) use crate::broker::query::catalog::Catalog;
+pub(crate) use crate::broker::query::survey::{Counts, GroupRow, QueueRow, Survey, SurveyQuery};
+pub(crate) use crate::broker::query::survey_slice::FullSurvey;
+pub(crate) use crate::broker::queue::recreation::QueueUsers;
+
+pub(crate) use crate::broker::deletion::{Contents, Mode};
 
 impl Service {
     pub(crate) async fn survey(&self, query: SurveyQuery) -> Result<Survey, Error> {
@@ -64,6 +71,38 @@ impl Service {
     /// Returns whether the queue existed.
     pub(crate) async fn delete_queue(&self, queue: String, force: bool) -> Result<bool, Error> {
         self.run(DeleteQueue { queue, force }).await
+    }
+
+    pub(crate) async fn delete_partition(
+        &self,
+        queue: &str,
+        name: &str,
+        mode: Mode,
+    ) -> Result<Contents, Error> {
+        check_names(queue, name, "", self.config.limits.name_bytes)?;
+        if mode == Mode::Force {
+            self.check_override(Some(queue), None).await?;
+        }
+        self.run(DeletePartition::new(queue.to_owned(), name.to_owned(), mode)).await?.map_err(|found| {
+            let (code, cause) = match found.open_operations {
+                0 => ("skips_messages", format!("messages without evidence ({})", found.unproven_messages)),
+                open => ("operations_open", format!("operations that are open or await review ({open})")),
+            };
+            let remedy = "let the consumers finish, or terminate the work with force=true";
+            let text = format!(
+                "the partition was not deleted, because a group has a contract and {cause}: {remedy}"
+            );
+            Error::new(ErrorKind::Conflict, code, text)
+        })
+    }
+
+    pub(crate) fn can_erase(&self) -> bool {
+        self.status.format_version() >= crate::format::attribute::erasure::SINCE_FORMAT
+    }
+
+    /// Returns the id of the compaction, or the round of the erasure.
+    pub(crate) async fn request_compaction(&self, erase: bool) -> Result<u64, Error> {
+        self.run(RequestCompaction { erase }).await
     }
 }
 

@@ -1,27 +1,31 @@
 //! Reads the messages of pieces: from memory, or from a segment on a blocking thread.
+//!
+//! A small pop is read from the page cache on the calling thread, because a blocking thread costs more than the read.
 
 mod batch;
-mod cached;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use self::batch::Batch;
 use super::evidence::lookup::REPLAY_PREFIX;
 use super::inflight::Priority;
-use super::{Error, Service, original_id};
+use super::{Error, Service, headers};
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::encryption::{KeyId, Keyring};
-use crate::format::entry::Entry;
+use crate::format::DecodeError;
+use crate::format::entry::{self, Entry};
 use crate::format::headers::split_headers;
 use crate::format::packed::Packed;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::{DecodeError, entry};
 use crate::io::Unavailable;
 use crate::types::Offset;
 
 /// Read at once of a run of which only a part is wanted.
 const WINDOW_BYTES: u32 = 1 << 20;
+
+const CACHED_PIECES_MAX: usize = 2;
+const CACHED_RUN_BYTES_MAX: u32 = 64 << 10;
 
 /// A decrypted entry whose payload is the pushed document, and its headers.
 pub(crate) struct Message<'a> {
@@ -39,7 +43,7 @@ impl Message<'_> {
         let (headers, payload) = split_headers(entry.payload);
         let stripped = (!headers.is_empty()).then(|| Entry { payload, ..entry.clone() });
         let is_replay = !headers.is_empty() && entry.transaction_id.starts_with(REPLAY_PREFIX);
-        let parts = if is_replay { original_id::split(headers) } else { None };
+        let parts = if is_replay { headers::split_original_id(headers) } else { None };
         let (original_id, headers) =
             parts.as_ref().map_or((&[][..], headers), |(id, others)| (*id, others.as_slice()));
         then(&Message { entry: stripped.as_ref().unwrap_or(entry), headers, original_id });
@@ -117,7 +121,7 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
     if pieces.iter().all(|piece| is_inflated(piece) || matches!(piece.source, Source::Memory(_))) {
         return Ok(load_now(pieces));
     }
-    if let Some(loaded) = cached::load(&pieces) {
+    if let Some(loaded) = load_cached(&pieces) {
         return Ok(loaded);
     }
     match tokio::task::spawn_blocking(move || load_now(pieces)).await {
@@ -318,4 +322,21 @@ fn unreadable(piece: &Piece, at: u64, what: &str) -> Error {
     Error::internal(format!(
         "a stored message of partition {partition} {what} ({place}); see the daemon's log"
     ))
+}
+
+/// Returns `None` if the pieces are large or need a device read.
+fn load_cached(pieces: &[Piece]) -> Option<Vec<Loaded>> {
+    let is_small = |piece: &Piece| piece.run.bytes <= CACHED_RUN_BYTES_MAX && !is_inflated(piece);
+    if pieces.len() > CACHED_PIECES_MAX || !pieces.iter().all(is_small) {
+        return None;
+    }
+    let load = |piece: &Piece| match &piece.source {
+        Source::Memory(bytes) => Some((piece.clone(), Ok(bytes.clone()))),
+        Source::File { file, position, bytes } => {
+            let run =
+                file.try_read_at(position - RUN_HEADER_BYTES as u64, RUN_HEADER_BYTES + *bytes as usize)?;
+            Some((piece.clone(), without_header(piece, run)))
+        }
+    };
+    pieces.iter().map(load).collect()
 }

@@ -51,7 +51,7 @@ use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::Staging;
-use crate::broker::staging::span::Span;
+use crate::broker::staging::messages::Span;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Group, Partition, State};
 use crate::encryption::{EncryptionError, KeyId};

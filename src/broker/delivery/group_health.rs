@@ -8,7 +8,7 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::lost_interval::waiting::{has_handoffs_in_doubt, undelivered};
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::group_meters::{Failures, GroupMeter};
+use crate::broker::staging::metering::{Failures, GroupMeter};
 use crate::broker::staging::{Staging, task::Task};
 use crate::format::ledger::{Effect, Settlement};
 use crate::types::{GroupId, LogTime, OperationId, WallTime};

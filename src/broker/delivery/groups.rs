@@ -25,7 +25,7 @@ use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::store::counts::Position;
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::controls::GroupControls;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, StartPolicy};

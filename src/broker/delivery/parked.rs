@@ -36,7 +36,7 @@ use crate::auth::QueueScope;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
 use crate::broker::protocol::step::{Caller, Wait};
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::query::reads::fetch::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::slack::Slack;

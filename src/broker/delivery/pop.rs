@@ -32,7 +32,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
 use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::query::reads::fetch::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::{Staging, View};

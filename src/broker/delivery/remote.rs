@@ -9,7 +9,7 @@
 
 use crate::broker::protocol::pop::{Claim, Piece, Source};
 use crate::broker::staging::Staging;
-use crate::broker::staging::span::Span;
+use crate::broker::staging::messages::Span;
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::CursorKey;
 use crate::engine::tier::{HeldChunks, Need, Tier};

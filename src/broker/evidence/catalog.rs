@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::details::same_fingerprint;
+use super::admit::same_fingerprint;
 use super::stage::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -10,7 +10,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::{Task, tasks};
 use crate::broker::state::State;
 use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
+use crate::broker::state::ledger::report::{Additions, RetainedVersion};
 use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin, SINCE_FORMAT};

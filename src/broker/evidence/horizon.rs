@@ -7,7 +7,7 @@
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::{Detail, Position};
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::index::Lookup;
 use crate::sorted::SortedMap;

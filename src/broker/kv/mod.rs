@@ -1,28 +1,31 @@
 //! Key-value state: versioned JSON values with an expiry, stored as rows.
 //!
 //! A version is the wall time of its write in microseconds, raised above every timestamp in the log. It is therefore
-//! unique, and it keeps rising after a restore has discarded the newest writes (ADR 37). A deadline is a time of the steady
-//! clock (ADR 60), which becomes a wall time only in the rows of a result.
+//! unique, and it keeps rising after a restore has discarded the newest writes (ADR 37). A deadline is a time of the
+//! steady clock (ADR 60), which becomes a wall time only in the rows of a result.
+//!
+//! A call decides its list of operations without changing anything, and then stages their effects. Its reads see the
+//! earlier writes of the same call.
 
 pub(crate) mod decimal;
 pub(super) mod expiry;
 pub(crate) mod namespaces;
-mod planner;
-mod reads;
 #[cfg(test)]
 mod tests;
 
 use self::decimal::Decimal;
-pub(crate) use self::planner::*;
+use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
-use crate::broker::state::rows::{Row, namespace_of};
+use crate::broker::state::journal::Fit;
+use crate::broker::state::rows::{Row, RowTable, namespace_of, record_bytes};
 use crate::format::row::Space;
 use crate::shards::{shard_in_key, tag};
+use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::{WallTime, enum_table};
 
 /// The namespace of lock permits. No scoped token may use it.
@@ -227,6 +230,16 @@ impl Outcome {
             Outcome::Many { rows, .. } | Outcome::Page(Page { rows, .. }) => rows,
         }
     }
+
+    /// The key that the operation changes, and its new row unless it is deleted.
+    fn effect(&self) -> Option<(&[u8], Option<&Row>)> {
+        let Outcome::Decided { verb, entry: Entry::Found(row), failure: None } = self else { return None };
+        match verb {
+            Verb::Put | Verb::PutIfAbsent | Verb::Incr => Some((row.key(), Some(row))),
+            Verb::Delete => Some((row.key(), None)),
+            Verb::Check => None,
+        }
+    }
 }
 
 /// One page of a prefix scan.
@@ -267,5 +280,230 @@ impl Task for Batch {
             plan.reserve(cx)?;
         }
         Ok(planned.map(|plan| plan.stage(cx)))
+    }
+}
+
+/// Decided operations. A plan is valid only in the step that made it, and until another key is written.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    outcomes: Vec<Outcome>,
+    record_bytes: u64,
+    added_bytes: u64,
+    freed_bytes: u64,
+}
+
+/// Decides operations in order. Each key is written at most once.
+pub(crate) fn plan(cx: &Staging<'_>, ops: &[Op]) -> Result<Plan, Rejection> {
+    let (table, now) = (cx.state.rows(Space::KeyValue), cx.view().steady_now());
+    let mut plan = Plan { outcomes: Vec::with_capacity(ops.len()), ..Plan::default() };
+    let (mut budget, mut version) = (ReadBudget::default(), cx.moment().0);
+    for (index, Op { key, action, required }) in ops.iter().enumerate() {
+        let reader = Reader { state: cx.state, earlier: &plan.outcomes, now };
+        let stored = table.get(key.as_bytes());
+        let current = stored.filter(|row| !row.is_due(now));
+        let decided = |verb, current, result: Result<Option<Row>, Reason>| match result {
+            Ok(Some(row)) => Outcome::Decided { verb, entry: Entry::Found(row), failure: None },
+            other => Outcome::Decided { verb, entry: Entry::of(key, current), failure: other.err() },
+        };
+        let put = |verb, value: &[u8], ttl_seconds, expect| {
+            let row = |()| {
+                Some(Row::new(key.as_bytes(), value, version, expiry_of(cx.view(), version, ttl_seconds)))
+            };
+            decided(verb, current, compare(current, expect).map(row))
+        };
+        let outcome = match action {
+            Action::Get => Outcome::Get(Entry::of(key, reader.get(key))),
+            Action::GetMany(keys) => reader.many(keys, &mut budget),
+            Action::GetPrefix { after, limit, keys_only } => {
+                Outcome::Page(reader.page(key, after.as_ref(), *limit, *keys_only, &mut budget))
+            }
+            Action::Check { expect } => {
+                let current = reader.get(key);
+                decided(Verb::Check, current, compare(current, Some(*expect)).map(|()| None))
+            }
+            Action::Put { value, ttl_seconds, expect } => put(Verb::Put, value, *ttl_seconds, *expect),
+            Action::PutIfAbsent { value, ttl_seconds } => {
+                put(Verb::PutIfAbsent, value, *ttl_seconds, Some(0))
+            }
+            Action::Delete { expect } => {
+                // With `expect: 0`, deleting an absent key succeeds: older clients assert absence that way.
+                let result = match (current, expect) {
+                    (None, None) => Err(Reason::Absent),
+                    _ => compare(current, *expect),
+                };
+                decided(Verb::Delete, current, result.map(|()| None))
+            }
+            Action::Incr(increment) => {
+                let expiry =
+                    current.map_or(expiry_of(cx.view(), version, increment.ttl_seconds), Row::deadline);
+                let row = |sum: Decimal| {
+                    Some(Row::new(key.as_bytes(), sum.to_string().as_bytes(), version, expiry))
+                };
+                decided(Verb::Incr, current, increment.apply(current).map(row))
+            }
+        };
+        if *required && let Outcome::Decided { entry, failure: Some(reason), .. } = &outcome {
+            let mut failed = Precondition { index, reason: *reason, current: entry.row().cloned() };
+            failed.current.iter_mut().for_each(|row| cx.view().shown(row));
+            return Err(Rejection::Precondition(failed));
+        }
+        if let Some((key, new)) = outcome.effect() {
+            plan.count(table, key, stored, new);
+            version += u64::from(new.is_some());
+        }
+        plan.outcomes.push(outcome);
+    }
+    let writes = plan.outcomes.iter().filter_map(Outcome::effect);
+    cx.check_row_quotas(Space::KeyValue, writes.map(|(key, new)| (key, new.map_or(0, Row::memory_bytes))))
+        .map_err(Rejection::Full)?;
+    cx.check_row_memory(Space::KeyValue, plan.added_bytes, plan.freed_bytes).map_err(Rejection::Full)?;
+    Ok(plan)
+}
+
+fn compare(current: Option<&Row>, expect: Option<u64>) -> Result<(), Reason> {
+    match (current.map(Row::version), expect) {
+        (_, None) | (None, Some(0)) => Ok(()),
+        (None, Some(_)) => Err(Reason::Absent),
+        (Some(_), Some(0)) => Err(Reason::Exists),
+        (version, expect) if version == expect => Ok(()),
+        _ => Err(Reason::Version),
+    }
+}
+
+impl Increment {
+    fn apply(&self, current: Option<&Row>) -> Result<Decimal, Reason> {
+        let value = current.map_or(b"0".as_slice(), Row::value);
+        if !matches!(value.first(), Some(b'-' | b'0'..=b'9')) {
+            return Err(Reason::Type);
+        }
+        let sum = Decimal::parse(value).and_then(|value| value.checked_add(self.delta));
+        sum.filter(|sum| self.min.is_none_or(|min| *sum >= min) && self.max.is_none_or(|max| *sum <= max))
+            .ok_or(Reason::Limit)
+    }
+}
+
+impl Plan {
+    fn count(&mut self, table: &RowTable, key: &[u8], old: Option<&Row>, new: Option<&Row>) {
+        self.record_bytes += new.map_or(record_bytes(key.len(), 0), Row::record_bytes);
+        self.added_bytes += new.map_or(0, Row::memory_bytes);
+        match old {
+            Some(old) => self.freed_bytes += old.memory_bytes(),
+            None => self.added_bytes += table.new_namespace_bytes(key),
+        }
+    }
+
+    /// Maximum size of the records that `stage` writes.
+    pub(crate) fn record_bytes(&self) -> u64 {
+        self.record_bytes
+    }
+
+    /// Whether it stores a value, which a full disk forbids.
+    pub(crate) fn adds_data(&self) -> bool {
+        self.added_bytes > 0
+    }
+
+    /// Checks that the plan fits the open commit, if nothing else is staged with it.
+    pub(crate) fn reserve(&self, cx: &Staging<'_>) -> Result<(), Interrupt> {
+        match self.record_bytes() {
+            0 => Ok(()),
+            bytes if self.adds_data() => cx.reserve(bytes),
+            bytes => match cx.journal.fits(0, bytes) {
+                Fit::TooLarge { limit } => Err(BrokerError::GroupTooLarge { bytes, limit }.into()),
+                _ => Ok(cx.room(bytes)?),
+            },
+        }
+    }
+
+    /// Stages the effects and returns one outcome per operation.
+    pub(crate) fn stage(mut self, cx: &mut Staging<'_>) -> Vec<Outcome> {
+        for (key, new) in self.outcomes.iter().filter_map(Outcome::effect) {
+            match new {
+                Some(row) => cx.put_row(Space::KeyValue, row.clone()),
+                None => cx.remove_row(Space::KeyValue, key),
+            }
+        }
+        self.outcomes.iter_mut().flat_map(Outcome::rows_mut).for_each(|row| cx.view().shown(row));
+        self.outcomes
+    }
+}
+
+/// What the list operations of one call may still read. Each returns or skips at least one row, so that paging advances.
+struct ReadBudget {
+    value_bytes: usize,
+    /// Bounds the step after a mass expiry, while the expired rows are still in the table.
+    expired_rows: usize,
+}
+
+impl Default for ReadBudget {
+    fn default() -> ReadBudget {
+        ReadBudget { value_bytes: 4 << 20, expired_rows: 16_384 }
+    }
+}
+
+impl ReadBudget {
+    /// Charges for a value, and returns whether it was within the budget.
+    fn take(&mut self, row: &Row) -> bool {
+        let left = self.value_bytes.checked_sub(row.value().len());
+        self.value_bytes = left.unwrap_or(0);
+        left.is_some()
+    }
+}
+
+struct Reader<'a> {
+    state: &'a State,
+    earlier: &'a [Outcome],
+    now: WallTime,
+}
+
+impl<'a> Reader<'a> {
+    fn get(&self, key: &Key) -> Option<&'a Row> {
+        let written =
+            self.earlier.iter().filter_map(Outcome::effect).find(|(written, _)| *written == key.as_bytes());
+        written.map_or_else(|| live(self.state, key, self.now), |(_, row)| row)
+    }
+
+    /// A key that exceeds the budget is in neither list.
+    fn many(&self, keys: &[Key], budget: &mut ReadBudget) -> Outcome {
+        let (mut rows, mut missing, mut truncated) = (Vec::<Row>::new(), Vec::new(), false);
+        for key in keys {
+            match self.get(key) {
+                None => missing.push(key.clone()),
+                Some(row) if budget.take(row) || rows.is_empty() => rows.push(row.clone()),
+                Some(_) => truncated = true,
+            }
+        }
+        rows.shared_sort_by(|one, other| one.key().cmp(other.key()));
+        Outcome::Many { rows, missing, truncated }
+    }
+
+    fn page(
+        &self,
+        prefix: &Key,
+        after: Option<&Key>,
+        limit: usize,
+        keys_only: bool,
+        budget: &mut ReadBudget,
+    ) -> Page {
+        let (prefix, after) = (prefix.as_bytes(), after.map(Key::as_bytes));
+        let effects = self.earlier.iter().filter_map(Outcome::effect);
+        let changed: SortedMap<_, _> =
+            effects.filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after).collect();
+        let mut written = changed.values().copied().flatten().peekable();
+        let stored = self.state.rows(Space::KeyValue).scan(prefix, after);
+        let mut stored = stored.filter(|row| !changed.contains_key(row.key())).peekable();
+        let mut rows: Vec<Row> = Vec::new();
+        let next_after = loop {
+            let first = written.next_if(|new| stored.peek().is_none_or(|old| new.key() < old.key()));
+            let Some(row) = first.or_else(|| stored.next()) else { break None };
+            if row.is_due(self.now) {
+                let Some(left) = budget.expired_rows.checked_sub(1) else { break Some(row.clone()) };
+                budget.expired_rows = left;
+            } else if rows.len() < limit && (keys_only || budget.take(row) || rows.is_empty()) {
+                rows.push(row.clone());
+            } else {
+                break rows.last().cloned();
+            }
+        };
+        Page { rows, next_after, keys_only }
     }
 }

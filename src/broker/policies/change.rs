@@ -17,7 +17,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
 use crate::broker::state::Queue;
-use crate::broker::state::expiry::is_limited;
+use crate::broker::state::age::is_limited;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy_definition::{AllOptions, OwnOptions, PolicyDefinition};

@@ -9,7 +9,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::ledger::report::{OperationReport, linked_deliveries};
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 
 const REPORTS_PER_STEP: usize = 64;

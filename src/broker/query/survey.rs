@@ -29,7 +29,7 @@ use crate::broker::reclaim::retention::on_demand::first_kept;
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::cursors::live_lease;
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;

@@ -11,7 +11,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::index::Ids;
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::types::{IdHash, MessageId, Offset};
 
 /// Maximum messages with the same transaction id that one step compares.

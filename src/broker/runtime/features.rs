@@ -11,7 +11,7 @@ use crate::broker::kv::expiry::KeyExpiry;
 use crate::broker::policies::upkeep::PolicyUpkeep;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::query::evidence_bytes::EvidenceShares;
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::query::reads::fetch::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::reclaim::rounds::Rounds;
 use crate::broker::staging::feature::{Feature, Registered, Uses};

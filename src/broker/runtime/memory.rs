@@ -1,7 +1,10 @@
 //! Measures the memory of the state and the engine, reports it to the memory budget, and sizes the caches to fit into
 //! the rest. Followers do this too.
+//!
+//! Collections that have much unused capacity are shrunk, one per step of the storage thread.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::filters::FilterBudget;
 use super::storage::Storage;
@@ -9,9 +12,10 @@ use crate::broker::delivery::ready::PendingPairs;
 use crate::broker::state::State;
 use crate::broker::state::cursors::Cursors;
 use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
+use crate::broker::state::slack::Slack;
 use crate::engine::commit::Engine;
 use crate::index::cold;
-use crate::io::{Ring, release_thread_memory};
+use crate::io::{Ring, free_kept_blocks, release_thread_memory};
 use crate::memory::{Budget, Part, Priority, Shares};
 use crate::types::{LogTime, Seq};
 
@@ -26,6 +30,9 @@ const AMPLE_BYTES: u64 = 2 << 30;
 /// After a rejection for lack of memory, the daemon reports that it is rejecting requests for this long, in
 /// microseconds.
 const REJECTING_US: u64 = 10_000_000;
+
+/// Time between two checks for unused capacity, in microseconds.
+const SHRINK_CHECK_US: u64 = 5_000_000;
 
 /// Measures memory at intervals while the storage thread is active, and stops when it is idle.
 #[derive(Debug, Default)]
@@ -152,6 +159,26 @@ impl Accountant {
     }
 }
 
+/// Decides when collections are checked for unused capacity.
+#[derive(Debug, Default)]
+pub(super) struct ShrinkSchedule {
+    due: Option<LogTime>,
+    /// Whether a collection has shrunk since the last check that found nothing to shrink.
+    shrunk: bool,
+}
+
+impl ShrinkSchedule {
+    /// Schedules a check after activity that may leave collections larger than necessary.
+    pub(super) fn note(&mut self, now: LogTime) {
+        self.due.get_or_insert(now.plus_us(SHRINK_CHECK_US));
+    }
+
+    /// The time of the next check, if one is scheduled.
+    pub(super) fn due(&self) -> Option<LogTime> {
+        self.due
+    }
+}
+
 impl<R: Ring> Storage<R> {
     /// Measures the memory if that is due, and updates the limits for admitting requests.
     pub(super) fn account(&mut self) {
@@ -188,5 +215,33 @@ impl<R: Ring> Storage<R> {
         if active.is_some_and(|segment| segment.peak_bytes() >= rows_max) {
             core.journal.roll_soon();
         }
+    }
+
+    /// Shrinks one collection if a check is due, and releases the thread's free memory if that was requested.
+    pub(super) fn give_back(&mut self) {
+        if self.status.tasks.release_memory.load(Ordering::Relaxed) {
+            self.status.tasks.release_memory.store(false, Ordering::Relaxed);
+            release_thread_memory();
+        }
+        let core = &mut self.core;
+        if self.shrinking.due.is_none_or(|due| due > core.now) {
+            return;
+        }
+        let gave = core.give_back()
+            || self.parked.give_back()
+            || self.resumed.give_back()
+            || self.completions.give_back()
+            || self.ready.give_back();
+        if !gave && std::mem::take(&mut self.shrinking.shrunk) {
+            free_kept_blocks();
+        }
+        self.shrinking.shrunk |= gave;
+        // Deleted queues and long polls can free memory without any new request, so keep checking while there are some.
+        let moves = core.state.has_remains() || core.features.dispatcher.has_parked();
+        self.shrinking.due = match (gave, moves) {
+            (true, _) => Some(core.now),
+            (false, true) => Some(core.now.plus_us(SHRINK_CHECK_US)),
+            (false, false) => None,
+        };
     }
 }

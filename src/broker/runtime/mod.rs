@@ -39,7 +39,6 @@ mod reads;
 pub(crate) mod rehearsal;
 mod remote;
 pub(crate) mod shard_status;
-mod shrink;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub(crate) mod start;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::handle::ack_and_pop::WorkerReport;
+use super::handle::polls::WorkerReport;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Answers, Delivery, Handle};
 use super::status::Status;

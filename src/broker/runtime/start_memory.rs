@@ -10,7 +10,7 @@ use super::start::StartError;
 use crate::broker::state::State;
 use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::broker::state::memory::{Meter, READY_BYTES};
-use crate::broker::state::store::focus::Focus;
+use crate::broker::state::store::deferred::Focus;
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, WithoutIndex, read_only};
 use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::evidence::keeper::EvidenceKeeper;
+use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;

@@ -1,16 +1,33 @@
-//! Locates and reads stored messages.
+//! Finds and reads stored messages.
+//!
+//! Messages are found by offset, transaction id or time, in memory and through index lookups. The cost of a search by
+//! id on the storage thread depends on the number of results, not on how often the id was pushed.
+//!
+//! A [`Span`] holds contiguous messages of one partition, as a pop or a fetch returns them. Gathering one changes
+//! nothing.
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::Staging;
 use crate::broker::protocol::pop::{Piece, Source};
 use crate::broker::protocol::step::Wait;
 use crate::broker::state::Partition;
+use crate::broker::state::slack::Slack;
 use crate::format::entry::{self, Entry};
 use crate::format::run::RUN_HEADER_BYTES;
 use crate::index::runs::Run;
-use crate::index::{Lookup, RUNS_PER_LOOKUP};
-use crate::types::{IdHash, MessageId, Offset, PartitionId, WallTime};
+use crate::index::search::IdQuery;
+use crate::index::{Found, IdHit, Ids, Lookup, RUNS_PER_LOOKUP};
+use crate::types::{IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
+
+/// A lookup result with at least this many hits is cached.
+const CACHED_FROM_HITS: usize = 1024;
+
+/// Maximum hits in the cache, at 32 bytes each.
+const CACHE_HITS: usize = 1 << 20;
 
 /// A message on its way to the dead letters, or to the lane.
 #[derive(Debug)]
@@ -34,6 +51,104 @@ pub(in crate::broker) enum Fetched {
     Load(Wait),
     Expired,
     Unreadable(String),
+}
+
+/// A contiguous span of one partition.
+pub(in crate::broker) struct Span {
+    /// Runs with the first and the last offset of the span in each.
+    parts: SmallVec<[(Run, Offset, Offset); 4]>,
+    /// Its messages.
+    pub(in crate::broker) messages: u32,
+    /// Bytes of its runs, in whole.
+    pub(in crate::broker) bytes: u64,
+}
+
+impl Span {
+    /// The messages from `next` on that are visible and within limits: so many, of so many bytes. Runs count in whole,
+    /// because they are read in whole, and packed ones as what they inflate to. If `must`, at least one message is taken,
+    /// and of a run that is too large by itself about as many as its mean message size allows.
+    ///
+    /// # Errors
+    /// Not even the first of them is known: what has to be looked up.
+    pub(in crate::broker) fn gather(
+        runs: impl Iterator<Item = Result<Run, Lookup>>,
+        next: Offset,
+        visible: impl Fn(&Run) -> bool,
+        limits: (u32, u64),
+        must: bool,
+    ) -> Result<Span, Lookup> {
+        let (batch, bytes) = limits;
+        let mut span = Span { parts: SmallVec::new(), messages: 0, bytes: 0 };
+        let mut expected = next;
+        for run in runs {
+            let run = match run {
+                Ok(run) => run,
+                // What is at hand is enough for now.
+                Err(_) if !span.parts.is_empty() => break,
+                Err(lookup) => return Err(lookup),
+            };
+            let left = batch - span.messages;
+            let fresh = span.parts.is_empty();
+            let first = run.base.max(expected);
+            if left == 0 || !visible(&run) || (!fresh && first != expected) {
+                break;
+            }
+            let there = u32::try_from(run.end().0 - first.0).unwrap_or(u32::MAX);
+            let mut count = there.min(left);
+            if run.read_bytes() > bytes.saturating_sub(span.bytes) {
+                if !(must && fresh) {
+                    break;
+                }
+                let fitting = bytes.saturating_mul(u64::from(run.count)) / run.read_bytes().max(1);
+                count = count.min(u32::try_from(fitting).unwrap_or(u32::MAX).max(1));
+            }
+            expected = Offset(first.0 + u64::from(count));
+            span.parts.push((run, first, Offset(expected.0 - 1)));
+            span.messages += count;
+            span.bytes = span.bytes.saturating_add(run.read_bytes());
+            if expected < run.end() {
+                break;
+            }
+        }
+        Ok(span)
+    }
+
+    /// Its runs, each with the first offset that the span has of it.
+    pub(in crate::broker) fn runs(&self) -> impl Iterator<Item = (&Run, Offset)> {
+        self.parts.iter().map(|(run, first, _)| (run, *first))
+    }
+
+    /// Keeps only this many runs.
+    pub(in crate::broker) fn truncate(&mut self, runs: usize) {
+        for (run, first, last) in self.parts.drain(runs..) {
+            self.messages -= (last.0 + 1 - first.0) as u32;
+            self.bytes -= run.read_bytes();
+        }
+    }
+
+    /// Last offset; none without messages.
+    pub(in crate::broker) fn last(&self) -> Option<Offset> {
+        self.parts.last().map(|(_, _, last)| *last)
+    }
+
+    /// Bytes of its messages, where a run has others too by their mean size.
+    pub(in crate::broker) fn wanted_bytes(&self) -> u64 {
+        let part = |(run, first, last): &(Run, Offset, Offset)| {
+            (last.0 - first.0 + 1) * run.read_bytes() / u64::from(run.count.max(1))
+        };
+        self.parts.iter().map(part).sum()
+    }
+}
+
+/// Large lookup results, kept for a few seconds so that a series of requests does not occupy the lookup thread. Index
+/// files are immutable, so an entry is never stale.
+#[derive(Debug, Default)]
+pub(in crate::broker) struct RepeatedIds(VecDeque<(Lookup, Ids)>);
+
+impl Slack for RepeatedIds {
+    fn give_back(&mut self) -> bool {
+        self.0.pop_front().is_some()
+    }
 }
 
 impl Staging<'_> {
@@ -125,6 +240,87 @@ impl Staging<'_> {
             first,
             last,
             inflated: self.inflated.place(partition, run, first, last),
+        }
+    }
+
+    /// Where the messages of a span are to be had.
+    pub(in crate::broker) fn pieces(&self, partition: PartitionId, span: &Span) -> Vec<Piece> {
+        span.parts.iter().map(|(run, first, last)| self.piece(partition, run, *first, *last)).collect()
+    }
+
+    /// The first offset of a partition that was created at or after `time`, or the lookup that finds it.
+    pub(in crate::broker) fn created_from(&self, of: &Partition, time: WallTime) -> Result<Offset, Lookup> {
+        let first = self.state.index.first_created_from(of.id, &of.spans, time, of.next);
+        first.or_else(|lookup| match self.finds.get(&lookup) {
+            Some(Found::Created(offset)) => Ok(*offset),
+            _ => Err(lookup),
+        })
+    }
+
+    /// Runs a query. `enough` says whether the hits in memory already answer it. If this adds lookups to `asked`, the
+    /// result is incomplete.
+    pub(in crate::broker) fn query_ids(
+        &self,
+        query: &IdQuery,
+        enough: impl FnOnce(&Ids) -> bool,
+        asked: &mut Vec<Lookup>,
+    ) -> Ids {
+        let mut hits = self.state.index.query_resident(query);
+        if enough(&hits) {
+            return hits;
+        }
+        let IdQuery { partition, hash, .. } = *query;
+        let mut read = |lookup| {
+            let found = match self.finds.get(&lookup) {
+                Some(Found::Ids(ids)) => Some(ids),
+                _ => self.repeated_ids.0.iter().find(|(cached, _)| *cached == lookup).map(|(_, ids)| ids),
+            };
+            asked.extend(found.is_none().then_some(lookup));
+            found
+        };
+        // Unless retention has removed messages, only the segments of the spans can have the ids.
+        let whole = self.state.resident(partition).filter(|known| known.start <= query.offsets.start);
+        for segment in self.state.index.segments_for(query, whole.map(|known| &known.spans), &mut read) {
+            if let Some(found) = read(Lookup::Find { segment, partition, hash }) {
+                query.merge_found(&mut hits, found);
+            }
+        }
+        hits
+    }
+
+    /// Like `query_ids`, for the newest message that was appended at or after `since`.
+    pub(in crate::broker) fn find_ids(
+        &self,
+        partition: PartitionId,
+        hash: IdHash,
+        since: LogTime,
+        enough: impl FnOnce(&Ids) -> bool,
+        asked: &mut Vec<Lookup>,
+    ) -> Ids {
+        self.query_ids(&IdQuery { since, ..IdQuery::newest(partition, hash) }, enough, asked)
+    }
+
+    /// A message with this id that was appended at or after `since`, from the first partition that has one.
+    pub(in crate::broker) fn find_in_any(
+        &self,
+        mut partitions: impl Iterator<Item = PartitionId>,
+        hash: IdHash,
+        since: LogTime,
+        asked: &mut Vec<Lookup>,
+    ) -> Option<IdHit> {
+        let any = |hits: &Ids| !hits.is_empty();
+        partitions.find_map(|partition| self.find_ids(partition, hash, since, any, asked).first().copied())
+    }
+
+    /// Releases a lookup result when its command is done.
+    pub(in crate::broker) fn release_lookup(&mut self, lookup: Lookup) {
+        let Some(Found::Ids(ids)) = self.finds.remove(&lookup) else { return };
+        let cache = &mut self.repeated_ids.0;
+        if ids.len() >= CACHED_FROM_HITS
+            && cache.iter().all(|(cached, _)| *cached != lookup)
+            && cache.iter().map(|(_, ids)| ids.len()).sum::<usize>() + ids.len() <= CACHE_HITS
+        {
+            cache.push_back((lookup, ids));
         }
     }
 }

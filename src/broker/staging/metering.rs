@@ -1,12 +1,11 @@
-//! What the storage thread counts of queues, where it happens.
+//! Counts the activity of queues and the failures of consumer groups on the storage thread.
 //!
-//! Purpose: a few additions per command, for the queue and for the process alike.
+//! A request costs a few additions, for its queue and for the process. A consumer group has no counters until its first
+//! failure, so normal traffic costs nothing there. The counters influence no decision, and are read elsewhere.
 //!
 //! Invariants:
-//! - A command is counted when it is decided, in one step: whatever it waited for, it counts once for each of its queues.
-//! - A queue has meters from the first thing that happens to it until it is deleted.
-//!
-//! Must not: decide anything, be read here.
+//! - A request is counted in the one step that decides it. Whatever it waited for, it counts once for each of its queues.
+//! - A queue has meters from its first event until it is deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,12 +13,17 @@ use std::sync::atomic::Ordering;
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
-use super::group_meters::GroupMeters;
+use super::Staging;
 use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::state::State;
 use crate::broker::state::slack::Slack;
+use crate::broker::state::{Group, State};
+use crate::format::delta::Delta;
+use crate::meters::evidence::EvidenceEvents;
 use crate::meters::{Event, Meters, QueueMeter};
-use crate::types::{QueueId, WallTime};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+/// A burst of events ends after this long without one. It covers the windows of the alert rules.
+const QUIET_SECONDS: u64 = 3600;
 
 /// The meters of a queue.
 #[derive(Debug)]
@@ -160,6 +164,91 @@ impl Metering {
                     known.meter.gone.store(true, Ordering::Release);
                 }
             }
+        }
+    }
+}
+
+/// A counter that also knows the size of its current burst.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) total: u64,
+    burst: u64,
+    last: LogTime,
+}
+
+impl Tally {
+    pub(crate) fn add(&mut self, count: u64, now: LogTime) {
+        *self = Tally { total: self.total + count, burst: self.recent(now) + count, last: now };
+    }
+
+    pub(crate) fn recent(&self, now: LogTime) -> u64 {
+        if now < self.last.plus_seconds(QUIET_SECONDS) { self.burst } else { 0 }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Failures {
+    pub(crate) redeliveries: Tally,
+    pub(crate) rejected_acks: Tally,
+    pub(crate) anomalies: Tally,
+    pub(crate) double_effects: Tally,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::broker) struct GroupMeter {
+    pub(in crate::broker) failures: Failures,
+    /// The anomalies by kind.
+    pub(in crate::broker) events: EvidenceEvents,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::broker) struct GroupMeters(HashMap<QueueId, HashMap<GroupId, GroupMeter>>);
+
+impl GroupMeters {
+    pub(in crate::broker) fn get(&self, group: &Group) -> Option<&GroupMeter> {
+        self.0.get(&group.queue)?.get(&group.id)
+    }
+
+    /// `None` if the group does not exist, so clients cannot create series by inventing names.
+    pub(in crate::broker) fn of(&mut self, state: &State, group: GroupId) -> Option<&mut GroupMeter> {
+        Some(self.0.entry(state.groups.get(&group)?.queue).or_default().entry(group).or_default())
+    }
+
+    /// Drops the counters of what a record is about to delete.
+    pub(super) fn forget_deleted(&mut self, state: &State, delta: &Delta<'_>) {
+        match delta {
+            Delta::QueueDeleted(queue) => drop(self.0.remove(queue)),
+            Delta::GroupDeleted(id) => {
+                if let Some(groups) = state.groups.get(id).and_then(|group| self.0.get_mut(&group.queue)) {
+                    groups.remove(id);
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Staging<'_> {
+    /// A lease up to `last` has ended with the cursor at `next`. `deliveryAttempt` cannot be used instead, because it starts
+    /// again at 1 after a partial ack.
+    pub(in crate::broker) fn count_redeliveries(&mut self, group: GroupId, next: Offset, last: Offset) {
+        if next <= last
+            && let Some(meter) = self.meters.groups.of(self.state, group)
+        {
+            let is_conflating = self.state.groups.get(&group).is_some_and(|group| group.conflating);
+            meter.failures.redeliveries.add(if is_conflating { 1 } else { last.0 - next.0 + 1 }, self.now);
+        }
+    }
+
+    #[cold]
+    pub(in crate::broker) fn count_rejected_acks(&mut self, partition: PartitionId, group: &str, count: u64) {
+        let queue = self.state.loaded(partition).map(|partition| partition.queue);
+        let queue =
+            queue.filter(|queue| self.sees_queue(*queue)).and_then(|queue| self.state.queues.get(&queue));
+        if let Some(meter) =
+            queue.and_then(|queue| self.meters.groups.of(self.state, *queue.groups.get(group)?))
+        {
+            meter.failures.rejected_acks.add(count, self.now);
         }
     }
 }

@@ -2,31 +2,28 @@
 //!
 //! [`Staging`] gives no access to any feature. It enforces the rules that hold for every record, whichever feature
 //! stages it: see `records`.
+//!
+//! It also knows what the caller of the current step may see (ADR 28). Code that resolves an id from a request, or
+//! walks over queues, must treat a queue that fails the `sees` checks as absent. Background work has no caller and
+//! sees everything.
 
-mod access;
 mod alerts;
-pub(crate) mod audiences;
 pub(crate) mod backlog;
 pub(super) mod encryption;
 pub(crate) mod feature;
-pub(crate) mod group_meters;
-mod id_search;
 pub(super) mod inflated;
 mod invariants;
 pub(crate) mod memory;
 pub(super) mod messages;
-pub(super) mod metering;
+pub(crate) mod metering;
 pub(crate) mod ownership;
 pub(super) mod policies;
-mod records;
+pub(crate) mod records;
 pub(crate) mod rows;
 pub(super) mod segments;
-pub(super) mod span;
 pub(super) mod stamps;
-mod steady;
 pub(crate) mod task;
 pub(super) mod tombstones;
-mod version;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,18 +32,18 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 
 use self::backlog::Backlogs;
-use self::id_search::RepeatedIds;
 use self::inflated::InflatedRuns;
 use self::memory::Admission;
+use self::messages::RepeatedIds;
 use self::metering::Metering;
 use self::policies::Policies;
 use self::segments::StepJournal;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task, Wakeup};
-use crate::auth::Identity;
-use crate::broker::protocol::BrokerError;
+use crate::auth::{Identity, QueueScope};
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
 use crate::broker::protocol::step::{Caller, Interrupt, Wait};
+use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
@@ -57,7 +54,7 @@ use crate::engine::tier::Tier;
 use crate::index::{Found, Lookup};
 use crate::io::IdSource;
 use crate::memory::Priority;
-use crate::types::{LogTime, Offset, PartitionId, WallTime};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// Read-only access to the state and the time.
 #[derive(Clone, Copy)]
@@ -168,7 +165,7 @@ pub(crate) struct Staging<'a> {
     pub(super) finds: &'a mut HashMap<Lookup, Found>,
     /// Identifies the running task.
     pub(super) caller: Caller,
-    /// The authenticated caller of this step; see `access`.
+    /// The authenticated caller of this step; see `Staging::sees`.
     pub(super) identity: Option<&'a Identity>,
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
     pub(super) stamps: &'a mut Stamps,
@@ -272,5 +269,47 @@ impl<'a> Staging<'a> {
 
     pub(super) fn signal(&mut self, signal: Signal) {
         self.signals.push(signal);
+    }
+}
+
+impl Staging<'_> {
+    /// The authenticated subject, for the ledger.
+    pub(in crate::broker) fn subject(&self) -> Option<&str> {
+        self.identity?.subject()
+    }
+
+    /// Whether the caller's token may decide outcomes under the group's current contract. `None` without a token or a contract.
+    pub(in crate::broker) fn may_decide(&self, group: GroupId) -> Option<bool> {
+        Some(self.identity?.may_decide(&self.state.ledger.contract(group)?.current()?.contract.reconciler))
+    }
+
+    /// Call in the step that changes or ends a contract, which may be newer than the one that the service checked.
+    pub(in crate::broker) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), RequestError> {
+        let current = self.state.ledger.contract(group).and_then(|bound| bound.current());
+        match (self.identity, current.map(|version| &version.contract.reconciler)) {
+            (Some(caller), Some(owner)) if !caller.may_decide(owner) => Err(RequestError::NotContractOwner {
+                owner: owner.to_string(),
+                has_reconcile_claim: caller.reconcile,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// `None` allows all queues.
+    pub(in crate::broker) fn scope(&self) -> Option<&QueueScope> {
+        self.identity?.scope()
+    }
+
+    pub(in crate::broker) fn sees(&self, queue: &str) -> bool {
+        self.scope().is_none_or(|scope| scope.contains(queue))
+    }
+
+    pub(in crate::broker) fn sees_queue(&self, id: QueueId) -> bool {
+        self.scope().is_none() || self.state.queues.get(&id).is_some_and(|queue| self.sees(&queue.name))
+    }
+
+    pub(in crate::broker) fn sees_partition(&self, id: PartitionId) -> bool {
+        self.scope().is_none()
+            || self.state.loaded(id).is_some_and(|partition| self.sees_queue(partition.queue))
     }
 }

@@ -1,23 +1,29 @@
-//! Stages records and runs, together with the records that they imply.
+//! Stages records and runs, together with the records that they imply, such as the removal of the audience marks of
+//! expired messages.
 
 use std::sync::Arc;
 
+use super::task::Task;
 use super::{Staging, invariants};
 use crate::broker::operation::steps;
 use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::NoRoom;
+use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::broker::state::audiences::audience_key;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
 use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Isolation, Retries};
+use crate::format::attribute::policy::{Audience, Isolation, Retries};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, Delta};
 use crate::format::ledger::LedgerDelta;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
 use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId};
+
+/// Marks of expired messages that one step removes.
+const PRUNED_PER_STEP: usize = 256;
 
 impl Staging<'_> {
     /// The journal, for staging. A step that has missed a load does not get it.
@@ -217,5 +223,30 @@ impl Staging<'_> {
         if let Err(error) = self.state.store_attribute(record) {
             unreachable!("invariant violated: {error}");
         }
+    }
+
+    /// Schedules the removal of the marks before a partition's new start.
+    fn watch_expired_audiences(&mut self, partition: PartitionId, start: Offset) {
+        if self.state.audiences(partition, Offset(0)..start).next().is_some() {
+            self.spawn(PruneAudiences(partition, start));
+        }
+    }
+}
+
+pub(crate) struct PruneAudiences(PartitionId, Offset);
+
+impl Task for PruneAudiences {
+    type Output = ();
+    type Uses<'a> = ();
+
+    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
+        let PruneAudiences(partition, start) = *self;
+        for _ in 0..PRUNED_PER_STEP {
+            let first = cx.state.audiences(partition, Offset(0)..start).next();
+            let Some((range, _)) = first.filter(|(range, _)| range.end <= start) else { return Ok(()) };
+            cx.room(DELTA_BYTES).map_err(|_| Wait::Room)?;
+            cx.remove_attribute::<Audience>(audience_key(partition, range.start));
+        }
+        Err(Wait::Yield.into())
     }
 }

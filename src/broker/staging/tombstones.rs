@@ -10,7 +10,7 @@ use crate::engine::machine::Machine;
 use crate::format::attribute::partitions::{Predecessors, Tombstone, TombstonesUntil};
 use crate::format::attribute::{Key, Owner};
 use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::index::{IdHit, Lookup};
 use crate::sorted::SharedSort as _;
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};

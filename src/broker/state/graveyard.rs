@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use super::State;
-use super::store::walk::PartitionWalk;
+use super::store::loads::PartitionWalk;
 use crate::format::table::ids::IdSet;
 use crate::types::{DeadLetterId, GroupId, PartitionId, WallTime};
 

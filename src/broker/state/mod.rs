@@ -7,15 +7,12 @@
 //!
 //! Must not: decide anything.
 
-pub(super) mod age;
+pub(crate) mod age;
 pub(crate) mod archive_shares;
 pub(crate) mod attributes;
 pub(super) mod audiences;
 pub(super) mod consumers;
 pub(crate) mod cursors;
-pub(crate) mod expiry;
-mod first_offsets;
-mod former_names;
 mod graveyard;
 mod groups;
 #[cfg(feature = "unstable")]
@@ -28,17 +25,12 @@ mod machine;
 pub(super) mod memory;
 pub(crate) mod names;
 pub(super) mod policies;
-mod reasons;
 mod residents;
 pub mod rows;
-mod seeds;
 pub(super) mod slack;
 mod snapshot;
 pub(crate) mod store;
-mod streams;
-mod subscriptions;
 pub(crate) mod usage;
-mod version;
 
 #[doc(hidden)]
 pub use super::released::state_paths::*;
@@ -62,6 +54,7 @@ use self::names::Names;
 use crate::broker::traces::store::Traces;
 use crate::engine::machine::Impossible;
 use crate::format::attribute::Owner;
+use crate::format::attribute::partitions::FirstOffset;
 use crate::format::delta::{Cause, CursorDelta, CursorState, GroupDef, PartitionDef, QueueDef, StartPolicy};
 use crate::format::subscription::Subscription;
 use crate::index::spans::Spans;
@@ -315,7 +308,7 @@ pub struct State {
     /// Time of failure by id.
     pub dead_letter_times: HashMap<DeadLetterId, WallTime>,
     /// The reasons of dead letters that are on disk.
-    pub(super) reasons: reasons::ReasonTable,
+    pub(super) reasons: letters::ReasonTable,
     /// What consumers said about messages.
     pub traces: Traces,
     /// Since when groups ask for queues that they are not registered in.
@@ -373,7 +366,7 @@ impl Default for State {
             letters_at: BTreeSet::new(),
             copies: BTreeMap::new(),
             dead_letter_times: HashMap::new(),
-            reasons: reasons::ReasonTable::default(),
+            reasons: letters::ReasonTable::default(),
             traces: Traces::default(),
             subscriptions: BTreeMap::new(),
             ledger: Ledger::default(),
@@ -715,6 +708,28 @@ impl State {
             (first, last) = (first.min(from), last.max(to));
         }
         self.dropped.insert(first, last);
+    }
+
+    /// Whether the log and checkpoints may contain records of this format version. See `Staging::allows_format`.
+    pub(crate) fn allows_format(&self, version: u16) -> bool {
+        version <= self.format_version
+    }
+
+    /// Limits a cluster member to the version that the cluster has committed.
+    pub(in crate::broker) fn set_format_version(&mut self, version: u16) {
+        self.format_version = version;
+    }
+
+    /// Whether a client may have stored offsets of this queue.
+    pub(in crate::broker) fn is_fetched(&self, queue: &Queue) -> bool {
+        queue.is_read_by_offset || self.attributes.get::<FirstOffset>(Owner::Queue(queue.id)).is_some()
+    }
+
+    /// The offset at which a partition starts if it is created now.
+    pub(in crate::broker) fn first_offset(&self, queue: QueueId, partition: &str) -> Offset {
+        self.attributes
+            .get::<FirstOffset>(FirstOffset::key(queue, partition))
+            .map_or(Offset(0), |first| first.0)
     }
 }
 

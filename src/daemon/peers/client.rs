@@ -9,7 +9,7 @@ use reqwest::{Certificate, Client, Identity, StatusCode};
 
 use crate::auth::files::parse_file;
 use crate::config::security::TlsSettings;
-use crate::service::shards::peers::PeerResponse;
+use crate::service::shards::PeerResponse;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 

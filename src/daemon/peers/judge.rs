@@ -1,7 +1,7 @@
 //! Decides what another shard's response says about this one.
 
 use crate::format::attribute::lost_interval::{Position, Runs};
-use crate::service::shards::peers::PeerResponse;
+use crate::service::shards::PeerResponse;
 use crate::shards::{Assignment, ShardMap};
 use crate::types::{Seq, WallTime};
 

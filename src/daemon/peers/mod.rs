@@ -31,7 +31,7 @@ use crate::config::security::TlsSettings;
 use crate::format::attribute::lost_interval::Position;
 use crate::format::attribute::shards::{Activity, PeerPosition};
 use crate::io::{Clock, shard_marker};
-use crate::service::shards::peers::{PeerResponse, hash_of};
+use crate::service::shards::{PeerResponse, hash_of};
 use crate::shards::Assignment;
 use crate::tasks;
 use crate::types::Seq;

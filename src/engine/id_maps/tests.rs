@@ -8,7 +8,7 @@ use std::path::Path;
 use super::*;
 use crate::format::index::{self, RunRow, id_key};
 use crate::format::run::Packing;
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::index::tiers::Candidates;
 use crate::index::{Found, Index};
 use crate::io::sim::{Chance, Crash, Damage, Faults, SimDisk, SimFs};

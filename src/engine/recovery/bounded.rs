@@ -42,7 +42,7 @@ pub(crate) trait MemoryGuard<M> {
         Ok(())
     }
 
-    /// Returns whether to verify the tables that could be rebuilt from the older checkpoint; see `tables::fallback`.
+    /// Returns whether to verify the tables that could be rebuilt from the older checkpoint; see `tables::work`.
     fn checks_tables(&self) -> bool {
         true
     }

@@ -18,7 +18,6 @@ mod checkpoint;
 mod error;
 mod listed;
 pub mod marks;
-mod rebuilt;
 pub(crate) mod redo;
 mod repair;
 
@@ -27,13 +26,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::cursor::read_body;
-use crate::engine::EngineSettings;
 use crate::engine::commit::Parts;
 use crate::engine::index_file::{self, IndexFileError};
 use crate::engine::machine::Machine;
 use crate::engine::reasons::RecordFile;
-use crate::engine::superblock;
-use crate::engine::tables::fallback::find_rebuildable;
+use crate::engine::tables::work::find_rebuildable;
+use crate::engine::{EngineSettings, superblock};
 use crate::format::DecodeError;
 use crate::format::checkpoint::CheckpointInfo;
 use crate::format::file_header::FileKind;

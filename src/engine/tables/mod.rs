@@ -4,9 +4,7 @@
 //! Bloom filter of the names. A checkpoint lists the tables that it needs in its *manifest*. Every table is written
 //! twice, because both retained checkpoints can depend on it and the segments cannot rebuild it.
 
-pub(crate) mod check;
 pub(crate) mod expand;
-pub(super) mod fallback;
 pub(crate) mod fetch;
 pub(crate) mod read;
 pub(crate) mod work;

@@ -9,7 +9,6 @@ mod request;
 mod route;
 pub(crate) mod router;
 mod rules;
-mod shard;
 #[cfg(test)]
 mod signature;
 mod strict;

@@ -7,7 +7,7 @@ use std::pin::pin;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
-use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, shard, strict, warnings};
+use super::{ApiError, Limit, Request, Route, Strictness, access, lists, position, strict, warnings};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
 use crate::http::wire::conn::ConnState;
@@ -100,8 +100,8 @@ pub(crate) async fn dispatch(request: &mut Request, conn: &ConnState) -> Reply {
         request.query()?;
         decode(request.parts.uri.path())?;
     }
-    if !shard::passes(request, route) {
-        Box::pin(shard::check(request, route)).await?;
+    if !access::passes_shard_check(request, route) {
+        Box::pin(access::check_shard(request, route)).await?;
     }
     let has_position = position::is_sent(request, route);
     if has_position {

@@ -4,13 +4,10 @@
 mod changes;
 mod completeness;
 mod data;
-mod disks;
 mod divergence;
-mod handover;
 mod leadership;
 mod library;
 mod peers;
-mod problems;
 mod reports;
 mod status;
 mod upgrade;
@@ -23,8 +20,7 @@ use bytes::Bytes;
 use self::changes::Changes;
 use self::completeness::Completeness;
 use self::data::{Data, Intent};
-use self::handover::{Handover, successor};
-use self::leadership::Caretaking;
+use self::leadership::{Caretaking, Handover, successor};
 use self::library::{Raft, Timing};
 use self::peers::Peers;
 pub(super) use self::status::SharedStatus;
@@ -263,7 +259,7 @@ impl<F: Fs> Consensus<F> {
         }
         let (activity, space) = (self.data.activity(&self.me.raft), self.data.facts().space);
         if std::mem::replace(&mut self.reported, (activity, space)) != (activity, space) || is_beat {
-            let ample_bytes = disks::ample_bytes(&self.me.raft, space, self.reserve_bytes);
+            let ample_bytes = reports::ample_bytes(&self.me.raft, space, self.reserve_bytes);
             self.me.raft.log_mut().review_space(ample_bytes)?;
             self.send_reports();
         }

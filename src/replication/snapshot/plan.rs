@@ -9,7 +9,7 @@ use crate::engine::export::{ImageFile, Import, log_files};
 use crate::engine::integrity::{
     FrameId, ValidPrefix, has_valid_header, indexed_runs, is_valid_checkpoint, is_valid_stub,
 };
-use crate::engine::tables::check::check_copy;
+use crate::engine::tables::read::check_copy;
 use crate::engine::{Content, Layout, history, superblock};
 use crate::format::file_header::FileKind;
 use crate::format::superblock::Superblock;

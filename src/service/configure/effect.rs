@@ -1,17 +1,17 @@
-//! Describes what a change of the configuration does to queues and their messages.
+//! Describes a change of the configuration: the differences in its JSON form, and what it does to queues and their
+//! messages.
 
 use serde::Serialize;
 use serde_json::Value;
 
-use super::changes::{ValueChange, changes};
 use super::{Configured, QueueSettings};
 use crate::broker::policies::change::PolicyEffect;
 use crate::broker::reclaim::retention::forecast::{CountExpiring, Forecast};
-use crate::broker::state::expiry::is_limited;
+use crate::broker::state::age::is_limited;
 use crate::format::attribute::policy_definition::AllOptions;
 use crate::service::Service;
 use crate::service::json::schema::to_value;
-use crate::sorted::SortedMap;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{QueueId, QueueOptions};
 
 /// The retained messages that a change expires at once. It leaves out messages that have already expired or that a
@@ -135,4 +135,37 @@ impl Service {
             (is_changed && is_limited(&after.options)).then(|| (after.queue, after.options.clone()));
         QueueEffect::new(configured, Some(&self.forecast(Vec::from_iter(limited)).await))
     }
+}
+
+/// A value that changes. Null means that it is not set.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct ValueChange {
+    /// A dot separates the name of a nested field.
+    pub(crate) key: String,
+    pub(crate) from: Value,
+    pub(crate) to: Value,
+}
+
+impl ValueChange {
+    /// The same change as a field of `parent`.
+    pub(crate) fn within(&self, parent: &str) -> ValueChange {
+        ValueChange { key: format!("{parent}.{}", self.key), from: self.from.clone(), to: self.to.clone() }
+    }
+}
+
+pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
+    let keys: SortedSet<_> =
+        [from, to].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
+    let mut all = Vec::new();
+    for key in keys {
+        let sides @ [from, to] = [from, to].map(|side| side.get(key).unwrap_or(&Value::Null));
+        if sides.iter().all(|side| side.is_object() || side.is_null()) {
+            let nested = changes(from, to).into_iter();
+            all.extend(nested.map(|inner| inner.within(key)));
+        } else if from != to {
+            all.push(ValueChange { key: key.clone(), from: from.clone(), to: to.clone() });
+        }
+    }
+    all
 }

@@ -1,9 +1,6 @@
 //! Queue options: their JSON form, validation and warnings.
 
-pub(crate) mod batch;
-pub(crate) mod changes;
 pub(crate) mod effect;
-mod plaintext;
 pub(crate) mod policies;
 mod policy;
 mod settings;
@@ -17,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tracing::warn;
 
-use self::changes::{ValueChange, changes};
+use self::effect::{ValueChange, changes};
 pub(crate) use self::settings::QueueSettings;
 #[cfg(test)]
 use self::settings::QueueSettingsPatch;

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::model::VersionedContract;
 use crate::broker::delivery::contracts::ContractStart;
-use crate::broker::state::ledger::versions::{Additions, RetainedVersion};
+use crate::broker::state::ledger::report::{Additions, RetainedVersion};
 use crate::config::parse::duration_in;
 use crate::format::attribute::contract_options::ContractOptions;
 use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};

@@ -8,8 +8,8 @@ use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::broker::shards::CheckContract;
-use crate::broker::state::ledger::versions::Additions;
-pub(crate) use crate::broker::state::ledger::versions::RetainedVersion;
+use crate::broker::state::ledger::report::Additions;
+pub(crate) use crate::broker::state::ledger::report::RetainedVersion;
 use crate::service::names::check_names;
 use crate::service::{Error, Service};
 

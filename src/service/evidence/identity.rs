@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use super::canonical;
 use super::canonical::{Few, Place, Unclear};
 use crate::broker::protocol::evidence::Intent;
-use crate::broker::state::ledger::versions::RetainedVersion;
+use crate::broker::state::ledger::report::RetainedVersion;
 use crate::format::attribute::contract_options::IdOrigin;
 use crate::format::contract::Contract;
 use crate::format::entry::TransactionId;

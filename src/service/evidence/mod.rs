@@ -18,7 +18,6 @@ pub(super) mod late;
 pub(crate) mod lookup;
 pub(crate) mod lost_interval;
 pub(crate) mod model;
-mod position;
 pub(crate) mod proof;
 pub(crate) mod reader;
 pub(crate) mod record;

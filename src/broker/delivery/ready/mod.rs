@@ -31,7 +31,7 @@ use super::Dispatcher;
 use super::matching::QueuesByLabel;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Caller;
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::query::reads::fetch::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::state::policies::attempts;

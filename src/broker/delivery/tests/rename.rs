@@ -5,7 +5,7 @@ use crate::broker::delivery::rename::{RenameGroup, Renamed};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::task::Task;
-use crate::broker::state::ledger::versions::Additions;
+use crate::broker::state::ledger::report::Additions;
 use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
 use crate::format::attribute::contract_options::IdOrigin;
 use crate::format::attribute::lost_interval::LostInterval;

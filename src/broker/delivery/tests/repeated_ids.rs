@@ -7,7 +7,7 @@ use crate::broker::query::dead_letters::LetterFilter;
 use crate::broker::query::dead_letters::list::{DeadLetterQuery, ListWork};
 use crate::broker::queue::push::PushWork;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop};
-use crate::index::id_query::{EXAMINED, IdQuery};
+use crate::index::search::{EXAMINED, IdQuery};
 
 /// A queue with five runs of copies of one id. Two sealed segments hold the first four.
 fn repeated(per_run: usize) -> Bench {

@@ -4,15 +4,14 @@
 //! therefore recorded for the whole log, and has two consequences:
 //!
 //! - Work that was open or waiting is held until a lookup finds its result or an operator releases it. `holding` marks the
-//!   groups and their operations, `waiting` handles the messages that have no operation yet, and `super::release` ends the hold.
+//!   groups and their operations, and ends the hold. `waiting` handles the messages that have no operation yet.
 //! - For a while, workers are told to look up all other work before they run it. That is the `period`.
 //!
 //! `restore` records the loss offline. A running broker learns of it through `period::ReportLoss`, or from the position of a
 //! worker (`runs`).
 
-pub(in crate::broker) mod holding;
+pub(crate) mod holding;
 pub(crate) mod period;
-mod provider_keys;
 pub(crate) mod report;
 pub(crate) mod runs;
 pub(in crate::broker) mod waiting;

@@ -29,7 +29,7 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Piece;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Partition, Queue, State};
 use crate::index::Lookup;
 use crate::index::runs::Run;

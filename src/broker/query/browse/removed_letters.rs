@@ -8,7 +8,7 @@ use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::{Group, Partition, State};
 use crate::engine::machine::Machine;
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::sorted::SharedSort as _;
 use crate::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
 

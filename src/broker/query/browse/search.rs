@@ -12,7 +12,7 @@ use crate::broker::query::survey::queues_with;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::index::Lookup;
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::sorted::SortedSet;
 use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 

@@ -21,7 +21,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, Group, Queue, State};
 use crate::format::table::letters::{END, RowKey};
-use crate::index::id_query::IdQuery;
+use crate::index::search::IdQuery;
 use crate::sorted::SortedSet;
 use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 

@@ -12,7 +12,6 @@
 pub(crate) mod changed;
 pub(crate) mod fetch;
 pub(crate) mod times;
-pub(crate) mod waiting;
 
 use self::changed::{Changed, ChangedQuery, ChangedWork};
 use self::fetch::{Fetch, FetchWork, Fetched};

@@ -2,9 +2,9 @@
 
 use super::{Open, SurveyQuery};
 use crate::broker::staging::Staging;
-use crate::broker::state::expiry::Cutoffs;
+use crate::broker::state::age::Cutoffs;
 use crate::broker::state::store::counts::{Detail, Position};
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::types::WallTime;
 
 /// Adds the sums of the summary, and starts the walk over the partitions that they leave out.

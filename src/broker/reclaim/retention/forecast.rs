@@ -9,8 +9,8 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::expiry::{Cutoffs, is_swept};
-use crate::broker::state::store::walk::PartitionWalk;
+use crate::broker::state::age::{Cutoffs, is_swept};
+use crate::broker::state::store::loads::PartitionWalk;
 use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, QueueId, QueueOptions};
 

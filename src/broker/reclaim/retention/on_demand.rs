@@ -4,7 +4,7 @@ use super::{RUNS_PER_LOOK, Retention, Stop, walk};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
-use crate::broker::state::expiry::{Cutoffs, is_swept};
+use crate::broker::state::age::{Cutoffs, is_swept};
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};

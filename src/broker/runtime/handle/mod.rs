@@ -4,10 +4,10 @@
 //! wakes the storage thread through the `relay`. The result arrives on the channel once it is durable. Dropping the
 //! future does not remove a queued task, so its changes still take effect. Pops and fetches have guards that undo them
 //! (`polls`).
+//!
+//! Requests that need more than a call of `Handle::run`, such as pushes and acks, have methods of their own.
 
-pub(crate) mod ack_and_pop;
-mod calls;
-pub(super) mod polls;
+pub(crate) mod polls;
 pub(crate) mod relay;
 mod spin;
 
@@ -16,18 +16,31 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::polls::{Delivery, DeliveryGuard};
-pub(crate) use super::compat::channel::Answers;
 use super::compat::channel::Request;
 use super::compat::custom::Forwarded;
 use super::status::{Phase, Status};
-use super::task_queue::{QueuedTask, TaskSenders, enqueue};
+use super::task_queue::{QueuedTask, TaskSenders, enqueue, no_storage};
 use crate::auth::{Identity, QueueScope};
+use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
-use crate::broker::protocol::{BrokerError, RequestError};
+use crate::broker::evidence::perform::AnyStep;
+use crate::broker::protocol::{
+    AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError, Transaction, TransactionReply,
+};
+use crate::broker::query::scoped_traces::{ScanTraces, count_names};
+use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
+use crate::broker::queue::push::PushWork;
+use crate::broker::queue::push::combined::CombinedPush;
+use crate::broker::queue::push::routing::ChosenPartitions;
+use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::staging::task::{Call, Task};
+use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
 use crate::io::{IdSource, Waker};
 use crate::types::LogId;
+
+pub use self::polls::{Delivery, DeliveryGuard};
+pub(crate) use super::compat::channel::Answers;
 
 /// A future that resolves to the result of a task.
 pub(crate) trait TaskFuture<T>: Future<Output = Result<T, RequestError>> {}
@@ -202,5 +215,87 @@ impl Handle {
         if self.check_phase(true).is_ok() {
             drop(self.submit(Call::boxed(task, None).into(), usize::MAX));
         }
+    }
+
+    /// Runs a push. The caller must have checked the client's permissions.
+    pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
+        self.store_naming(groups, None)
+    }
+
+    /// Like `store`, and records in `chosen` which partitions were chosen automatically.
+    pub(crate) fn store_naming(
+        &self,
+        groups: Vec<PushGroup>,
+        chosen: Option<ChosenPartitions>,
+    ) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
+        self.run_as(None, PushWork::independent(groups, chosen))
+    }
+
+    /// Whether `push_combined` is available, and other pushes are likely to arrive.
+    pub(crate) fn combines_pushes(&self) -> bool {
+        self.relay().is_batching() && self.runs_tasks()
+    }
+
+    /// Queues the single pushes of several requests as one task, and wakes the storage thread at once.
+    pub(crate) fn push_combined(
+        &self,
+        task: CombinedPush,
+    ) -> Result<impl TaskFuture<CombinedPush> + use<>, BrokerError> {
+        self.check_phase(false)?;
+        let requests = u32::try_from(task.pushes.len()).unwrap_or(u32::MAX);
+        let (handle, (sender, receiver)) = (self.clone(), oneshot::channel());
+        let task = Call::boxed(task, Some(sender));
+        enqueue(&self.senders().ok_or_else(no_storage)?.quick, task.into())?;
+        self.relay().announce_combined(requests, &self.inner.waker);
+        Ok(async move { receiver.await.map_err(|_| handle.dropped())? })
+    }
+
+    /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack in
+    /// milliseconds, or is empty.
+    pub(crate) async fn acknowledge(
+        &self,
+        mut call: AckCall,
+        delays: &[Option<u32>],
+    ) -> Result<Vec<AckVerdict>, RequestError> {
+        let leases = self.deliveries().locate(call.items.iter_mut());
+        let verdicts = self.run(AckWork::new(call).with_delays(delays)).await?;
+        if verdicts.iter().any(|verdict| verdict.lease_released) {
+            self.deliveries().forget(leases);
+        }
+        Ok(verdicts)
+    }
+
+    pub(crate) fn transact(
+        &self,
+        mut transaction: Transaction,
+        steps: Vec<AnyStep>,
+        delays: &[Option<u32>],
+    ) -> impl TaskFuture<TransactionReply> {
+        self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+        self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(delays))
+    }
+
+    pub(crate) async fn replay_letter(
+        &self,
+        replay: Replay,
+        scope: ReplayScope,
+    ) -> Result<Replayed, RequestError> {
+        self.run(ReplayLetters::new(vec![replay], scope)).await?.pop().expect("one result per replay")
+    }
+
+    pub(crate) async fn list_traces(&self, query: TraceQuery) -> Result<TracePage, RequestError> {
+        match query.of {
+            TracesOf::Name(name) if self.scope().is_some() => {
+                self.run(ScanTraces::named(name, query.offset, query.limit)).await
+            }
+            _ => self.run(query).await,
+        }
+    }
+
+    pub(crate) async fn list_trace_names(&self, page: NamesWork) -> Result<NamesPage, RequestError> {
+        if self.scope().is_some() {
+            return Ok(count_names(&self.run(ScanTraces::default()).await?, &page));
+        }
+        self.run(page).await
     }
 }

@@ -3,22 +3,32 @@
 //! While a request waits, a `PollGuard` cancels its long poll if the future is dropped. The result of a pop carries a
 //! `DeliveryGuard`, which returns the claimed messages to their consumer group unless the response was written to the
 //! socket. Messages that the client never received thus need not wait for their lease to expire.
+//!
+//! `Handle::report_and_pop` queues a worker's operation steps, acks and next pop as one sequence of tasks, so that they
+//! share a commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio::sync::oneshot;
+
 use super::{Handle, TaskFuture};
+use crate::auth::Identity;
+use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::RequestError;
+use crate::broker::evidence::perform::{AnyStep, Outcome, TakeSteps};
 use crate::broker::protocol::pop::{Hints, Pop, PopReply, PopTicket, Presence, ResponseMemory};
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched};
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, RequestError};
+use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
 use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::task::{Release, Wakeup, tasks};
+use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
+use crate::broker::staging::task::{Call, Release, Task, Wakeup, tasks};
 use crate::types::{LeaseId, PartitionId};
+
+pub(crate) use crate::broker::delivery::lease::ReleaseLease;
 
 /// The task of a pop. It runs without an identity, because its step also serves other clients' long polls. The queues
 /// that the client may access are in the pop's `Presence` instead.
@@ -59,6 +69,80 @@ pub(in crate::broker::runtime) fn release_of(reply: &PopReply) -> Release {
     }
 }
 
+/// What a worker reports about its previous batch, in the order in which it is applied.
+pub(crate) struct WorkerReport {
+    pub(crate) steps: Vec<AnyStep>,
+    pub(crate) acks: AckCall,
+    /// The redelivery delay of each ack, or empty.
+    pub(crate) delays: Vec<Option<u32>>,
+    pub(crate) release: Option<ReleaseLease>,
+    /// Whether retries are counted for each message separately.
+    pub(crate) counts_per_message: bool,
+}
+
+/// The durable results of a [`WorkerReport`].
+#[derive(Default)]
+pub(crate) struct ReportResults {
+    pub(crate) steps: Vec<Outcome>,
+    pub(crate) acks: Vec<AckVerdict>,
+}
+
+/// Collects tasks that are then linked through `QueuedTask::next` and queued as one entry.
+struct TaskSequence<'a> {
+    handle: &'a Handle,
+    entries: Vec<QueuedTask>,
+    weight: usize,
+}
+
+impl<'a> TaskSequence<'a> {
+    fn task<T: Task>(&mut self, task: T) -> impl TaskFuture<T::Output> + use<'a, T> {
+        self.task_as(self.handle.caller().cloned(), task)
+    }
+
+    fn task_as<T: Task>(
+        &mut self,
+        identity: Option<Arc<Identity>>,
+        task: T,
+    ) -> impl TaskFuture<T::Output> + use<'a, T> {
+        let (handle, (sender, receiver)) = (self.handle, oneshot::channel());
+        self.weight = self.weight.saturating_add(task.weight());
+        self.entries.push(QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None });
+        async move { receiver.await.map_err(|_| handle.dropped())? }
+    }
+
+    fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {
+        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message } = report;
+        let deliveries = self.handle.deliveries();
+        let leases = deliveries.locate(call.items.iter_mut());
+        let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
+        let acks = (!call.items.is_empty()).then(|| {
+            self.task(AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message))
+        });
+        let release = release.map(|release| self.task(release));
+        async move {
+            let mut reported = ReportResults::default();
+            if let Some(steps) = steps {
+                reported.steps = steps.await?;
+            }
+            if let Some(acks) = acks {
+                reported.acks = acks.await?;
+            }
+            if release.is_some() || reported.acks.iter().any(|verdict| verdict.lease_released) {
+                deliveries.forget(leases);
+            }
+            if let Some(release) = release {
+                release.await?;
+            }
+            Ok(reported)
+        }
+    }
+
+    fn pop(&mut self, pop: Pop) -> impl TaskFuture<Delivery> + use<'a> {
+        let (task, guard) = self.handle.pop_task(pop);
+        guard.during(self.task_as(None, task))
+    }
+}
+
 impl Handle {
     /// Creates the ticket that identifies a new pop or fetch, and the `Presence` that shows whether its client is still
     /// connected.
@@ -85,7 +169,7 @@ impl Handle {
         guard.during(self.run_as(None, task))
     }
 
-    pub(super) fn pop_task(&self, pop: Pop) -> (PopTask, PollGuard<'_>) {
+    fn pop_task(&self, pop: Pop) -> (PopTask, PollGuard<'_>) {
         let guard = PollGuard { handle: self, ticket: pop.ticket, presence: Some(Arc::clone(&pop.presence)) };
         (PopTask(pop, self.clone()), guard)
     }
@@ -109,6 +193,26 @@ impl Handle {
 
     pub(in crate::broker::runtime) fn guard(&self, lease: Option<LeaseId>) -> DeliveryGuard {
         DeliveryGuard { handle: self.clone(), lease }
+    }
+
+    /// Queues a report and an optional pop together; after an error, neither is queued. Their results arrive
+    /// separately, so the pop can fail or be dropped without affecting the report.
+    pub(crate) fn report_and_pop(
+        &self,
+        report: WorkerReport,
+        pop: Option<Pop>,
+    ) -> Result<(impl TaskFuture<ReportResults>, Option<impl TaskFuture<Delivery>>), BrokerError> {
+        self.check_phase(false)?;
+        self.queue().ok_or_else(no_storage)?;
+        let weight = if report.steps.is_empty() { 0 } else { usize::MAX };
+        let mut sequence = TaskSequence { handle: self, entries: Vec::with_capacity(2), weight };
+        let results = (sequence.report(report), pop.map(|pop| sequence.pop(pop)));
+        let entries = sequence.entries.into_iter().rev();
+        if let Some(first) = entries.reduce(|next, entry| QueuedTask { next: Some(Box::new(next)), ..entry })
+        {
+            self.submit(first, sequence.weight)?;
+        }
+        Ok(results)
     }
 }
 

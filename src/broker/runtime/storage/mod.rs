@@ -26,7 +26,7 @@ use super::completions::Completions;
 use super::core::Core;
 use super::debts::Debts;
 use super::hold::CommitHold;
-use super::memory::Accountant;
+use super::memory::{Accountant, ShrinkSchedule};
 use super::pacing::Pacer;
 use super::paging::Pager;
 use super::pending::{
@@ -34,7 +34,6 @@ use super::pending::{
 };
 use super::reads::LeaderConfirmations;
 use super::remote::{AwaitingFetch, obstacle};
-use super::shrink::ShrinkSchedule;
 use super::status::{Phase, Status};
 use super::task_queue::{QueuedTask, TaskReceivers};
 use super::timeline::TimelineRecorder;

@@ -6,7 +6,7 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::query::reads::waiting::Waiting;
+use crate::broker::query::reads::fetch::Waiting;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::runtime::core::Core;
 use crate::broker::runtime::features::Features;

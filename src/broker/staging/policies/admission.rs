@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use smallvec::SmallVec;
 
-use super::usage::owner_of;
-use super::{ActivePolicy, PolicyId, PolicyIds};
+use super::{ActivePolicy, PolicyId, PolicyIds, owner_of};
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::error::QuotaExceeded;
 use crate::broker::staging::Staging;

@@ -8,18 +8,14 @@
 //! Must not: decide anything.
 
 mod apply;
-mod batches;
 pub(in crate::broker) mod fanout;
 mod message_map;
-mod open;
 pub(in crate::broker) mod places;
 pub(crate) mod report;
 pub(crate) mod rows;
 mod settled;
 mod tables;
 pub(crate) mod unresolved;
-pub(crate) mod versions;
-mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,10 +25,9 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use self::fanout::{Fanout, is_wide};
-use self::open::OpenRows;
 use self::places::Places;
 use self::rows::{Row, Rows};
-use self::tables::{Marks, Tables};
+use self::tables::{Marks, OpenRows, Tables};
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
 use crate::broker::operation::steps::{self, Standing};

@@ -1,15 +1,19 @@
-//! What the state knows about an operation besides its row: the contract version that it cites, and its dead letters.
+//! What the state knows about an operation besides its row, and the operation as clients see it.
+//!
+//! That includes its dead letters and the contract version that it cites, with the further fields of that version and
+//! the origin of its operation ids.
 
 use std::sync::Arc;
 
-use super::versions::RetainedVersion;
+use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::OperationView;
 use crate::broker::state::{DeadLetter, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::catalog::{ContractVersion, HistorySince};
+use crate::format::attribute::contract_options::{ContractOptions, IdOrigin};
 use crate::format::ledger::{ContractDef, Delivery, Effect, Operation};
 use crate::format::note;
-use crate::types::{QueueId, WallTime};
+use crate::types::{GroupId, QueueId, WallTime};
 
 /// Maximum number of messages, and of dead letters, that an operation links to.
 const LINKS_MAX: usize = 16;
@@ -32,6 +36,33 @@ pub(in crate::broker) fn linked_deliveries(operation: &Operation) -> impl Iterat
     let all = &operation.deliveries;
     all.iter().take(1).chain(all.iter().skip(1 + all.len().saturating_sub(LINKS_MAX)))
 }
+
+/// The fields of a contract that are stored outside its `Contract` record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Additions {
+    /// JSON pointer to the schema version in a payload.
+    pub(crate) schema_pointer: Option<Arc<str>>,
+    pub(crate) options: ContractOptions,
+}
+
+/// Everything that is stored about one version of a contract.
+#[derive(Clone, Debug)]
+pub(crate) struct RetainedVersion {
+    pub(crate) queue_id: QueueId,
+    pub(crate) queue: Arc<str>,
+    pub(crate) group: Arc<str>,
+    pub(crate) def: ContractDef,
+    pub(crate) additions: Additions,
+    pub(crate) origin: IdOrigin,
+}
+
+static DEFAULT_OPTIONS: ContractOptions = ContractOptions {
+    local_commit: false,
+    postponement_max_seconds: None,
+    retry_within_provider_window: false,
+    supported_schema_versions: Vec::new(),
+    failure_step: false,
+};
 
 impl State {
     /// Adds the cited contract version and the dead letters to a view.
@@ -107,5 +138,85 @@ impl State {
         let latest = until(operation.times.received)
             .rfind(|version| version.def.group == operation.group || version.group == *name);
         latest.filter(|version| version.def.version == operation.version)
+    }
+
+    /// An operation with the names, the contract and the dates around it. What depends on the present moment is left
+    /// open: files do not know it.
+    #[must_use]
+    pub fn operation_view(&self, operation: &Arc<Operation>) -> OperationView {
+        let queue = self.queues.get(&operation.queue).map(|queue| Arc::clone(&queue.name));
+        let group = self.group_of_letters(operation.group).map(|group| Arc::clone(&group.name));
+        let cited = self.cited_version(operation);
+        let queue = queue.or_else(|| cited.map(|version| Arc::clone(&version.queue)));
+        let group = group.or_else(|| cited.map(|version| Arc::clone(&version.group)));
+        let contract =
+            cited.map(|version| &version.def.contract).or_else(|| self.ledger.contract_of(operation));
+        let lease = operation.owner.and_then(|owner| owner.lease);
+        let is_settled = Standing::of(operation).is_settled();
+        let horizon_us = u64::from(operation.horizon_seconds) * 1_000_000;
+        OperationView {
+            queue: queue.unwrap_or_else(|| "".into()),
+            group: group.unwrap_or_else(|| "".into()),
+            contract: contract.cloned().unwrap_or_default(),
+            call_before: None,
+            owned_until: None,
+            extensions: lease.and_then(|id| self.ledger.uses.get(&id)).map_or(0, |used| used.extensions),
+            kept_until: is_settled.then(|| WallTime(operation.times.settled.0 + horizon_us)),
+            operation: Arc::clone(operation),
+        }
+    }
+
+    /// The options of a version of a live contract, such as `Bound::current` or `Ledger::version_of`.
+    pub(in crate::broker) fn contract_options(&self, def: &ContractDef) -> &ContractOptions {
+        match self.attributes.count::<ContractOptions>() {
+            0 => &DEFAULT_OPTIONS,
+            _ => self
+                .options_at(self.groups.get(&def.group).map_or(QueueId(0), |group| group.queue), def.changed),
+        }
+    }
+
+    fn options_at(&self, queue: QueueId, changed: WallTime) -> &ContractOptions {
+        self.attributes.get(ContractVersion::key(queue, changed)).unwrap_or(&DEFAULT_OPTIONS)
+    }
+
+    pub(in crate::broker) fn id_origin(&self, version: &ContractVersion) -> IdOrigin {
+        let stored = self.attributes.get(ContractVersion::key(version.queue_id, version.def.changed));
+        stored
+            .cloned()
+            .unwrap_or_else(|| IdOrigin { queue: Some(version.queue_id), group: Arc::clone(&version.group) })
+    }
+
+    /// The name of the group in its provider keys.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn provider_group(&self, group: GroupId) -> Option<Arc<str>> {
+        Some(self.id_origin(self.current_version(group)?).group)
+    }
+
+    /// Adds what is stored beside a version.
+    pub(in crate::broker) fn retained(&self, version: &ContractVersion) -> RetainedVersion {
+        let options = self.options_at(version.queue_id, version.def.changed).clone();
+        RetainedVersion {
+            queue_id: version.queue_id,
+            queue: Arc::clone(&version.queue),
+            group: Arc::clone(&version.group),
+            def: version.def.clone(),
+            additions: Additions { schema_pointer: version.schema_pointer.clone(), options },
+            origin: self.id_origin(version),
+        }
+    }
+
+    /// The retained versions of all queues that have had this name, oldest first.
+    pub(in crate::broker) fn versions_in(
+        &self,
+        queue: &str,
+    ) -> impl DoubleEndedIterator<Item = &ContractVersion> {
+        let all = self.attributes.of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
+        all.filter(move |version| *version.queue == *queue)
+    }
+
+    /// The current version of a group's contract.
+    pub(in crate::broker) fn current_version(&self, group: GroupId) -> Option<&ContractVersion> {
+        let changed = self.ledger.contract(group)?.current()?.changed;
+        self.contract_version(self.groups.get(&group)?.queue, changed)
     }
 }

@@ -10,7 +10,7 @@ use super::{
     group_bytes, partition_bytes, queue_bytes,
 };
 use crate::broker::state::store::QUEUE_PARTITIONS_MIN;
-use crate::broker::state::{reasons, rows};
+use crate::broker::state::{letters, rows};
 use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
 use crate::engine::recovery::bounded::MemoryGuard;
 use crate::format::attribute::AttributeRecord;
@@ -166,7 +166,7 @@ impl Machine for Sizer {
                 self.add(group_bytes(def.name));
                 self.add_pageable(pairs * PAIR_BYTES);
             }
-            Delta::DeadLetter(def) => self.add(LETTER_BYTES + reasons::long_bytes(def.error)),
+            Delta::DeadLetter(def) => self.add(LETTER_BYTES + letters::long_reason_bytes(def.error)),
             Delta::Cursor(cursor) => self.count_lease(cursor),
             Delta::DeadLetterRemoved(_) => self.remove(LETTER_BYTES),
             Delta::SegmentsDropped { first, last } => self.dropped.push((*first, *last)),

@@ -1,6 +1,9 @@
 //! The row tables: ordered by key, indexed by deadline, and limited in memory (ADR 37).
 //!
-//! Rows refer to nothing else in the state and their records are absolute, so replay over a checkpoint needs no special cases.
+//! Rows refer to nothing else in the state and their records are absolute, so replay over a checkpoint needs no
+//! special cases.
+//!
+//! This module also reads what retention and key management need to know from the rows of streams.
 
 mod row;
 
@@ -8,12 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use self::row::ByDeadline;
+use super::State;
+use crate::format::envelope::KeyId;
+use crate::format::row::{RowRecord, Space};
+use crate::format::stream::{QUERIES, Query, STATE, StateId};
+use crate::types::{PartitionId, WallTime};
+
 pub use self::row::Row;
 pub(in crate::broker) use self::row::{ByKey, Sorted};
 pub(crate) use self::row::{memory_bytes, record_bytes};
-use super::State;
-use crate::format::row::{RowRecord, Space};
-use crate::types::WallTime;
 
 /// The memory limit of each table, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -267,6 +273,23 @@ impl State {
     pub(super) fn store_row_record(&mut self, record: &RowRecord<'_>) {
         self.note_stamp(WallTime(record.version));
         self.row_tables.table(record.space).apply(record, self.catching_up);
+    }
+
+    /// Whether any query has state for a partition. It charges one unit of work per query.
+    pub(in crate::broker) fn has_stream_state(&self, partition: PartitionId, units: &mut usize) -> bool {
+        let table = self.rows(Space::Streams);
+        table.scan(QUERIES, None).filter_map(|row| Query::decode(row.value()).ok()).any(|query| {
+            *units = units.saturating_sub(1);
+            table.scan(&query.state.key(partition, b""), None).next().is_some()
+        })
+    }
+
+    /// The key and the source queue of each encrypted state row.
+    pub(super) fn encrypted_stream_rows(&self) -> impl Iterator<Item = (KeyId, &str)> {
+        self.rows(Space::Streams).scan(STATE, None).filter_map(|row| {
+            let (key, (_, partition, _)) = (KeyId::of_payload(row.value())?, StateId::split(row.key())?);
+            Some((key, &*self.queues.get(&self.resident(partition)?.queue)?.name))
+        })
     }
 }
 

@@ -1,13 +1,21 @@
-//! Lets a start continue when the log has records for a partition whose row is lost in both copies of its table.
+//! Lets recovery leave out the records of some partitions: those whose row is lost, and those that a command does not
+//! need.
 //!
-//! Those records are *deferred*: recovery leaves them out, and requests for the partition fail, as they do for any lost
-//! row. The daemon then writes no checkpoint, so the records stay in the log. A later start applies them if the table
-//! has been put back, and `combctl salvage` applies them otherwise. Deleting the queue ends the deferral.
+//! The log can have records for a partition whose row is lost in both copies of its table. Those records are
+//! *deferred*: recovery leaves them out, and requests for the partition fail, as they do for any lost row. The daemon
+//! then writes no checkpoint, so the records stay in the log. A later start applies them if the table has been put
+//! back, and `combctl salvage` applies them otherwise. Deleting the queue ends the deferral.
 //!
 //! Other state must not depend on such a partition, because it would take it for deleted. A start therefore still fails
 //! if the partition has a new dead letter, stream state or an unfinished operation.
+//!
+//! A [`Focus`] recovers only what an offline command needs to read the messages of one partition (`docs/adr/0098`).
+//! The records that create other partitions are skipped, and stored ones are not loaded. Later records therefore
+//! treat them like partitions that have been deleted. Their messages are still counted, which keeps the checks of
+//! segments valid.
 
 use super::Store;
+use crate::broker::protocol::step::Wait;
 use crate::broker::state::State;
 use crate::engine::machine::Impossible;
 use crate::format::delta::Delta;
@@ -34,6 +42,20 @@ impl Store {
     #[inline]
     pub(in crate::broker) fn has_deferred(&self) -> bool {
         !self.deferred.partitions.is_empty()
+    }
+}
+
+#[derive(Debug)]
+pub(in crate::broker) struct Focus {
+    queue: String,
+    partition: String,
+    /// The tables have been searched for the partition.
+    is_loaded: bool,
+}
+
+impl Focus {
+    pub(in crate::broker) fn new((queue, partition): (&str, &str)) -> Box<Focus> {
+        Box::new(Focus { queue: queue.to_owned(), partition: partition.to_owned(), is_loaded: false })
     }
 }
 
@@ -92,5 +114,32 @@ impl State {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether a state with a focus does without a record.
+    pub(in crate::broker::state) fn skips(&mut self, delta: &Delta<'_>) -> bool {
+        match delta {
+            Delta::Partition(def) => {
+                self.next_partition = self.next_partition.max(PartitionId(def.partition.0 + 1));
+                self.store.focus.as_ref().is_some_and(|focus| focus.partition != def.name)
+            }
+            Delta::PartitionStart { partition, .. } => {
+                self.will_change(*partition).is_ok() && self.resident(*partition).is_none()
+            }
+            Delta::Cursor(_) | Delta::DeadLetter(_) | Delta::Ledger(_) | Delta::Trace(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Takes the place of a load, because only the name tells whether a stored partition is the wanted one.
+    #[cold]
+    pub(super) fn load_focus(&mut self) -> Result<(), Impossible> {
+        let Some(focus) = self.store.focus.as_ref().filter(|focus| !focus.is_loaded) else { return Ok(()) };
+        let has_queue = self.queue_named(&focus.queue).is_some();
+        if let Err(Wait::Tables(wanted)) = self.need_named([(&*focus.queue, &*focus.partition)]) {
+            self.read_now(&wanted).map_err(|error| Impossible(error.to_string()))?;
+        }
+        self.store.focus.iter_mut().for_each(|focus| focus.is_loaded = has_queue);
+        Ok(())
     }
 }

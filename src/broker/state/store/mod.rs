@@ -9,15 +9,10 @@
 //! - Nothing here is in a commit, so every node decides for itself.
 
 mod access;
-#[cfg(feature = "unstable")]
-pub(crate) mod browse;
 mod checkpoint;
 pub(in crate::broker) mod counts;
-mod deferred;
-#[cfg(feature = "unstable")]
-pub(crate) mod expected;
+pub(in crate::broker) mod deferred;
 mod flush;
-pub(in crate::broker) mod focus;
 mod letters;
 pub(in crate::broker) mod loads;
 mod merge;
@@ -27,7 +22,6 @@ mod residence;
 #[cfg(feature = "unstable")]
 pub(crate) mod salvage;
 mod summary;
-pub(in crate::broker) mod walk;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
@@ -180,7 +174,7 @@ pub(in crate::broker) struct Store {
     /// An offline command also stores partitions whose segments have no index file, and builds that file when it needs it.
     pub(in crate::broker) stores_unindexed: bool,
     /// An offline command needs only the messages of one partition.
-    pub(in crate::broker) focus: Option<Box<focus::Focus>>,
+    pub(in crate::broker) focus: Option<Box<deferred::Focus>>,
     /// The first missed load that `Core` has not reported yet.
     pub(in crate::broker) missed_load: OnceLock<MissedLoad>,
 }

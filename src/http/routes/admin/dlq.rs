@@ -21,13 +21,15 @@ use crate::http::model::{PageInfo, Pagination};
 use crate::http::routes::evidence::links::LetterLinks;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
-use crate::service::dead_letters::{DeadLetterQuery, DeadLetterRow, LetterFilter};
+use crate::service::dead_letters::{
+    DeadLetterQuery, DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare,
+    replay_one,
+};
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Text, envelope, parse};
 use crate::service::names::{Reference, partition_reference, uuid};
 use crate::service::push::PushVerdict;
-use crate::service::replay::{Destination, Prepared, ReplayScope, Replayed, prepare, replay_one};
 use crate::types::{DeadLetterId, MessageId};
 
 pub(super) fn routes() -> Vec<Route> {

@@ -8,7 +8,6 @@ mod dlq;
 mod messages;
 mod partitions;
 mod policies;
-mod recreation;
 mod rename;
 pub(crate) mod resources;
 mod search;

@@ -5,7 +5,7 @@ use serde::Serialize;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
-use crate::service::deletion::Mode;
+use crate::service::queues::Mode;
 
 pub(super) fn routes() -> Vec<Route> {
     const PATH: &str = "/api/v1/resources/queues/{queue}/partitions/{partition}";

@@ -6,10 +6,10 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
-use crate::service::configure::batch::{BatchConfigured, ConfigureBatchRequest, PolicyChange};
-use crate::service::configure::changes::ValueChange;
-use crate::service::configure::effect::Effect;
-use crate::service::configure::policies::{Policy, PolicyRequest, PolicyStatus};
+use crate::service::configure::effect::{Effect, ValueChange};
+use crate::service::configure::policies::{
+    BatchConfigured, ConfigureBatchRequest, Policy, PolicyChange, PolicyRequest, PolicyStatus,
+};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![

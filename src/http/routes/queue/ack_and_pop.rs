@@ -14,7 +14,7 @@ use crate::http::model::rendered::AckAndPopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::ResponseBody;
 use crate::service::Error;
-use crate::service::ack_and_pop::AckAndPop;
+use crate::service::ack::AckAndPop;
 use crate::service::evidence::steps;
 use crate::service::inflight::account::{grow, keep_only};
 use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_json};

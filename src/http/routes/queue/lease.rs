@@ -11,8 +11,8 @@ use crate::service::inflight::account::temporarily;
 use crate::service::json::schema::NumberOrDuration;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Members, parse_borrowed, tree};
-use crate::service::lease::extension_seconds;
 use crate::service::names::lease_reference;
+use crate::service::pop::extension_seconds;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![

@@ -17,8 +17,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::ResponseBody;
 use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
-use crate::service::error::CROSS_SHARD;
-use crate::service::error::clip;
+use crate::service::error::{CROSS_SHARD, clip};
 use crate::service::evidence::proof::Proof;
 use crate::service::evidence::steps::{EvidenceStep, StepVerdict, requests, result};
 #[cfg(test)]
@@ -33,11 +32,11 @@ use crate::service::json::{
 };
 use crate::service::kv::KvOperation;
 use crate::service::names::{Reference, lease_reference};
-#[cfg(test)]
-use crate::service::positions::PositionOperation;
 use crate::service::push::{PushVerdict, verdict};
 #[cfg(test)]
 use crate::service::timers::TimerOperation;
+#[cfg(test)]
+use crate::service::transaction::PositionOperation;
 use crate::service::transaction::{TransactionBatch, TransactionReply, rollback_code};
 use crate::types::QUEUE_MODE_GROUP;
 

@@ -23,7 +23,7 @@ use self::log::AuditLog;
 use super::{ApiError, Audit, Request, Route};
 use crate::broker::delivery::positions::CursorPosition;
 use crate::http::wire::body::ResponseBody;
-use crate::service::configure::changes::ValueChange;
+use crate::service::configure::effect::ValueChange;
 use crate::service::evidence::steps::EvidenceStep;
 use crate::service::inflight::account::{charge, temporarily};
 use crate::service::json::Items;

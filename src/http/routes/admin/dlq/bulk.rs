@@ -9,8 +9,7 @@ use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
-use crate::service::dead_letters::SelectLetters;
-use crate::service::replay::{Progress, ReplayScope, replay_batch};
+use crate::service::dead_letters::{Progress, ReplayScope, SelectLetters, replay_batch};
 
 /// Default and maximum number of dead letters per request.
 const MAX_LETTERS: u64 = 10_000;
