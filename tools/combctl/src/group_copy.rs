@@ -4,9 +4,11 @@
 //! has is never changed. Only a replay of a whole queue under its own name is a move, in which a new group also passes
 //! the messages that it had finished; any other replay is meant to deliver its messages again.
 //!
-//! A cursor is set only if the target's partition begins with the copies. That is the case if the first and the last
-//! finished message are at the offsets that they would have in an empty partition.
+//! A cursor is set only if the target's partition begins with the copies. If this run has stored all of them, it is
+//! enough that the first and the last finished message are at the offsets that they would have in an empty partition.
+//! Otherwise every finished message is compared, because the target may have received the same ids in another order.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use comb::broker::state::State;
@@ -61,6 +63,8 @@ enum Outcome {
 enum Task {
     SetCursors,
     CheckStart(WallTime),
+    /// Whether retention has removed unfinished copies before the group existed.
+    CheckRetained,
 }
 
 /// Two messages of a source partition, each with the offset that its copy should have.
@@ -76,6 +80,10 @@ pub(crate) struct GroupCopy<'a> {
     /// The target queue.
     queue: &'a str,
     is_move: bool,
+    /// The target may remove copies that its other groups have finished.
+    removes_completed: bool,
+    /// The target had some of the messages before this run.
+    had_copies: bool,
     began: WallTime,
     groups: Vec<Group>,
 }
@@ -130,6 +138,42 @@ fn id_at(
     id
 }
 
+/// Whether a partition of the target begins with exactly these messages of the source.
+fn begins_with(
+    client: &Client,
+    (queue, name): (&str, &str),
+    messages: &mut Messages,
+    state: &mut State,
+    partition: PartitionId,
+    offsets: Range<Offset>,
+) -> Result<bool, Failure> {
+    let mut next = offsets.start;
+    while next < offsets.end {
+        let mut ids = Vec::new();
+        while ids.len() < BATCH && next < offsets.end {
+            let Ok(Some(run)) = messages.run(state, partition, next) else { return Ok(false) };
+            let end = offsets.end.min(Offset(run.base.0 + u64::from(run.count)));
+            let read = messages.read(partition, &run, (next, Offset(end.0 - 1)), |offset, entry| {
+                ids.push((offset.0 - offsets.start.0, entry.transaction_id.to_string()));
+            });
+            if read.is_err() {
+                return Ok(false);
+            }
+            next = end;
+        }
+        let places: Vec<_> = ids.iter().map(|(offset, _)| (queue, name, *offset)).collect();
+        let records = patiently(|| fetch::one_each(client, &places))?;
+        if !records
+            .iter()
+            .zip(&ids)
+            .all(|(it, (_, id))| it.as_ref().is_some_and(|it| it.transaction_id == *id))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 impl<'a> GroupCopy<'a> {
     /// Call it before the first message is sent.
     pub(crate) fn new(state: &State, selection: &'a Selection, queue: &'a str, target: &Destination) -> Self {
@@ -161,7 +205,10 @@ impl<'a> GroupCopy<'a> {
         };
         let mut groups: Vec<_> = source.into_iter().flat_map(|it| groups_of(state, it)).map(group).collect();
         groups.sort_by(|a, b| a.name.cmp(&b.name));
-        GroupCopy { selection, queue, is_move: is_whole && !is_renamed, began: now(), groups }
+        let is_move = is_whole && !is_renamed;
+        let removes_completed =
+            is_move && source.is_some_and(|it| it.options.completed_retention_seconds > 0);
+        GroupCopy { selection, queue, is_move, removes_completed, had_copies: false, began: now(), groups }
     }
 
     /// Creates the groups, and names what differs. Returns false if one would skip messages, or could not be created.
@@ -170,7 +217,9 @@ impl<'a> GroupCopy<'a> {
         directory: &mut Directory,
         target: &Destination,
         view: &TargetView,
+        had_copies: bool,
     ) -> Result<bool, Failure> {
+        self.had_copies = had_copies;
         if self.groups.is_empty() {
             return Ok(true);
         }
@@ -204,13 +253,18 @@ impl<'a> GroupCopy<'a> {
                 }
             }
         }
-        Ok(self.groups.iter().filter(|group| !group.report(self.queue)).count() == 0)
+        Ok(self.groups.iter().filter(|group| !group.report(self.queue, self.has_cursors())).count() == 0)
     }
 
     /// How many of the groups are in the target as they were in the source.
     pub(crate) fn copied(&self) -> u64 {
         let is_copied = |it: &&Group| matches!(it.outcome, Outcome::Created) && it.passed == it.finished;
-        self.groups.iter().filter(is_copied).count() as u64
+        if self.has_cursors() { self.groups.iter().filter(is_copied).count() as u64 } else { 0 }
+    }
+
+    /// The state that is recovered for a single partition has only its messages.
+    fn has_cursors(&self) -> bool {
+        self.selection.partition.is_none()
     }
 
     fn walk(&self, state: &mut State) -> Result<PartitionWalk, Failure> {
@@ -247,6 +301,7 @@ impl<'a> GroupCopy<'a> {
                         tasks.extend(
                             (sets_cursors && group.finished > 0).then_some((index, Task::SetCursors)),
                         );
+                        tasks.extend(self.removes_completed.then_some((index, Task::CheckRetained)));
                         Outcome::Created
                     })
                 }
@@ -278,7 +333,7 @@ impl<'a> GroupCopy<'a> {
                 let next = cursor(messages, state, id, group)?;
                 let offsets = match task {
                     Task::SetCursors if next > start => [start, Offset(next.0 - 1)],
-                    Task::CheckStart(_) if next < end => [next, next],
+                    Task::CheckStart(_) | Task::CheckRetained if next < end => [next, next],
                     _ => continue,
                 };
                 let [Some(first), Some(last)] =
@@ -286,9 +341,15 @@ impl<'a> GroupCopy<'a> {
                 else {
                     continue;
                 };
-                if map
+                let is_own = map
                     .as_ref()
-                    .is_none_or(|map| map.owner_of_message(self.queue, &partition, &last.1) == shard)
+                    .is_none_or(|map| map.owner_of_message(self.queue, &partition, &last.1) == shard);
+                // The two ends say nothing about the messages between them.
+                let is_unproven = self.had_copies && last.0 > first.0 + 1;
+                let place = (self.queue, &*partition);
+                if is_own
+                    && (!is_unproven
+                        || begins_with(&client.shard(shard), place, messages, state, id, start..next)?)
                 {
                     probes.push(Probe {
                         group: index,
@@ -330,14 +391,20 @@ impl<'a> GroupCopy<'a> {
             let copies: Vec<_> = found
                 .filter_map(|(record, end)| record.as_ref().filter(|it| it.transaction_id == end.1))
                 .collect();
-            let ([copy, _], Some(group)) = (copies.as_slice(), self.groups.get_mut(probe.group)) else {
-                continue;
-            };
+            let Some(group) = self.groups.get_mut(probe.group) else { continue };
+            if matches!(probe.task, Task::CheckRetained) && records.iter().any(Option::is_none) {
+                group.outcome = Outcome::Failed(
+                    "lacks messages that it had not finished, because completedRetentionSeconds removed their copies \
+                     before it was created; stop the workers there, delete the queue there, and repeat this"
+                        .into(),
+                );
+            }
+            let [copy, _] = copies.as_slice() else { continue };
             match probe.task {
                 Task::CheckStart(start) if parse_time(&copy.ts) < Some(start) => {
                     group.outcome = Outcome::Skips
                 }
-                Task::CheckStart(_) => {}
+                Task::CheckStart(_) | Task::CheckRetained => {}
                 Task::SetCursors => {
                     let (partition, offset) = (&probe.partition, probe.ends[1].0 + 1);
                     positions.push(
@@ -384,10 +451,13 @@ impl Group {
     }
 
     /// Says what became of it, and returns whether that is acceptable.
-    fn report(&self, queue: &str) -> bool {
+    fn report(&self, queue: &str, has_cursors: bool) -> bool {
         let repeated = self.finished.saturating_sub(self.passed);
         let text = match &self.outcome {
             Outcome::Omitted => return true,
+            Outcome::Existed | Outcome::Created if !has_cursors => {
+                "has no cursors from the source, so it can get messages that it had finished".into()
+            }
             Outcome::Existed if repeated == 0 => return true,
             Outcome::Existed => {
                 format!(
@@ -395,7 +465,7 @@ impl Group {
                 )
             }
             Outcome::Created if repeated == 0 => {
-                "was created, and gets the messages that it had not finished".into()
+                "was created, and gets the messages that it had not finished, without their retry counts and waits".into()
             }
             Outcome::Created => {
                 format!("was created, and also gets messages that it had finished (up to {repeated})")

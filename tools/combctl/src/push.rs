@@ -309,6 +309,7 @@ impl<'a> Pusher<'a> {
             }
             self.bytes -= bytes;
             if let Some(file) = &mut self.progress_file {
+                file.note_target(self.destination.client());
                 file.stored = self.ahead.clone();
                 file.messages = file.messages.map(|messages| messages + count as u64);
                 file.save(self.stored_place.clone())?;
@@ -562,7 +563,8 @@ pub(crate) fn replay(
             pusher.name
         );
         let target_log = target.to_data.as_deref().and_then(log_of).map(|log| log.to_string());
-        let file = ProgressFile::open(path, replay, target_log, &mut selection)?;
+        let mut file = ProgressFile::open(path, replay, target_log, &mut selection)?;
+        file.check_target(pusher.destination.client(), target.into.as_ref().unwrap_or(&selection.queue))?;
         if let Some(client) = pusher.destination.client().filter(|_| file.has_progress()) {
             pusher.ahead = file.stored.clone().checked(client)?;
             pusher.to_skip = pusher.ahead.clone();
@@ -586,7 +588,8 @@ pub(crate) fn replay(
     };
     let pushed = pushed.and_then(|lost| {
         pusher.send()?;
-        let has_groups = groups.finish(directory, &pusher.destination, &pusher.precheck.view)?;
+        let had_copies = pusher.duplicates > 0 || selection.after.is_some() || !pusher.ahead.is_empty();
+        let has_groups = groups.finish(directory, &pusher.destination, &pusher.precheck.view, had_copies)?;
         Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
             && has_groups
             && lost == 0)

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{After, Printer, Selection};
 use crate::failure::Failure;
 use crate::live::deployment::spread::Counts;
+use crate::live::{Client, Route};
 
 /// Where an export goes.
 #[derive(Clone, Debug, Args)]
@@ -120,12 +121,26 @@ pub(crate) struct ProgressFile {
     replay: String,
     /// The log id of an offline target.
     target_log: Option<String>,
+    /// When the queue of a running target was created, if the token may read that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    target_created: Option<String>,
+    /// The target queue, until its creation time has been asked for.
+    #[serde(skip)]
+    new_target: Option<String>,
     after: Option<String>,
     /// How many messages are stored. Files of version 0.4.0 and earlier lack it.
     pub(crate) messages: Option<u64>,
     /// What the shards of a deployment have stored beyond that.
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub(crate) stored: Counts,
+}
+
+/// `None` if the queue does not exist.
+fn creation_time(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
+    match client.get::<serde_json::Value>(&Route::api(&["resources", "queues", queue])) {
+        Err(Failure::NotFound(_)) => Ok(None),
+        found => Ok(found?["createdAt"].as_str().map(str::to_owned)),
+    }
 }
 
 impl ProgressFile {
@@ -143,6 +158,8 @@ impl ProgressFile {
             path: path.to_owned(),
             replay,
             target_log,
+            target_created: None,
+            new_target: None,
             after: None,
             messages: Some(0),
             stored: Counts::default(),
@@ -160,6 +177,7 @@ impl ProgressFile {
             if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
                 return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
             }
+            file.target_created = saved.target_created;
             (file.after, file.messages, file.stored) = (saved.after, saved.messages, saved.stored);
         }
         if let Some(after) = &file.after {
@@ -172,6 +190,27 @@ impl ProgressFile {
         }
         file.save(file.after.clone())?;
         Ok(file)
+    }
+
+    /// Fails if the target's queue has been deleted since an earlier run stored messages in it.
+    pub(crate) fn check_target(&mut self, client: Option<&Client>, queue: &str) -> Result<(), Failure> {
+        self.new_target = self.target_created.is_none().then(|| queue.to_owned());
+        let now = client.filter(|_| self.target_created.is_some()).map(|client| creation_time(client, queue));
+        match now {
+            Some(Ok(now)) if now != self.target_created => Err(Failure::Plain(format!(
+                "the target's queue {queue:?} was deleted after the earlier run, with the messages that it had stored; \
+                 delete {} and repeat",
+                self.path.display()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Call it after messages were stored, because the first ones may create the queue.
+    pub(crate) fn note_target(&mut self, client: Option<&Client>) {
+        if let Some((client, queue)) = client.zip(self.new_target.take()) {
+            self.target_created = creation_time(client, &queue).ok().flatten();
+        }
     }
 
     pub(crate) fn has_progress(&self) -> bool {

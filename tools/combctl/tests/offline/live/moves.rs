@@ -243,3 +243,52 @@ fn messages_from_before_auto_partitions_keep_their_order() {
     assert_eq!(cli.text("peek q -p Default --raw"), "1\n2\n3\n");
     assert!(cli.feed("import - --into other", from.text("export q"), 0).error.contains("lose their order"));
 }
+
+#[tokio::test]
+async fn no_cursor_passes_an_unfinished_message_that_the_target_has_in_another_order() {
+    let ((source, _), (copy, cli)) = (fresh(), fresh());
+    let reader = source.group("billing");
+    reader.push(&["a0", "a1", "a2", "a3"]).await;
+    reader.complete(&reader.pop(3).await).await;
+    let exported = Cli::of(&source).text("export q");
+    let lines: Vec<_> = exported.lines().collect();
+    cli.feed("import -", [0, 3, 2, 1].map(|at| lines[at]).join("\n"), 0);
+    assert!(replay(&source, &cli, "", 0).error.contains("had finished (up to 3)"));
+    assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "a3"]);
+}
+
+#[tokio::test]
+async fn a_replay_of_one_partition_does_not_claim_to_copy_cursors() {
+    let (source, (_copy, cli)) = (half_consumed().await, fresh());
+    let error = replay(&source, &cli, " --partition a", 0).error;
+    assert!(error.contains("has no cursors from the source") && error.contains("consumer groups"), "{error}");
+}
+
+#[tokio::test]
+async fn a_replay_does_not_resume_into_a_queue_that_was_deleted() {
+    let (source, (_copy, cli), (_home, path)) = (half_consumed().await, fresh(), target());
+    let flags = format!(" --progress-file {}", path.display());
+    replay(&source, &cli, &flags, 0);
+    replay(&source, &cli, &flags, 0);
+    cli.text("queues delete q --yes");
+    assert!(replay(&source, &cli, &flags, 2).error.contains("was deleted after the earlier run"));
+    cli.text("push q 1");
+    replay(&source, &cli, &flags, 2);
+}
+
+#[tokio::test]
+async fn a_group_whose_copies_have_been_removed_fails_the_replay() {
+    let (source, copy) = (half_consumed().await, Daemon::start(&["--log-retention-sweep-ms=50"]));
+    let copy = lane_on(copy, &source);
+    let cli = Cli::of(&copy);
+    for cli in [&Cli::of(&source), &cli] {
+        cli.text("queues configure q retentionEnabled=true completedRetentionSeconds=3600 --yes");
+    }
+    cli.feed("import -", Cli::of(&source).text("export q --partition a"), 0);
+    let early = copy.partition("a").group("early");
+    early.complete(&early.pop(3).await).await;
+    cli.text("queues configure q completedRetentionSeconds=1 --yes");
+    testkit::wait::until(async || cli.text("export q").is_empty()).await;
+    let error = replay(&source, &cli, "", 1).error;
+    assert!(error.contains("completedRetentionSeconds removed their copies"), "{error}");
+}
