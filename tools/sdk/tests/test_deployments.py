@@ -45,14 +45,16 @@ async def test_a_window_that_cannot_be_extended_is_an_error(shop: Shop, proxy: P
     await shop.fails_with("does not match", shop.worker(timeout=30, grace=120))
 
 
-@pytest.mark.parametrize(("before", "after"), [("", "sender"), ("sender", "")])
-async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, before: str, after: str) -> None:
+@pytest.mark.parametrize(
+    ("before", "after"), [("", {"group": "sender"}), ("sender", {"group": ""}), ("sender", {"group": "", "start": "new"})]
+)
+async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, before: str, after: dict[str, str]) -> None:
     await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": {"autoPartitions": "each"}})
     await shop.push("ab")
     await stop(shop, shop.worker(consume=True, group=before))
     await shop.push("c")
     assert "is new in" not in shop.log()
-    shop.worker(consume=True, group=after)
+    shop.worker(consume=True, **after)
     await until(lambda: len(shop.provider.calls) == 5)
     shop.worker(consume=True, group="audit", start="all")
     await until(lambda: len(shop.provider.calls) == 8)

@@ -515,6 +515,12 @@ fn delete(
              messages; stop them before deleting it"
         ));
     }
+    if let unfinished @ 1.. = groups.iter().map(|row| number(&row["totalLag"])).sum() {
+        crate::output::warn(&format!(
+            "group {group:?} has not finished {}; a worker that starts at new messages will skip them",
+            count(unfinished, "message")
+        ));
+    }
     let plan = Plan {
         action: format!(
             "delete group {group:?} from {place}{}. Warning: a worker of this group that is still running, or returns, \

@@ -56,7 +56,9 @@ class Source:
     async def wait_for_messages(self, path: str) -> Any:
         """Polls. If a restore has lost the contract, it repeats the start-up and returns None."""
         session, options = self.session, self.subscription.options
-        if options.start is None and not self.knows_history:
+        # The default group always starts at the first message.
+        may_surprise = options.start is None or (options.start != "all" and not options.group)
+        if may_surprise and not self.knows_history:
             # This waits for the daemon like a poll, but takes no message.
             await session.request("POST", self.subscription.path, {"acknowledgments": [], "pop": False})
             await warn_of_history(session, options)

@@ -92,7 +92,8 @@ impl Consumer {
                     Some(schedule) => schedule.declare(&session, &subscription.queue).await?,
                     None => None,
                 };
-                if !consumer.has_start {
+                // The default group always starts at the first message.
+                if !consumer.has_start || (subscription.new_only && subscription.group.is_empty()) {
                     // This waits for the daemon like a poll, but takes no message.
                     let body = json!({"acknowledgments": [], "pop": false});
                     session.request::<IgnoredAny>(Method::POST, &subscription.path()?, body).await?;

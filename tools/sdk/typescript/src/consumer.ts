@@ -16,7 +16,8 @@ export class Consumer extends Subscription<ConsumerOptions> {
 
   static async prepare(source: Source, options: ConsumerOptions): Promise<Consumer> {
     const consumer = new Consumer(source, options);
-    if (options.start === undefined) {
+    // The default group always starts at the first message.
+    if (options.start === undefined || (options.start !== "all" && !options.group)) {
       // This waits for the daemon like a poll, but takes no message.
       await source.background.request("POST", consumer.path, { acknowledgments: [], pop: false });
       await warnOfHistory(source.background, source.queue, options.group);

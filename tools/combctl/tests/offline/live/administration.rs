@@ -65,6 +65,7 @@ fn deleting_a_group_warns_that_its_workers_start_again() {
     cli.text("groups seek G -q Q -p P --to-start --create --yes");
     let warning = "still running, or returns, handles all retained messages again";
     cli.fails("groups delete G -q Q", 2, warning);
+    cli.fails("groups delete G -q Q", 2, "has not finished 1 message;");
     let preview = cli.text("groups delete G -q Q --dry-run");
     assert!(preview.contains(warning), "{preview}");
 }
