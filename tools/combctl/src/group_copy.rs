@@ -55,6 +55,8 @@ enum Outcome {
     Created,
     /// It exists in the target, and starts after copies that it had not finished.
     Skips,
+    /// The token may not see it. A released script with such a token must still succeed.
+    Unchecked(String),
     Failed(String),
 }
 
@@ -440,9 +442,10 @@ impl Group {
 
     /// Records the outcome on one shard. A problem on another one stays.
     fn note(&mut self, outcome: Result<Outcome, Failure>) {
-        if !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_)) {
+        if !matches!(self.outcome, Outcome::Skips | Outcome::Unchecked(_) | Outcome::Failed(_)) {
             self.outcome = outcome.unwrap_or_else(|failure| {
-                Outcome::Failed(format!(
+                let kind = if matches!(failure, Failure::Denied(_)) { Outcome::Unchecked } else { Outcome::Failed };
+                kind(format!(
                     "could not be checked or created ({failure}); if it is new there, it skips the copies unless its first \
                      pop has subscriptionMode=all"
                 ))
@@ -475,7 +478,7 @@ impl Group {
                                have moved it since, use `combctl groups seek`"
                     .into()
             }
-            Outcome::Failed(text) => text.clone(),
+            Outcome::Unchecked(text) | Outcome::Failed(text) => text.clone(),
         };
         warn(&format!("group {:?} of the target's queue {queue:?} {text}", self.name));
         !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_))

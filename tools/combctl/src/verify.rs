@@ -312,7 +312,8 @@ impl Check {
         if let Some(problem) =
             tail.filter(|tail| tail.is_end_lost && !self.is_live).and_then(|tail| tail.problem)
         {
-            let cost = "this member may lack confirmed commits; start it together with all other members, which supply them";
+            let cost = "this member may lack confirmed commits; start it together with all other members, which supply them, or \
+                        replace it if it has no Raft log";
             self.find(&self.layout.raft_dir(), 0, problem, cost);
         }
         Ok(())

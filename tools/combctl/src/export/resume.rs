@@ -139,7 +139,7 @@ pub(crate) struct ProgressFile {
 fn creation_time(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
     match client.get::<serde_json::Value>(&Route::api(&["resources", "queues", queue])) {
         Err(Failure::NotFound(_)) => Ok(None),
-        found => Ok(found?["createdAt"].as_str().map(str::to_owned)),
+        found => Ok(found?.get("createdAt").and_then(serde_json::Value::as_str).map(str::to_owned)),
     }
 }
 

@@ -133,7 +133,7 @@ fn a_replay_names_the_groups_that_its_token_cannot_create() {
         from.text(line);
     }
     let replay = format!("--data {} replay {}", source.api.daemon.data().display(), source.queue);
-    let error = cli.run(&cli.token("--role write-only"), &replay, 1).error;
+    let error = cli.run(&cli.token("--role write-only"), &replay, 0).error;
     assert!(error.contains("\"billing\"") && error.contains("could not be checked or created"), "{error}");
     assert!(cli.run(&cli.token("--role read-write"), &replay, 0).error.contains("was created"));
 }
