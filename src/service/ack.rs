@@ -10,7 +10,7 @@ use super::evidence::late;
 use super::names::check_names;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
-use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, BrokerError};
 use crate::broker::runtime::handle::polls::{ReleaseLease, ReportResults, WorkerReport};

@@ -18,7 +18,8 @@ use crate::broker::delivery::controls::status::{
     self, Diagnose, GroupName, ListControlled, ReadStatuses, Reason,
 };
 use crate::broker::delivery::controls::{ControlledSteps, TakePermit};
-use crate::broker::evidence::perform::{AnyStep, Outcome, TakeSteps};
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::evidence::request::{AnyStep, Outcome};
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::query::survey::{GroupRow, PairRow};
 use crate::format::attribute::controls::Limits;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, ErrorKind, Service};
-use crate::broker::evidence::perform::{Action, AnyStep};
+use crate::broker::evidence::request::{Action, AnyStep};
 use crate::broker::operation::steps::Step;
 use crate::broker::protocol::{RequestError, WrongShard};
 use crate::broker::shards::membership::ReadShard;

@@ -24,7 +24,7 @@ use super::names::check_names;
 use super::{Error, Service};
 use crate::auth::QueueScope;
 use crate::broker::delivery::positions::CursorPosition;
-use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{Reference, RequestError, RollbackReason, TransactionAck};
 use crate::broker::riders::{RiderReply, RiderTransaction};
 use crate::sync::Mutex;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::Dispatcher;
-use crate::broker::evidence::admit::{same_fingerprint, same_provider_keys};
 use crate::broker::evidence::catalog::contract_bytes;
 use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
+use crate::broker::evidence::details::{same_fingerprint, same_provider_keys};
 use crate::broker::evidence::lost_interval::waiting;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::evidence::{EvidenceKeeper, catalog};

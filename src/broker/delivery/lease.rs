@@ -7,7 +7,7 @@
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
-use crate::broker::evidence::owners::judge_extension;
+use crate::broker::evidence::extend::judge_extension;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;

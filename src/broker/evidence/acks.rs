@@ -1,33 +1,31 @@
-//! Decides acks under a contract: the evidence that comes with them, the gate, and failures.
+//! Acknowledgements under a contract: evidence that comes with them, the gate, and what fails.
 //!
-//! Like an ack without a contract, a group of items results in one decision about one cursor. That decision also
-//! lists the operations that change, and the caller stages both as one unit. Nothing is staged here.
-//!
-//! In the usual ack, the owner completes the next messages of its lease in order, each with valid evidence.
-//! `judge_in_order` checks once what these items share. Anything else is decided item by item, and debug builds assert
-//! that both methods agree.
+//! Purpose: make of a group of items what an uncontracted one becomes, a decision about one cursor, and the operations that
+//! change with it; both are staged as one unit.
 //!
 //! Invariants:
-//! - Valid evidence is kept, even if its ack is rejected or held up.
-//! - An operation that fails permanently is terminal in the ledger before the cursor may pass it.
-//! - Nothing is acknowledged without a live lease.
+//! - Evidence that is valid is kept, also where its acknowledgement is refused or held up.
+//! - Whatever fails for good is terminal in the ledger before the cursor may pass it.
+//! - Without its live lease nothing is acknowledged.
+//!
+//! Must not: stage.
 
-use std::ops::Range;
 use std::sync::Arc;
 
+use super::extend::taken_at;
 use super::gate::{self, Passage};
 use super::holes::held_up_by;
-use super::judge::{follow_termination, requires_local_commit, stamped};
+use super::judge::follow_termination;
+use super::judged::{Addressed, Judged, commit_event};
+use super::keeper::EvidenceKeeper;
 use super::lane::put_aside;
-use super::owners::{contract_for, owner_lives, taken_at};
-use super::perform::{Action, AnyStep};
+use super::owners::owner_lives;
+use super::privacy;
+use super::request::{Action, AnyStep};
 use super::stage::Ahead;
-use super::tokens::RecentTokens;
-use super::view::batch_bytes;
-use super::{EvidenceKeeper, privacy};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::steps::{self, Context, Standing, Step as Taking};
+use crate::broker::operation::steps::{self, Standing, Step as Taking};
 use crate::broker::operation::{
     budget, failure_step, history, local_commit, no_effect, unproven, unresolved,
 };
@@ -40,11 +38,9 @@ use crate::broker::staging::stamps::minted_at;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::alike::{AlikeMember, Batch};
 use crate::format::contract::{Contract, Route};
 use crate::format::delta::{Cause, CursorState};
-use crate::format::ledger::{Evidence, Operation, Place, Settlement};
+use crate::format::ledger::{Operation, Place, Settlement};
 use crate::format::note::{self, Event, EventKind};
 use crate::types::{LeaseId, Offset, OperationId, PartitionId};
 
@@ -273,111 +269,6 @@ impl EvidenceKeeper {
         let held_up = held_up_by(cx.state, changes.changed.values());
         Ok(Judged { decision, operations: changes.changed, batch: None, parked, held_up })
     }
-
-    /// Decides the acks if all of them confirm their operation and move the cursor.
-    fn judge_in_order<'a>(
-        &self,
-        cx: &Staging<'_>,
-        &Addressed { key: (partition, group), ref cursor, lease, is_alone }: &Addressed,
-        items: &[Item<'_>],
-        calls: &[&AckItem],
-    ) -> Option<Judged<'a>> {
-        let live = live_lease(cursor, cx.now).filter(|live| lease == Reference::Id(live.id))?;
-        let (ledger, stored) = (&cx.state.ledger, cx.state.loaded(partition)?);
-        let completes = |(item, offset): (&Item<'_>, u64)| {
-            item.status == AckStatus::Completed && item.found == Found::In(Offset(offset))
-        };
-        if stored.lane_of().is_some()
-            || cursor.next < stored.start
-            || ledger.last_intended(group, partition).is_some()
-            || !items.iter().zip(cursor.next.0..).all(completes)
-            || !calls.iter().all(|call| call.evidence.as_ref().is_some_and(|sent| sent.owner.is_some()))
-        {
-            return None;
-        }
-        let next = Offset(cursor.next.0 + items.len() as u64);
-        let batch =
-            is_alone.then(|| self.confirm_batch(cx, (partition, group), cursor.next, calls)).flatten();
-        let operations = match batch {
-            Some(_) => Ahead::default(),
-            None => self.confirm_each(cx, (partition, group), cursor.next..next, calls)?,
-        };
-        let lease_released = next > live.end;
-        let state = match lease_released {
-            true => CursorState { next, settled: Some(live.id), ..CursorState::default() },
-            false => CursorState { next, ..*cursor },
-        };
-        let verdicts = items.iter().map(|_| AckVerdict { lease_released, ..AckVerdict::default() }).collect();
-        Some(Judged {
-            operations,
-            batch,
-            ..Judged::plain(Decision { state, cause: Cause::Ack, fate: Fate::Kept, verdicts })
-        })
-    }
-
-    /// The operations of a span of messages, each with the evidence of its ack.
-    fn confirm_each(
-        &self,
-        cx: &Staging<'_>,
-        (partition, group): CursorKey,
-        span: Range<Offset>,
-        calls: &[&AckItem],
-    ) -> Option<Ahead> {
-        let mut known = Vec::with_capacity(calls.len());
-        known.extend(cx.state.ledger.within(group, partition, span).map(|(_, known)| &**known));
-        let first = known.first().filter(|_| known.len() == calls.len())?;
-        let context = self.step_context(cx, contract_for(cx.state, first), first, None);
-        let mut operations = Ahead::default();
-        operations.reserve(known.len());
-        for (known, call) in known.iter().zip(calls) {
-            if (known.version, known.owner) != (first.version, first.owner) {
-                return None;
-            }
-            operations.insert(known.id, confirmed(cx, &self.tokens, known, call, &context)?);
-        }
-        Some(operations)
-    }
-
-    /// Like `confirm_each`, if the acks are those of one complete batch and leave its operations alike. The first operation
-    /// takes the step. For the others, everything that the step reads of an ack is checked.
-    fn confirm_batch(
-        &self,
-        cx: &Staging<'_>,
-        (partition, group): CursorKey,
-        start: Offset,
-        calls: &[&AckItem],
-    ) -> Option<Box<Batch>> {
-        let known = cx.state.ledger.batch_at(group, partition, start)?;
-        if !known.members().iter().map(|member| member.offset.0).eq((start.0..).take(calls.len())) {
-            return None;
-        }
-        let context = self.step_context(cx, contract_for(cx.state, &known.first), &known.first, None);
-        let first =
-            Arc::unwrap_or_clone(confirmed(cx, &self.tokens, &known.first, calls.first()?, &context)?);
-        // A stored history names the result.
-        let (shared, fence) = (first.evidence.clone().filter(|_| !note::HISTORY.is_on(&first))?, first.fence);
-        let has_local_commit = calls.first()?.evidence.as_ref()?.has_local_commit();
-        let mut batch = Box::new(Batch::new(first, calls.len()));
-        for (&AlikeMember { id, fingerprint, offset, .. }, call) in known.members().iter().zip(calls).skip(1)
-        {
-            let sent =
-                call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|named| named == id))?;
-            let token = self.tokens.get(cx.state.log(), (partition, offset), id, fence);
-            sent.owner.filter(|owner| (owner.fence, owner.token) == (fence, token))?;
-            let Evidence { result, source, observed, recorded: _ } = &sent.evidence;
-            if (source, *observed, sent.has_local_commit())
-                != (&shared.source, shared.observed, has_local_commit)
-            {
-                return None;
-            }
-            privacy::check_evidence(context.contract, &sent.evidence).ok()?;
-            steps::check_attested(&sent.evidence, context.contract).ok()?;
-            batch.push(id, fingerprint, offset, result);
-        }
-        // Evidence that exceeds a group commit is staged in parts.
-        let fit = cx.journal.fits(0, batch_bytes(&batch) + 2 * DELTA_BYTES);
-        (!matches!(fit, Fit::TooLarge { .. })).then_some(batch)
-    }
 }
 
 /// The contract that acknowledgements of a cursor are judged by. A lease that was taken before there was one is not.
@@ -570,91 +461,4 @@ fn refuse<'a>(before: &CursorState, lease: Reference<LeaseId>, items: &[Item<'a>
         fate: Fate::Kept,
         verdicts: items.iter().map(verdict).collect(),
     }
-}
-
-/// What a group of acknowledgements is about.
-pub(in crate::broker) struct Addressed {
-    pub(in crate::broker) key: CursorKey,
-    pub(in crate::broker) cursor: CursorState,
-    /// The lease that its items name.
-    pub(in crate::broker) lease: Reference<LeaseId>,
-    /// Whether the decision is staged before anything else looks at its operations, so that they may be in `Judged::batch`.
-    pub(in crate::broker) is_alone: bool,
-}
-
-/// What a group of acknowledgements under a contract comes to.
-#[derive(Debug)]
-pub(in crate::broker) struct Judged<'a> {
-    /// The cursor, and what each item is answered.
-    pub(in crate::broker) decision: Decision<'a>,
-    /// Operations that change with it.
-    pub(in crate::broker) operations: Ahead,
-    /// More of them.
-    pub(in crate::broker) batch: Option<Box<Batch>>,
-    /// The operation of the message that is given up, if it goes to the lane and not to the dead letters.
-    pub(in crate::broker) parked: Option<OperationId>,
-    /// Cursors with an acknowledgement that may have waited for this.
-    pub(in crate::broker) held_up: Vec<CursorKey>,
-}
-
-impl<'a> Judged<'a> {
-    /// A decision without a contract.
-    pub(in crate::broker) fn plain(decision: Decision<'a>) -> Judged<'a> {
-        Judged { decision, operations: Ahead::default(), batch: None, parked: None, held_up: Vec::new() }
-    }
-
-    /// Whether it equals a decision that has no batch.
-    fn agrees_with(&self, general: &Judged<'a>) -> bool {
-        let members = self.batch.iter().flat_map(|batch| batch.operations());
-        self.operations.values().cloned().chain(members).eq(general.operations.values().cloned())
-            && (&self.decision, self.parked, &self.held_up)
-                == (&general.decision, general.parked, &general.held_up)
-    }
-}
-
-/// The local commit that an ack reports.
-fn commit_event(sent: &AckEvidence) -> Event {
-    Event { kind: EventKind::LocalCommitted, result: sent.evidence.result.clone(), ..Event::default() }
-}
-
-/// The operation with the ack's evidence, if it has only this message accepts the evidence and awaits no local commit.
-fn confirmed(
-    cx: &Staging<'_>,
-    tokens: &RecentTokens,
-    known: &Operation,
-    call: &AckItem,
-    context: &Context<'_>,
-) -> Option<Arc<Operation>> {
-    let sent = call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|id| id == known.id))?;
-    let standing = Standing::of(known);
-    let [only] = known.deliveries.as_slice() else { return None };
-    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen) || only.place != Place::Waiting {
-        return None;
-    }
-    privacy::check_evidence(context.contract, &sent.evidence).ok()?;
-    let mut next = Arc::new(Operation {
-        // `clone` is slow for a `SmallVec`.
-        deliveries: [*only].into(),
-        anomalies: known.anomalies.clone(),
-        attempt: known.attempt.clone(),
-        handoff: known.handoff.clone(),
-        evidence: known.evidence.clone(),
-        reason: known.reason.clone(),
-        decided_by: known.decided_by.clone(),
-        ..*known
-    });
-    let owner = sent.owner.as_ref()?;
-    let token = tokens.get(cx.state.log(), (only.partition, only.offset), known.id, owner.fence);
-    let proved = (token == owner.token).then_some(owner.fence);
-    steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;
-    if requires_local_commit(cx.state, known) {
-        local_commit::require(&mut next);
-    }
-    if cx.subject().is_some() || !next.anomalies.is_empty() {
-        history::attribute(known, Arc::make_mut(&mut next), cx.subject());
-    }
-    if sent.has_local_commit() && cx.allows_format(note::WORKFLOW_FORMAT) {
-        local_commit::record(&mut next, stamped(cx, &commit_event(sent))).ok()?;
-    }
-    (!local_commit::is_missing(&next)).then_some(next)
 }

@@ -2,10 +2,9 @@
 //!
 //! Purpose: bind each message of a claim to its operation, and make the worker its owner if it asks for that.
 //!
-//! Method: the claim is staged already. HTTP read the payloads and found out what each message asks for; here that is
-//! compared with what the ledger knows, in memory or in the archive. The worker gets its answer when claim and
-//! admission are durable. A daemon that dies between the two leaves a lease that nobody holds, and nothing was
-//! attempted.
+//! Method: the claim is staged already. HTTP read the payloads and found out what each message asks for; here that is compared
+//! with what the ledger knows, in memory or in the archive. The worker gets its answer when claim and admission are durable. A
+//! daemon that dies between the two leaves a lease that nobody holds, and nothing was attempted.
 //!
 //! Invariants:
 //! - A message that is bound stays bound, whatever its contract says by now.
@@ -16,28 +15,21 @@
 //! - What messages ask for was found out under the contract that the group still has.
 //!
 //! Must not: read payloads.
-//!
-//! The waiting messages of one operation are limited, because its record lists them all and must fit one group
-//! commit. A batch ends before a message that its operation cannot list. That message stays in its partition and is
-//! delivered after others of the operation have been passed.
-//!
-//! [`MessageDetails`] is what the service layer found in a claimed message besides its `Intent`, which is released and
-//! cannot gain fields.
 
 use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 use indexmap::map::Entry;
 use smallvec::SmallVec;
-use smol_str::SmolStr;
 
-use super::EvidenceKeeper;
 use super::archive::{UNREADABLE, may_be_archived};
 use super::create::{Asked, another, new_operation};
-use super::holes::PASSING_BYTES;
+use super::details::{MessageDetails, PushedAgain};
 use super::judge::window;
+use super::keeper::EvidenceKeeper;
 use super::lost_interval::period::{self, seconds_since_restore};
 use super::lost_interval::waiting::{self, doubt_if_restored};
+use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
 use super::owners::{holds, owner_lives};
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::RecentTokens;
@@ -46,17 +38,13 @@ use crate::broker::operation::steps::{Standing, Step as Taking, give_up, may_be_
 use crate::broker::operation::{failure_step, history, stale_commit, unresolved};
 use crate::broker::protocol::evidence::{Admission, Admit, Admitted, DifferingPush, Intent};
 use crate::broker::protocol::step::Wait;
-use crate::broker::rules::retry::{Nack, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::{LIGHT_ITEMS, tasks};
 use crate::broker::state::State;
-use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::places::{self, PassedMessages};
+use crate::broker::state::ledger::places::PassedMessages;
 use crate::format::alike::Batch;
 use crate::format::attribute::contract_options::SINCE_FORMAT;
-use crate::format::contract::Contract;
-use crate::format::delta::{Cause, CursorDelta, Delta, Lease};
 use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
 use crate::format::note;
 use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime};
@@ -79,12 +67,6 @@ struct Seen {
     passed: PassedMessages,
     is_owner: Option<bool>,
 }
-
-/// What one more message of an operation takes in its record at most.
-pub(super) const DELIVERY_BYTES: u64 = 48;
-
-/// How long a partition is withheld if its first message cannot be listed, so that pops reach other partitions.
-const OVERFLOW_RETRY_MS: u32 = 1000;
 
 /// Why one step of an admission ended.
 enum Entered {
@@ -516,87 +498,5 @@ tasks! {
         fn is_light(&self) -> bool {
             self.admit.messages.len() <= LIGHT_ITEMS
         }
-    }
-}
-
-/// Whether the list of an operation may grow by this message.
-fn can_list(cx: &Staging<'_>, operation: &Operation, key: CursorKey, offset: Offset) -> bool {
-    let fits = |bytes| !matches!(cx.journal.fits(0, bytes), Fit::TooLarge { .. });
-    let (record, messages) = (record_bytes(operation), operation.deliveries.len() as u64 + 1);
-    // The first message of a batch has a higher limit: after a seek, all listed messages may be waiting for it.
-    let is_first = || cx.state.cursor(key).is_some_and(|cursor| cursor.next == offset);
-    fits(record + messages * (DELIVERY_BYTES + PASSING_BYTES)) || (is_first() && fits(8 * record))
-}
-
-/// Removes the messages from `offset` on from a cursor's lease. They count as not delivered.
-fn end_batch_before(cx: &mut Staging<'_>, key: CursorKey, offset: Offset) -> Result<(), Wait> {
-    ledger_room(cx, 2 * DELTA_BYTES)?;
-    let (partition, group) = key;
-    let Some(mut state) = cx.state.cursor(key) else { return Ok(()) };
-    if offset > state.next {
-        state.lease = state.lease.map(|lease| Lease { end: Offset(offset.0 - 1), ..lease });
-        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Extend, state }));
-    } else {
-        (state.lease, state.attempts) = (None, state.attempts.saturating_sub(1));
-        cx.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Return, state }));
-        stage_nack(cx, key, Nack::delay(offset, OVERFLOW_RETRY_MS));
-    }
-    Ok(())
-}
-
-/// The default suits a message under a contract that needs none of this.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct MessageDetails {
-    /// Empty if it is not recorded.
-    pub(crate) schema_version: SmolStr,
-    /// The contract lists the supported schema versions, and the message has none of them.
-    pub(crate) is_unsupported: bool,
-    /// The payload has none of the fingerprint's fields, so its fingerprint is a substitute.
-    pub(crate) lacks_fields: bool,
-    /// Its fingerprints under earlier versions of the contract that define the fingerprint differently.
-    pub(crate) former: Vec<(Arc<Contract>, [u8; 32])>,
-    /// A header marks it as a possible repeat of a message from a lost interval.
-    pub(crate) pushed_again: Option<PushedAgain>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PushedAgain {
-    /// By a repeated `confirmed` step.
-    ByStep,
-    /// By `combctl import` or `replay`.
-    ByImport,
-}
-
-/// Whether two contracts of a group give a message the same operation id, and thus the same provider key.
-pub(crate) fn same_provider_keys(one: &Contract, other: &Contract) -> bool {
-    one.scope == other.scope && one.key == other.key
-}
-
-/// Whether two contracts give a payload the same fingerprint.
-pub(crate) fn same_fingerprint(one: &Contract, other: &Contract) -> bool {
-    one.fingerprint_version == other.fingerprint_version && one.fingerprint_fields == other.fingerprint_fields
-}
-
-impl MessageDetails {
-    /// Whether a message with the key of `known` asks for the same work, under the contract version that `known` cites.
-    pub(crate) fn repeats(
-        &self,
-        message: &Admission,
-        known: &Operation,
-        cited: impl FnOnce() -> Arc<Contract>,
-    ) -> bool {
-        let cited = (!self.former.is_empty()).then(cited);
-        let former = cited
-            .and_then(|cited| self.former.iter().find(|(contract, _)| same_fingerprint(contract, &cited)));
-        known.fingerprint == former.map_or(message.intent.fingerprint, |(_, fingerprint)| *fingerprint)
-            // Earlier releases stored no substitute, and one that stands for a message's place changes with a replay.
-            || (self.lacks_fields && places::search(known, message.partition, message.offset).is_some())
-    }
-
-    /// Whether the new operations of two messages differ only in what their intents say.
-    fn admits_alike(&self, other: &MessageDetails) -> bool {
-        self.schema_version == other.schema_version
-            && self.is_unsupported == other.is_unsupported
-            && self.pushed_again == other.pushed_again
     }
 }

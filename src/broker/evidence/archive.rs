@@ -14,8 +14,8 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
 use super::create::{Asked, new_operation};
+use super::keeper::EvidenceKeeper;
 use super::lane::is_lane_of;
 use super::owners::holds;
 use crate::broker::operation::lookup::is_kept_for_recheck;

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
 use super::archive::{archive_partitions, newest_entry};
+use super::keeper::EvidenceKeeper;
 use super::view::{list_operations, view_of};
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;

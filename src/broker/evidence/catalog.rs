@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::admit::same_fingerprint;
+use super::details::same_fingerprint;
 use super::stage::ledger_room;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};

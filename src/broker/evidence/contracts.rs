@@ -8,10 +8,11 @@
 
 use std::sync::Arc;
 
+use super::catalog;
 use super::judge::{follow_termination, note_live_run};
+use super::keeper::MESSAGES_PER_TURN;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
-use super::{MESSAGES_PER_TURN, catalog};
 use crate::broker::operation::history;
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::protocol::BrokerError;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use super::EvidenceKeeper;
 use super::create::{Asked, new_operation};
 use super::horizon::first_unpassed;
+use super::keeper::EvidenceKeeper;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use crate::broker::operation::steps;

@@ -12,14 +12,15 @@
 use std::sync::Arc;
 
 use super::contracts::give_up_open;
+use super::extend::taken_at;
+use super::fanout::fan_out_some;
 use super::gate::Passage;
-use super::holes::fan_out_some;
 use super::judge::{follow_termination, retries_by_itself};
+use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lane::is_bound_for_dead_letters;
-use super::owners::{contract_for, owner_lives, taken_at};
+use super::owners::{contract_for, owner_lives};
 use super::stage::{ledger_room, stage_operation, stage_operations};
 use super::view::record_bytes;
-use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::budget::{self, charge};
 use crate::broker::operation::steps::{self, Standing};
 use crate::broker::operation::{failure_step, local_commit, unresolved};

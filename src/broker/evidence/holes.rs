@@ -1,9 +1,4 @@
 //! Commits the acks that waited for the evidence of an earlier message.
-//!
-//! If the operation has many messages, its change reaches their partitions one slice per step, which is the
-//! *fan-out*. The operation changes in one record, and pops and acknowledgements always consult it, so the delay
-//! affects liveness only: waiting acknowledgements commit, and blocked partitions become ready, a few steps later.
-//! Recovery queues every wide operation that it loads, so a crash between two slices loses nothing.
 
 use std::sync::Arc;
 
@@ -14,17 +9,16 @@ use super::owners::contract_for;
 use super::stage::{Ahead, stage_operations};
 use super::view::record_bytes;
 use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
+use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::fanout::{MESSAGES_PER_SLICE, is_wide};
-use crate::broker::state::{State, Touched};
+use crate::broker::state::ledger::fanout::is_wide;
 use crate::format::contract::Order;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::{Operation, Place, Settlement};
 use crate::sorted::SharedSort as _;
-use crate::types::{Offset, OperationId};
+use crate::types::Offset;
 
 /// Bytes that a step may stage for one partition: a cursor that passes a message, and one that hands the rest back.
 pub(super) const PASSING_BYTES: u64 = 2 * DELTA_BYTES;
@@ -131,7 +125,7 @@ pub(in crate::broker) fn step_bytes(operation: &Operation) -> u64 {
     record_bytes(operation) + PASSING_BYTES * keys(operation).len() as u64
 }
 
-/// The cursors that messages of an operation are in front of. Empty for a wide operation: `fan_out` visits its cursors.
+/// The cursors that messages of an operation are in front of. Empty for a wide operation: `fanout` visits its cursors.
 pub(super) fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     if is_wide(operation) {
         return SmallVec::new();
@@ -142,40 +136,4 @@ pub(super) fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     keys.shared_sort();
     keys.dedup();
     keys
-}
-
-/// Handles one slice of any queued operation.
-pub(super) fn fan_out_some(cx: &mut Staging<'_>) -> Result<(), NoRoom> {
-    let first = cx.state.ledger.fanout.first();
-    first.map_or(Ok(()), |id| fan_out(cx, id))
-}
-
-/// Blocks a command until the last change of an operation has reached all of its partitions.
-pub(super) fn await_fanout(cx: &mut Staging<'_>, id: OperationId) -> Result<(), Wait> {
-    if !cx.state.ledger.fanout.contains(id) {
-        return Ok(());
-    }
-    Err(fan_out(cx, id).map_or(Wait::Room, |()| Wait::Yield))
-}
-
-fn fan_out(cx: &mut Staging<'_>, id: OperationId) -> Result<(), NoRoom> {
-    for _ in 0..MESSAGES_PER_SLICE {
-        cx.room(PASSING_BYTES)?;
-        let ledger = &mut cx.state.ledger;
-        let Some(next) = ledger.fanout.position_mut(id) else { break };
-        let known = ledger.operations.get(&id);
-        let Some((group, delivery)) =
-            known.and_then(|known| Some((known.group, *known.deliveries.get(*next)?)))
-        else {
-            ledger.fanout.finish(id);
-            break;
-        };
-        *next += 1;
-        if delivery.place != Place::Passed && cx.state.groups.contains_key(&group) {
-            close_hole(cx, (delivery.partition, group));
-            hand_unknown_back(cx, (delivery.partition, group));
-            cx.state.touched.push(Touched::Cursor(delivery.partition, group));
-        }
-    }
-    Ok(())
 }

@@ -1,26 +1,19 @@
 //! Decides what a requested step does to its operation. It stages nothing, so that a transaction can still roll back.
-//!
-//! Some steps add to an operation's record without changing its state: heartbeats, evidence of compensation and the
-//! failure step.
-//!
-//! A relay can continue an operation whose message was acknowledged on its handoff. The relay's step is decided as if
-//! the operation were open. It stays open only while an attempt has no outcome, so that claim expiry, lookups and
-//! alerts apply to it, and it is not archived.
 
 use std::sync::Arc;
 
 use super::archive::{is_ahead, is_awaited};
+use super::keeper::EvidenceKeeper;
 use super::lost_interval::period::{may_be_earlier, seconds_since_restore};
 use super::lost_interval::waiting::doubt_reopened;
 use super::owners::{contract_for, is_delivered_under, owner_lives};
-use super::perform::{Action, AnyStep};
+use super::request::{Action, AnyStep};
 use super::tokens::proved_fence;
-use super::{EvidenceKeeper, decisions, privacy};
+use super::{annotation, decisions, privacy, relay};
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking, StepKind};
+use crate::broker::operation::steps::{self, Context, Standing, Step, Step as Taking};
 use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::verdict::{Verdict, may_have_happened};
 use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect, stale_commit};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -28,12 +21,7 @@ use crate::format::attribute::contract_options::ContractOptions;
 use crate::format::attribute::lost_interval::SINCE_FORMAT;
 use crate::format::contract::Contract;
 use crate::format::ledger::{Effect, Operation, Place, Settlement};
-use crate::format::note::{self, Event, EventKind, Heartbeat};
-use crate::types::WallTime;
-
-/// No compensation is added once there are this many, or their texts are this long.
-const COMPENSATIONS_MAX: usize = 32;
-const COMPENSATION_BYTES_MAX: usize = 16 << 10;
+use crate::format::note::{self, Event};
 
 /// The result of a requested step.
 pub(in crate::broker) struct Taken {
@@ -111,8 +99,8 @@ impl EvidenceKeeper {
         let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
         let context = self.step_context(cx, contract_for(cx.state, operation), operation, proved);
         let mut next = Arc::clone(operation);
-        let verdict = match continues_handoff(cx, operation, &request.action, proved) {
-            true => take_relayed(cx, &mut next, |open| act(cx, open, request, &context)),
+        let verdict = match relay::continues_handoff(cx, operation, &request.action, proved) {
+            true => relay::take(cx, &mut next, |open| act(cx, open, request, &context)),
             false => act(cx, &mut next, request, &context),
         };
         let has_changed = !Arc::ptr_eq(&next, operation);
@@ -152,7 +140,7 @@ impl EvidenceKeeper {
             let gone = waiting.filter(|known| !is_ahead(cx.state, operation.group, known));
             gone.for_each(|known| known.place = Place::Aside);
         }
-        settle_relayed(changed, context.stamp);
+        relay::settle(changed, context.stamp);
         // A message that was parked or passed needs no ack, unless a worker still has to commit its result.
         if (changed.effect, changed.settlement) == (Effect::Confirmed, Settlement::Open)
             && !local_commit::is_missing(changed)
@@ -238,10 +226,12 @@ fn act(
         Action::Commit(event) => local_commit::record(operation, stamped(cx, event)),
         Action::Conclude(event) => {
             decisions::check_subject(operation, request.owner)?;
-            conclude(operation, stamped(cx, event))
+            annotation::conclude(operation, stamped(cx, event))
         }
-        Action::Heartbeat { attempt, progress } => Ok(heartbeat(operation, attempt, progress, context)?),
-        Action::Compensate(event) => compensate(operation, stamped(cx, event)),
+        Action::Heartbeat { attempt, progress } => {
+            Ok(annotation::heartbeat(operation, attempt, progress, context)?)
+        }
+        Action::Compensate(event) => annotation::compensate(operation, stamped(cx, event)),
     }
 }
 
@@ -343,129 +333,4 @@ fn decide(
     }
     *operation = next;
     Ok(verdict?)
-}
-
-pub(super) fn heartbeat(
-    operation: &mut Arc<Operation>,
-    attempt: &str,
-    progress: &str,
-    context: &Context<'_>,
-) -> Result<(), Refusal> {
-    let standing = Standing::of(operation);
-    steps::rule(standing, StepKind::Attempt)?;
-    steps::active(operation, context)?;
-    let open = operation.attempt.as_ref().filter(|_| standing == Standing::AttemptOpen);
-    if !attempt.is_empty() && open.is_none_or(|open| open.id != attempt) {
-        return Err(Refusal::AttemptOver);
-    }
-    let last = note::HEARTBEAT.get(operation).unwrap_or_default();
-    let is_same_work =
-        note::HEARTBEAT.time(operation) > Some(operation.times.reserved.max(operation.times.effect));
-    if progress.is_empty() || last.progress != progress || !is_same_work {
-        let next = Heartbeat { count: last.count + 1, progress: progress.into() };
-        note::HEARTBEAT.set(Arc::make_mut(operation), &next, context.stamp);
-    }
-    Ok(())
-}
-
-pub(super) fn compensate(operation: &mut Arc<Operation>, event: Event) -> Result<(), Rejection> {
-    let mut recorded = note::COMPENSATIONS.get(operation).unwrap_or_default();
-    if recorded.list.iter().any(|known| (&known.result, &known.source) == (&event.result, &event.source)) {
-        return Ok(());
-    }
-    if Standing::of(operation) != Standing::Terminal && Verdict::of(operation) != Verdict::DoubleEffect {
-        return Err(Rejection::NothingToCompensate);
-    }
-    if recorded.list.len() >= COMPENSATIONS_MAX || recorded.text_bytes() >= COMPENSATION_BYTES_MAX {
-        return Err(Rejection::TooManyCompensations);
-    }
-    let operation = Arc::make_mut(operation);
-    history::record(operation, event.clone());
-    let time = event.at;
-    recorded.list.push(event);
-    note::COMPENSATIONS.set(operation, &recorded, time);
-    Ok(())
-}
-
-/// Records the failure step, and its result as a compensation.
-///
-/// A result of the effect may have arrived while the step ran. The step is recorded all the same, but it knew nothing of
-/// that result and must not count as its compensation.
-pub(super) fn conclude(operation: &mut Arc<Operation>, event: Event) -> Result<(), Rejection> {
-    if Standing::of(operation) != Standing::Terminal || !note::FAILURE_STEP_REQUIRED.is_on(operation) {
-        return Err(Rejection::NoFailureStep);
-    }
-    if note::FAILURE_STEP.is_on(operation) {
-        return Ok(());
-    }
-    let next = Arc::make_mut(operation);
-    note::FAILURE_STEP.set(next, &(), event.at);
-    history::record(next, event.clone());
-    if !event.result.is_empty() && !may_have_happened(operation) {
-        let by = if event.by.is_empty() { "the failure step".into() } else { event.by.clone() };
-        // If the list is full, the history still has the result.
-        _ = compensate(operation, Event { kind: EventKind::Compensated, by, ..event });
-    }
-    Ok(())
-}
-
-/// Whether this is a relay's step after the ack. `proved` is the fence of its token.
-fn continues_handoff(cx: &Staging<'_>, operation: &Operation, action: &Action, proved: Option<u64>) -> bool {
-    if operation.handoff.is_none()
-        || operation.effect != Effect::Pending
-        || !matches!(Standing::of(operation), Standing::AckPending | Standing::Acknowledged)
-        || cx.state.ledger.contract(operation.group).is_none()
-    {
-        return false;
-    }
-    let was_claimed = operation.owner.is_none_or(|owner| owner.lease.is_none());
-    match action {
-        Action::Transition(Step::Claim { .. }) => true,
-        _ if !cx.allows_format(note::WORKFLOW_FORMAT) => false,
-        // A late result of an earlier owner has to stop the next attempt.
-        Action::Transition(Step::Confirm { .. }) => was_claimed && proved != Some(operation.fence),
-        Action::Transition(Step::Attempt { .. } | Step::Deny { .. } | Step::Unknown { .. })
-        | Action::NoEffect { .. }
-        | Action::Heartbeat { .. } => was_claimed,
-        _ => false,
-    }
-}
-
-/// Takes such a step with `act`.
-pub(super) fn take_relayed(
-    cx: &Staging<'_>,
-    operation: &mut Arc<Operation>,
-    act: impl FnOnce(&mut Arc<Operation>) -> Result<(), Rejection>,
-) -> Result<(), Rejection> {
-    if !cx.allows_format(note::WORKFLOW_FORMAT) {
-        return Err(Rejection::UpgradePending);
-    }
-    let (settlement, settled) = (operation.settlement, operation.times.settled);
-    let is_acknowledged = settlement != Settlement::Intended;
-    let mut open = Operation { settlement: Settlement::Open, ..Operation::clone(operation) };
-    open.times.settled = WallTime(0);
-    // A relay may have published it during an interval that a restore lost.
-    doubt_reopened(cx, &mut open, operation.times.effect);
-    let mut next = Arc::new(open);
-    let verdict = act(&mut next);
-    let changed = Arc::make_mut(&mut next);
-    if Standing::of(changed) == Standing::PendingEffect {
-        (changed.settlement, changed.times.settled) = (settlement, settled);
-    } else if is_acknowledged && !note::HANDOFF_ACK.is_on(changed) {
-        note::HANDOFF_ACK.set(changed, &[(settlement == Settlement::ByLane).into()], settled);
-    }
-    if next != *operation {
-        *operation = next;
-    }
-    verdict
-}
-
-/// Settles a reopened operation again once the outcome of its attempt is known.
-pub(super) fn settle_relayed(operation: &mut Operation, time: WallTime) {
-    if operation.handoff.is_some()
-        && matches!(Standing::of(operation), Standing::PendingEffect | Standing::Confirmed)
-        && let Some(settlement) = note::handoff_settlement(operation)
-    {
-        (operation.settlement, operation.times.settled) = (settlement, time);
-    }
 }

@@ -11,10 +11,10 @@
 
 use std::sync::Arc;
 
+use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::owners::{contract_for, end_lease, holds};
 use super::stage::stage_operation;
 use super::view::record_bytes;
-use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::{failure_step, history};
 use crate::broker::protocol::step::{Interrupt, Wait};

@@ -1,31 +1,28 @@
-//! Performs requested steps: one record per step, and the cursor that waited for it.
-//!
-//! [`AnyStep`] is a request for any step. It exists because `Step` is a released type that cannot gain variants or
-//! fields.
+//! Steps on request: one record per step, and the cursor that waited for it.
 //!
 //! Invariants:
 //! - A step is judged after the end of its owner's lease was recorded, if that has passed.
 //! - Steps of one call are taken in order, each on what the one before left.
-//! - A proven effect commits the acknowledgements that waited for it in the same group commit, or through `holes::fan_out`
+//! - A proven effect commits the acknowledgements that waited for it in the same group commit, or through `fanout`
 //!   if the operation has many messages.
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
-use smol_str::SmolStr;
 
-use super::decisions::is_decision;
-use super::holes::{await_fanout, close_holes, keys, step_bytes};
+use super::fanout::await_fanout;
+use super::holes::{close_holes, keys, step_bytes};
+use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::period;
 use super::owners::end_lease;
+use super::request::{Action, AnyStep, Outcome};
 use super::stage::{ledger_room, stage_operation};
 use super::tokens::owner_token;
 use super::view::view_of;
-use super::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::steps::{Step as Taking, Step};
+use crate::broker::operation::steps::Step as Taking;
 use crate::broker::operation::{failure_step, held};
-use crate::broker::protocol::evidence::{OwnerProof, StepRequest, StepVerdict};
+use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::retry::end_backoff;
 use crate::broker::staging::Staging;
@@ -34,9 +31,7 @@ use crate::broker::state::State;
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::ledger::{Evidence, Operation};
-use crate::format::note::{self, Event};
-use crate::types::OperationId;
+use crate::format::ledger::Operation;
 
 /// Takes steps in order.
 #[derive(Debug, Default)]
@@ -189,104 +184,4 @@ fn finish_step(
         *view = view_of(cx, known);
     }
     Ok(())
-}
-
-/// What a step does. Empty texts were not given. The broker sets the time and the subject of an event.
-#[derive(Clone, Debug)]
-pub(crate) enum Action {
-    Transition(Step),
-    /// `postpone`, or `deny` without an attempt.
-    NoEffect {
-        attempt: String,
-        reason: String,
-        is_postponement: bool,
-    },
-    /// Claims the lookup for `seconds`, or finishes it.
-    Lookup {
-        id: SmolStr,
-        seconds: Option<u32>,
-    },
-    Found {
-        evidence: Evidence,
-        by: String,
-    },
-    Commit(Box<Event>),
-    /// Records the failure step.
-    Conclude(Box<Event>),
-    Heartbeat {
-        attempt: SmolStr,
-        progress: SmolStr,
-    },
-    Compensate(Box<Event>),
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct AnyStep {
-    pub(crate) operation: OperationId,
-    pub(crate) action: Action,
-    /// The owner's proof, or the `Subject` of a decision.
-    pub(crate) owner: Option<OwnerProof>,
-    /// The minimum time from the attempt to its `callBefore`.
-    pub(crate) attempt_seconds: Option<u32>,
-    /// The lookup on which a `did_not_happen` rests; none for an operator's decision.
-    pub(crate) lookup: Option<SmolStr>,
-    pub(crate) requires_local_commit: bool,
-    pub(crate) requires_failure_step: bool,
-}
-
-impl AnyStep {
-    pub(crate) fn new(operation: OperationId, action: Action, owner: Option<OwnerProof>) -> AnyStep {
-        AnyStep {
-            operation,
-            action,
-            owner,
-            attempt_seconds: None,
-            lookup: None,
-            requires_local_commit: false,
-            requires_failure_step: false,
-        }
-    }
-
-    /// Whether it needs the reconcile permission.
-    pub(crate) fn is_decision(&self) -> bool {
-        match &self.action {
-            Action::Transition(step) => is_decision(step.kind()),
-            Action::Lookup { .. } | Action::Found { .. } | Action::Compensate(_) => true,
-            Action::NoEffect { .. } | Action::Commit(_) | Action::Conclude(_) | Action::Heartbeat { .. } => {
-                false
-            }
-        }
-    }
-
-    /// The format version of the notes that record it, if a member of a cluster may lack them.
-    pub(super) fn format_version(&self) -> Option<u16> {
-        if self.requires_failure_step || matches!(self.action, Action::Conclude(_)) {
-            return Some(note::FAILURE_STEP_FORMAT);
-        }
-        let is_workflow = self.requires_local_commit
-            || self.lookup.is_some()
-            || matches!(self.action, Action::NoEffect { .. } | Action::Lookup { .. } | Action::Commit(_));
-        is_workflow.then_some(note::WORKFLOW_FORMAT)
-    }
-}
-
-impl From<StepRequest> for AnyStep {
-    fn from(StepRequest { operation, step, owner }: StepRequest) -> AnyStep {
-        AnyStep::new(operation, Action::Transition(step), owner)
-    }
-}
-
-/// The result of any step.
-#[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) verdict: StepVerdict,
-    pub(crate) rejection: Option<Rejection>,
-    /// Set for a new owner during the lookup period.
-    pub(crate) seconds_since_restore: Option<u64>,
-}
-
-impl From<StepVerdict> for Outcome {
-    fn from(verdict: StepVerdict) -> Outcome {
-        Outcome { verdict, rejection: None, seconds_since_restore: None }
-    }
 }

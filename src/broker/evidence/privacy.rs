@@ -2,7 +2,7 @@
 //!
 //! Invariant: of what is refused nothing is stored. Must not: know payloads; whole documents were refused before.
 
-use super::perform::Action;
+use super::request::Action;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::steps::Step;
 use crate::format::contract::Contract;

@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use super::EvidenceKeeper;
-use super::admit::{MessageDetails, check_unlisted, lose_evidence};
+use super::admit::{check_unlisted, lose_evidence};
 use super::archive::{Archived, encode_archived, stage_archived};
+use super::details::MessageDetails;
+use super::keeper::EvidenceKeeper;
 use super::lost_interval::waiting::doubt_if_restored;
 use super::stage::{Ahead, stage_operation};
 use super::view::record_bytes;

@@ -3,7 +3,7 @@
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv;
 use crate::broker::protocol::Transaction;
 use crate::broker::protocol::step::Interrupt;

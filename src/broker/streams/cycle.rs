@@ -8,7 +8,7 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ack::{AckOutcome, AckOverlay, AckSet, plan_ack};
 use crate::broker::delivery::lease::expire_soon;
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::evidence::StepVerdict;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{

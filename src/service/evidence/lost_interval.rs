@@ -13,18 +13,18 @@ use ring::hmac;
 
 use super::steps;
 use crate::broker::delivery::contracts::ContractStart;
-use crate::broker::evidence::lost_interval::holding::Release;
 use crate::broker::evidence::lost_interval::period::{EndPeriod, Loss, ReportLoss};
 use crate::broker::evidence::lost_interval::report::{HeldGroup, ShowLoss};
 use crate::broker::evidence::lost_interval::runs::CheckPosition;
+use crate::broker::evidence::release::Release;
 use crate::broker::protocol::evidence::{ContractQuery, ContractView};
 use crate::format::attribute::lost_interval::{Position, SINCE_FORMAT};
 use crate::service::json::wire_time;
 use crate::service::{Error, Service};
 use crate::types::{LogId, Seq, WallTime};
 
-pub(crate) use crate::broker::evidence::lost_interval::holding::Released;
 pub(crate) use crate::broker::evidence::lost_interval::{period::LossCause, report::LossReport};
+pub(crate) use crate::broker::evidence::release::Released;
 
 fn signing_key(log: LogId) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &log.0.to_le_bytes())

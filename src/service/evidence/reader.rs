@@ -8,8 +8,8 @@ use hashbrown::HashMap;
 use smol_str::SmolStr;
 
 use super::identity::{Asker, Asking, scalar_at};
-use crate::broker::evidence::admit::MessageDetails;
 use crate::broker::evidence::catalog::Lineage;
+use crate::broker::evidence::details::MessageDetails;
 use crate::broker::protocol::evidence::{ContractView, Intent};
 use crate::broker::state::ledger::report::RetainedVersion;
 use crate::format::contract::Contract;

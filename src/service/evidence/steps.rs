@@ -13,7 +13,7 @@ use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
 use crate::broker::evidence::decisions::{Subject, is_decision};
-use crate::broker::evidence::perform::{Action, AnyStep, Outcome};
+use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::refusal::Refusal;
 use crate::broker::operation::rejection::Rejection;

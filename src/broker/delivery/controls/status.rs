@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::throttle::Denial;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::ready::{Visibility, evaluate};
-use crate::broker::evidence::owners::taken_at;
+use crate::broker::evidence::extend::taken_at;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;

@@ -1,33 +1,27 @@
-//! Holds the work of a lost interval, and releases it.
+//! Applies a recorded loss to the groups and operations, a slice at a time.
 //!
-//! A recorded loss is applied to the groups and operations a slice at a time. The period stays in the phase `Holding`
-//! until all are done, and no admission or step is decided before that. Each of them continues the work instead.
-//! After a crash it starts again from the beginning, which is safe because holding is idempotent.
-//!
-//! With a [`Release`], an operator accepts that the held work of a group may continue.
+//! The period stays in the phase `Holding` until all are done, and no admission or step is decided before that. Each of them
+//! continues the work instead. After a crash it starts again from the beginning, which is safe because holding is idempotent.
 
 use std::sync::Arc;
 
-use super::period;
-use super::waiting::{self, has_handoffs_in_doubt, lost_since, undelivered};
+use super::{period, waiting};
+use crate::broker::evidence::keeper::{EvidenceKeeper, HoldProgress, MESSAGES_PER_TURN};
 use crate::broker::evidence::owners::contract_for;
 use crate::broker::evidence::stage::{ledger_room, stage_operation};
 use crate::broker::evidence::view::record_bytes;
-use crate::broker::evidence::{EvidenceKeeper, HoldProgress, MESSAGES_PER_TURN, judge, privacy};
-use crate::broker::operation::refusal::Refusal;
-use crate::broker::operation::steps::{Standing, Step};
+use crate::broker::operation::steps::Standing;
 use crate::broker::operation::{held, stale_commit, unresolved};
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
 use crate::broker::state::State;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{
     LookupPeriod, LossCause, LostInterval, PeriodPhase, Undelivered,
 };
-use crate::format::ledger::{Operation, Place, Settlement};
-use crate::format::note::{self, Event, EventKind};
+use crate::format::ledger::Operation;
+use crate::format::note;
 use crate::sorted::SharedSort as _;
 use crate::types::GroupId;
 
@@ -149,82 +143,4 @@ fn hold_operations(
         progress.next_row = next_row;
     }
     Err(Wait::Yield)
-}
-
-/// Releases a group's lost interval. Repeating it finishes a release that a crash interrupted.
-pub(crate) struct Release {
-    group: GroupId,
-    by: String,
-    reason: String,
-    next_row: u32,
-    released: Released,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Released {
-    pub(crate) operations: u64,
-    /// Those that only the later commits of a restore's source knew. Nothing delivers them until their push is repeated.
-    pub(crate) without_message: u64,
-}
-
-impl Release {
-    pub(crate) fn new(group: GroupId, by: String, reason: String) -> Release {
-        Release { group, by, reason, next_row: 0, released: Released::default() }
-    }
-
-    fn release_some(&mut self, cx: &mut Staging<'_>) -> Result<(), Wait> {
-        let mut messages = 0;
-        while messages < MESSAGES_PER_TURN {
-            let Some((next_row, known)) = cx.state.ledger.operations.from(self.next_row).next() else {
-                return Ok(());
-            };
-            messages += 1 + known.deliveries.len();
-            if known.group == self.group && held::is_held(known) {
-                let event = Event::new(EventKind::Released, cx.moment()).decided(&self.by, &self.reason);
-                let event = Event { subject: cx.subject().unwrap_or_default().into(), ..event };
-                let mut released = held::release(known, event);
-                judge::settle_relayed(&mut released, cx.moment());
-                ledger_room(cx, record_bytes(&released) + DELTA_BYTES)?;
-                period::extend(cx);
-                let has_message = released.deliveries.iter().any(|delivery| delivery.place != Place::Passed);
-                self.released.operations += 1;
-                self.released.without_message +=
-                    u64::from(released.settlement == Settlement::Open && !has_message);
-                stage_operation(cx, Arc::new(released));
-            }
-            self.next_row = next_row;
-        }
-        Err(Wait::Yield)
-    }
-}
-
-impl Task for Release {
-    type Output = Result<Released, Refusal>;
-    type Uses<'a> = &'a mut EvidenceKeeper;
-
-    fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
-        keeper.finish_holding(cx)?;
-        let contract = cx.state.ledger.contract(self.group).and_then(|bound| bound.current());
-        let Some((def, group)) = contract.zip(cx.state.groups.get(&self.group)) else {
-            return Ok(Err(Refusal::GroupDeleted));
-        };
-        if let Err(refusal) =
-            privacy::check(&def.contract, &Step::Reopen { reason: self.reason.clone(), by: self.by.clone() })
-        {
-            return Ok(Err(refusal));
-        }
-        // The mark goes first, so that no admission adds an operation behind the scan.
-        ledger_room(cx, 3 * DELTA_BYTES)?;
-        let mark = LostInterval::key(group.queue, &group.name);
-        // Acknowledged handoffs are not counted, and an older release did not count the undelivered messages.
-        let is_uncounted = has_handoffs_in_doubt(cx.state, self.group)
-            || (period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some());
-        if is_uncounted || undelivered(cx.state, self.group) > 0 {
-            period::extend(cx);
-        }
-        cx.remove_attribute::<LostInterval>(mark);
-        cx.remove_attribute::<Undelivered>(Owner::Group(self.group));
-        self.release_some(cx)?;
-        Ok(Ok(self.released))
-    }
 }

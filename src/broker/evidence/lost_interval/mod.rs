@@ -4,14 +4,15 @@
 //! therefore recorded for the whole log, and has two consequences:
 //!
 //! - Work that was open or waiting is held until a lookup finds its result or an operator releases it. `holding` marks the
-//!   groups and their operations, and ends the hold. `waiting` handles the messages that have no operation yet.
+//!   groups and their operations, `waiting` handles the messages that have no operation yet, and `super::release` ends the hold.
 //! - For a while, workers are told to look up all other work before they run it. That is the `period`.
 //!
 //! `restore` records the loss offline. A running broker learns of it through `period::ReportLoss`, or from the position of a
 //! worker (`runs`).
 
-pub(crate) mod holding;
+pub(in crate::broker) mod holding;
 pub(crate) mod period;
+mod provider_keys;
 pub(crate) mod report;
 pub(crate) mod runs;
 pub(in crate::broker) mod waiting;

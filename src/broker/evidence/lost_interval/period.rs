@@ -2,7 +2,7 @@
 
 use super::runs::forget_earlier_runs;
 use super::waiting::is_contracted_after;
-use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::operation::failure_step;
 use crate::broker::operation::steps::may_be_attempted;

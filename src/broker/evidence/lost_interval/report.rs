@@ -1,24 +1,16 @@
 //! Shows the lookup period, and counts the work that is held.
-//!
-//! The report also recognizes a group whose provider keys may differ from those of the lost interval, so that no lookup
-//! finds an earlier effect:
-//!
-//! - The group may have been renamed in that interval, and its workers have created it again under the new name. The sign is a contract
-//!   from after the loss, beside one from before it whose group nobody reads.
-//! - The key or the scope of its contract may have changed in that interval. The sign is the same change after the loss.
 
 use std::sync::Arc;
 
 use super::period::{self, LossCause};
-use super::waiting::{is_contracted_after, lost_since, undelivered};
-use crate::broker::evidence::admit::same_provider_keys;
-use crate::broker::evidence::{EvidenceKeeper, MESSAGES_PER_TURN};
+use super::provider_keys::{has_changed_key, has_new_contract};
+use super::waiting::{lost_since, undelivered};
+use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::{Group, State};
 use crate::format::attribute::lost_interval::{LostInterval, PeriodPhase};
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, OperationId, WallTime};
@@ -43,7 +35,7 @@ pub(crate) struct HeldGroup {
     pub(crate) since: WallTime,
     pub(crate) operations: u64,
     pub(crate) undelivered: u64,
-    /// The group of which it may be the successor; see the module header.
+    /// The group of which it may be the successor; see `provider_keys`.
     pub(crate) predecessor: Option<Arc<str>>,
     pub(crate) has_changed_key: bool,
     pub(crate) has_new_contract: bool,
@@ -145,52 +137,5 @@ impl Task for ShowLoss {
             ends: cx.wall_of(period.ends),
         });
         Ok(std::mem::take(&mut self.report))
-    }
-}
-
-/// Whether an unreleased group got its contract after the loss. `None` for any other group.
-fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
-    let since = state.ledger.contract(group).and_then(|_| lost_since(state, group))?;
-    let first = period::latest(state).map_or(since, |period| period.first_since);
-    Some(is_contracted_after(state, group, since.min(first)))
-}
-
-/// Whether a group got its contract after the loss. Its effects may then have happened without one, or under another name.
-fn has_new_contract(state: &State, group: GroupId) -> bool {
-    period::latest(state).is_some_and(|period| is_contracted_after(state, group, period.first_since))
-}
-
-/// Whether the key or the scope of a group has changed since the loss.
-fn has_changed_key(cx: View<'_>, group: GroupId) -> bool {
-    let since = period::unexpired(cx)
-        .map(|period| period.first_since)
-        .into_iter()
-        .chain(lost_since(cx.state, group))
-        .min();
-    let Some((since, bound)) = since.zip(cx.state.ledger.contract(group)) else { return false };
-    let at_loss = bound.versions.values().rfind(|def| def.changed <= since);
-    at_loss.zip(bound.current()).is_some_and(|(then, now)| !same_provider_keys(&then.contract, &now.contract))
-}
-
-impl EvidenceKeeper {
-    #[inline]
-    pub(in crate::broker) fn note_pop(&mut self, state: &State, group: GroupId) {
-        if state.attributes.count::<LostInterval>() > 0 && lost_since(state, group).is_some() {
-            self.read_since_loss.insert(group);
-        }
-    }
-
-    /// The group of which this one may be the successor, until either is released.
-    pub(in crate::broker::evidence) fn possible_predecessor<'a>(
-        &self,
-        state: &'a State,
-        group: GroupId,
-    ) -> Option<&'a Group> {
-        is_newer_than_loss(state, group).filter(|is_newer| *is_newer)?;
-        let others = state.queues.get(&state.groups.get(&group)?.queue)?.groups.values();
-        let is_abandoned = |other: &&GroupId| {
-            is_newer_than_loss(state, **other) == Some(false) && !self.read_since_loss.contains(*other)
-        };
-        state.groups.get(others.filter(is_abandoned).min()?)
     }
 }

@@ -8,7 +8,7 @@
 //! serving beside this copy, which is a further loss.
 
 use super::period::{self, Loss, LossCause, ReportLoss};
-use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use super::holding::{has_failure_step, holds_group};
 use super::period::{self, DAY_US};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::admit::PushedAgain;
+use crate::broker::evidence::details::PushedAgain;
+use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::operation::{held, unproven};
 use crate::broker::protocol::evidence::Admission;
 use crate::broker::protocol::step::Wait;
@@ -92,7 +92,7 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, he
     if !is_covered(cx, id) {
         return;
     }
-    // The mark also shows a lost rename; see `report`.
+    // The mark also shows a lost rename; see `provider_keys`.
     let has_marked_group = || queue.groups.values().any(|other| lost_since(cx.state, *other).is_some());
     if (queue.created <= period.since && (!starts_later || has_marked_group())) || has_timers() {
         mark_group(cx, id, period.since);

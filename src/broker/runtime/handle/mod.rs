@@ -23,7 +23,7 @@ use super::task_queue::{QueuedTask, TaskSenders, enqueue, no_storage};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
-use crate::broker::evidence::perform::AnyStep;
+use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError, Transaction, TransactionReply,
 };

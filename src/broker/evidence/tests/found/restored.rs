@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{GROUP, world};
-use crate::broker::evidence::lost_interval::holding::{Release, Released};
 use crate::broker::evidence::lost_interval::period::seconds_since_restore;
 use crate::broker::evidence::lost_interval::waiting::undelivered;
+use crate::broker::evidence::release::{Release, Released};
 use crate::broker::evidence::restore::mark_lost_interval;
 use crate::broker::evidence::tests::operators::RECONCILER;
 use crate::broker::evidence::tests::world::{QUEUE, World};

@@ -1,0 +1,79 @@
+//! Steps that add to an operation's record without changing its state: heartbeats, evidence of compensation and the failure step.
+
+use std::sync::Arc;
+
+use crate::broker::operation::history;
+use crate::broker::operation::refusal::Refusal;
+use crate::broker::operation::rejection::Rejection;
+use crate::broker::operation::steps::{self, Context, Standing, StepKind};
+use crate::broker::operation::verdict::{Verdict, may_have_happened};
+use crate::format::ledger::Operation;
+use crate::format::note::{self, Event, EventKind, Heartbeat};
+
+/// No compensation is added once there are this many, or their texts are this long.
+const COMPENSATIONS_MAX: usize = 32;
+const COMPENSATION_BYTES_MAX: usize = 16 << 10;
+
+pub(super) fn heartbeat(
+    operation: &mut Arc<Operation>,
+    attempt: &str,
+    progress: &str,
+    context: &Context<'_>,
+) -> Result<(), Refusal> {
+    let standing = Standing::of(operation);
+    steps::rule(standing, StepKind::Attempt)?;
+    steps::active(operation, context)?;
+    let open = operation.attempt.as_ref().filter(|_| standing == Standing::AttemptOpen);
+    if !attempt.is_empty() && open.is_none_or(|open| open.id != attempt) {
+        return Err(Refusal::AttemptOver);
+    }
+    let last = note::HEARTBEAT.get(operation).unwrap_or_default();
+    let is_same_work =
+        note::HEARTBEAT.time(operation) > Some(operation.times.reserved.max(operation.times.effect));
+    if progress.is_empty() || last.progress != progress || !is_same_work {
+        let next = Heartbeat { count: last.count + 1, progress: progress.into() };
+        note::HEARTBEAT.set(Arc::make_mut(operation), &next, context.stamp);
+    }
+    Ok(())
+}
+
+pub(super) fn compensate(operation: &mut Arc<Operation>, event: Event) -> Result<(), Rejection> {
+    let mut recorded = note::COMPENSATIONS.get(operation).unwrap_or_default();
+    if recorded.list.iter().any(|known| (&known.result, &known.source) == (&event.result, &event.source)) {
+        return Ok(());
+    }
+    if Standing::of(operation) != Standing::Terminal && Verdict::of(operation) != Verdict::DoubleEffect {
+        return Err(Rejection::NothingToCompensate);
+    }
+    if recorded.list.len() >= COMPENSATIONS_MAX || recorded.text_bytes() >= COMPENSATION_BYTES_MAX {
+        return Err(Rejection::TooManyCompensations);
+    }
+    let operation = Arc::make_mut(operation);
+    history::record(operation, event.clone());
+    let time = event.at;
+    recorded.list.push(event);
+    note::COMPENSATIONS.set(operation, &recorded, time);
+    Ok(())
+}
+
+/// Records the failure step, and its result as a compensation.
+///
+/// A result of the effect may have arrived while the step ran. The step is recorded all the same, but it knew nothing of
+/// that result and must not count as its compensation.
+pub(super) fn conclude(operation: &mut Arc<Operation>, event: Event) -> Result<(), Rejection> {
+    if Standing::of(operation) != Standing::Terminal || !note::FAILURE_STEP_REQUIRED.is_on(operation) {
+        return Err(Rejection::NoFailureStep);
+    }
+    if note::FAILURE_STEP.is_on(operation) {
+        return Ok(());
+    }
+    let next = Arc::make_mut(operation);
+    note::FAILURE_STEP.set(next, &(), event.at);
+    history::record(next, event.clone());
+    if !event.result.is_empty() && !may_have_happened(operation) {
+        let by = if event.by.is_empty() { "the failure step".into() } else { event.by.clone() };
+        // If the list is full, the history still has the result.
+        _ = compensate(operation, Event { kind: EventKind::Compensated, by, ..event });
+    }
+    Ok(())
+}

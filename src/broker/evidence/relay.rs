@@ -1,0 +1,81 @@
+//! Lets a relay continue an operation whose message was acknowledged on its handoff.
+//!
+//! The relay's step is decided as if the operation were open. It stays open only while an attempt has no outcome, so that
+//! claim expiry, lookups and alerts apply to it, and it is not archived.
+
+use std::sync::Arc;
+
+use super::lost_interval::waiting::doubt_reopened;
+use super::request::Action;
+use crate::broker::operation::rejection::Rejection;
+use crate::broker::operation::steps::{Standing, Step};
+use crate::broker::staging::Staging;
+use crate::format::ledger::{Effect, Operation, Settlement};
+use crate::format::note;
+use crate::types::WallTime;
+
+/// Whether this is a relay's step after the ack. `proved` is the fence of its token.
+pub(super) fn continues_handoff(
+    cx: &Staging<'_>,
+    operation: &Operation,
+    action: &Action,
+    proved: Option<u64>,
+) -> bool {
+    if operation.handoff.is_none()
+        || operation.effect != Effect::Pending
+        || !matches!(Standing::of(operation), Standing::AckPending | Standing::Acknowledged)
+        || cx.state.ledger.contract(operation.group).is_none()
+    {
+        return false;
+    }
+    let was_claimed = operation.owner.is_none_or(|owner| owner.lease.is_none());
+    match action {
+        Action::Transition(Step::Claim { .. }) => true,
+        _ if !cx.allows_format(note::WORKFLOW_FORMAT) => false,
+        // A late result of an earlier owner has to stop the next attempt.
+        Action::Transition(Step::Confirm { .. }) => was_claimed && proved != Some(operation.fence),
+        Action::Transition(Step::Attempt { .. } | Step::Deny { .. } | Step::Unknown { .. })
+        | Action::NoEffect { .. }
+        | Action::Heartbeat { .. } => was_claimed,
+        _ => false,
+    }
+}
+
+/// Takes such a step with `act`.
+pub(super) fn take(
+    cx: &Staging<'_>,
+    operation: &mut Arc<Operation>,
+    act: impl FnOnce(&mut Arc<Operation>) -> Result<(), Rejection>,
+) -> Result<(), Rejection> {
+    if !cx.allows_format(note::WORKFLOW_FORMAT) {
+        return Err(Rejection::UpgradePending);
+    }
+    let (settlement, settled) = (operation.settlement, operation.times.settled);
+    let is_acknowledged = settlement != Settlement::Intended;
+    let mut open = Operation { settlement: Settlement::Open, ..Operation::clone(operation) };
+    open.times.settled = WallTime(0);
+    // A relay may have published it during an interval that a restore lost.
+    doubt_reopened(cx, &mut open, operation.times.effect);
+    let mut next = Arc::new(open);
+    let verdict = act(&mut next);
+    let changed = Arc::make_mut(&mut next);
+    if Standing::of(changed) == Standing::PendingEffect {
+        (changed.settlement, changed.times.settled) = (settlement, settled);
+    } else if is_acknowledged && !note::HANDOFF_ACK.is_on(changed) {
+        note::HANDOFF_ACK.set(changed, &[(settlement == Settlement::ByLane).into()], settled);
+    }
+    if next != *operation {
+        *operation = next;
+    }
+    verdict
+}
+
+/// Settles a reopened operation again once the outcome of its attempt is known.
+pub(super) fn settle(operation: &mut Operation, time: WallTime) {
+    if operation.handoff.is_some()
+        && matches!(Standing::of(operation), Standing::PendingEffect | Standing::Confirmed)
+        && let Some(settlement) = note::handoff_settlement(operation)
+    {
+        (operation.settlement, operation.times.settled) = (settlement, time);
+    }
+}
