@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -73,7 +73,8 @@ pub(crate) struct Bench {
 
 impl Bench {
     fn start(directory: OsString) -> Bench {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let reserved = testkit::ReservedPort::default();
+        let port = reserved.address().port();
         let flags = [
             "combd",
             "--bind=127.0.0.1",

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 use crate::combd_path;
 
@@ -40,6 +41,7 @@ pub const SMALL_FILES: &[&str] = &[
 pub struct Daemon {
     child: Mutex<Option<Child>>,
     address: Mutex<SocketAddr>,
+    port: Mutex<Option<ReservedPort>>,
     flags: Mutex<Vec<String>>,
     /// A command in front of its own, which must become it.
     through: Vec<String>,
@@ -82,6 +84,7 @@ impl Daemon {
         Daemon {
             child: Mutex::new(None),
             address: Mutex::new(address),
+            port: Mutex::new(None),
             flags: Mutex::new(Vec::new()),
             through: Vec::new(),
             data: home.path().join("data"),
@@ -119,17 +122,12 @@ impl Daemon {
     /// Starts the process again on the same directory and waits until it is ready.
     pub fn restart(&self) {
         assert!(self.child.lock().unwrap_or_else(PoisonError::into_inner).is_none(), "it still runs");
-        // A port that was free a moment ago can be taken now; another one is tried then.
-        for _ in 0..5 {
-            let address = free_address();
-            let mut child = self.spawn(address);
-            if self.wait_ready(&mut child, address) {
-                *self.address.lock().unwrap() = address;
-                *self.child.lock().unwrap() = Some(child);
-                return;
-            }
-        }
-        panic!("combd does not start\n{}", self.log_tail());
+        let port = ReservedPort::default();
+        let mut child = self.spawn(port.address());
+        assert!(self.wait_ready(&mut child, port.address()), "combd does not start\n{}", self.log_tail());
+        *self.address.lock().unwrap() = port.address();
+        *self.port.lock().unwrap() = Some(port);
+        *self.child.lock().unwrap() = Some(child);
     }
 
     /// Kills the daemon and starts it at the same address, for clients that reconnect.
@@ -183,7 +181,7 @@ impl Daemon {
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap()
     }
 
-    /// Whether it became ready, or as ready as it can be on a full disk. False: it ended, as it does when the port was taken.
+    /// Whether it became ready, or as ready as it can be on a full disk. False if it ended.
     fn wait_ready(&self, child: &mut Child, address: SocketAddr) -> bool {
         let begun = Instant::now();
         while begun.elapsed() < READY_MAX {
@@ -238,7 +236,8 @@ impl Daemon {
 
     /// Starts it and kills it after this time, whatever it has got to by then.
     pub fn start_and_kill(&self, after: Duration) {
-        let mut child = self.spawn(free_address());
+        let port = ReservedPort::default();
+        let mut child = self.spawn(port.address());
         thread::sleep(after);
         child.kill().unwrap();
         child.wait().unwrap();
@@ -334,8 +333,26 @@ fn signal(child: &Child, signal: Signal) {
     kill_process(pid, signal).unwrap();
 }
 
-fn free_address() -> SocketAddr {
-    TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap()
+/// A loopback port that the kernel gives to no other socket while this value lives. A daemon can still listen on it, because both
+/// sockets set `SO_REUSEADDR` and this one never listens. Connections are rejected while no daemon listens.
+///
+/// Without it, two tests can choose the same port, and one of them then takes the other's daemon for its own.
+pub struct ReservedPort(TcpSocket);
+
+impl Default for ReservedPort {
+    fn default() -> ReservedPort {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        ReservedPort(socket)
+    }
+}
+
+impl ReservedPort {
+    /// `127.0.0.1:port`
+    pub fn address(&self) -> SocketAddr {
+        self.0.local_addr().unwrap()
+    }
 }
 
 /// The raw answer of `/health`, if there was one.

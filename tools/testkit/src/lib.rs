@@ -25,5 +25,5 @@ pub mod provider;
 pub mod storm;
 pub mod wait;
 
-pub use daemon::{Daemon, SHARED, SMALL_FILES, run, unique};
+pub use daemon::{Daemon, ReservedPort, SHARED, SMALL_FILES, run, unique};
 pub use executable::{combd_path, combload_path};

@@ -446,8 +446,8 @@ fn what_a_lost_server_may_have_stored_is_in_the_ledger() {
 
 #[test]
 fn the_bare_server_takes_pushes() {
-    // A free port, found by letting it go again.
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let reserved = testkit::ReservedPort::default();
+    let port = reserved.address().port();
     let mut server = Command::new(env!("CARGO_BIN_EXE_combload"))
         .args(["server204", "--seconds", "60", "--port", &port.to_string()])
         .spawn()
