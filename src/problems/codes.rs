@@ -266,9 +266,15 @@ codes! {
     NameIgnored "name_ignored" Warning "a-client-sends-a-name-that-is-ignored"
         "a request in the last five minutes had a field or query parameter that is ignored, and is probably a mistake"
         "correct the client; the Comb-Warning header of the response names the right spelling";
-    MessagesRepeated "messages_repeated" Warning "a-group-repeats-finished-messages"
-        "in the last hour, a new consumer group started before messages that the default group or a deleted group of its name had finished"
+    MessagesRepeated "messages_repeated" Warning "a-group-repeats-or-skips-messages"
+        "in the last hour, a consumer group that is new or has returned received messages that the group it replaces had finished"
         "if that is not intended, stop it with `combctl groups pause`, and skip the messages with `combctl groups seek`";
+    MessagesSkipped "messages_skipped" Warning "a-group-repeats-or-skips-messages"
+        "in the last hour, a deleted consumer group returned, and starts after messages that it had not finished"
+        "if they are needed, move it back with `combctl groups seek`; it then also repeats later messages";
+    SchedulePaused "schedule_paused" Info "a-schedule-does-not-run-as-intended"
+        "a schedule is paused"
+        "resume it with `combctl schedules resume`, or delete it. A worker declares a schedule as paused after its queue was deleted";
     GroupPaused "group_paused" Info "a-provider-is-down"
         "a consumer group is paused"
         "`combctl groups controls` shows why, and `combctl groups resume` ends the pause";

@@ -299,7 +299,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     // This must follow the rider, which may itself withdraw or add a delayed push with one of these ids.
     for (batch, plan) in transaction.pushes.iter().zip(&pushes) {
         let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
-        delayed::remove(cx, &batch.queue, overtaken);
+        delayed::settle(cx, &batch.queue, overtaken);
     }
     let pushes = routes.restore(pushes.into_iter().map(|plan| plan.verdicts).collect());
     Ok(Ok((TransactionReply::Committed { acks: ack_verdicts, pushes, steps }, Some(output))))
@@ -378,10 +378,10 @@ fn check_capacity(
         cx.reserve(0)?;
     }
     let stores = pushes.iter().any(|plan| !plan.stores_nothing());
-    let (mut run_bytes, mut delta_bytes) = (0, rider.record_bytes);
+    let (mut run_bytes, mut delta_bytes) = (0, rider.record_bytes + u64::from(stores) * rider.conflict_bytes);
     let pushes = pushes.iter().zip(&transaction.pushes);
     for (plan, batch) in pushes.clone() {
-        delta_bytes += delayed::removal_bytes(&delayed::overtaken(cx, batch, &plan.verdicts));
+        delta_bytes += delayed::settlement_bytes(&delayed::overtaken(cx, batch, &plan.verdicts));
     }
     let costs = acks.iter().map(|plan| plan.cost()).chain(pushes.map(|(plan, batch)| plan.cost(batch)));
     for (run, delta) in costs {

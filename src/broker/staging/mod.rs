@@ -156,7 +156,7 @@ pub(crate) struct Staging<'a> {
     pub(super) tier: &'a Tier,
     pub(super) defaults: &'a mut QueueDefaults,
     pub(super) backlogs: &'a mut Backlogs,
-    /// Delayed pushes that plain pushes have removed from the table, and that the firing order still lists.
+    /// Delayed pushes that plain pushes have removed or replaced in the table, but not yet in the firing order.
     pub(super) overtaken_timers: &'a mut Vec<Row>,
     pub(super) policies: &'a mut Policies,
     /// Index lookups to run in the background.

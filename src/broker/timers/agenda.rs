@@ -169,7 +169,8 @@ pub(super) struct Agenda {
     stalled: BTreeSet<ByKey>,
     /// The schedules whose expression is probably a mistake.
     ambiguous: BTreeSet<ByKey>,
-    /// Whether one of the two sets has changed since the last report.
+    paused: BTreeSet<ByKey>,
+    /// Whether one of the three sets has changed since the last report.
     has_news: bool,
     /// The number of timers, without schedules.
     len: usize,
@@ -190,6 +191,10 @@ impl Agenda {
 
     pub(super) fn ambiguous(&self) -> impl Iterator<Item = &Row> {
         self.ambiguous.iter().map(|sorted| &sorted.0)
+    }
+
+    pub(super) fn paused(&self) -> impl Iterator<Item = &Row> {
+        self.paused.iter().map(|sorted| &sorted.0)
     }
 
     /// A stalled schedule is examined again and again, because a consumer can finish its run at any time.
@@ -257,9 +262,9 @@ impl Agenda {
             self.queues.insert(Arc::clone(&queue.name), queue);
         }
         if let Some(recurrence) = timer.recurrence {
-            if !recurrence.is_paused
-                && (recurrence.skipped > 0 || Recurring { timer, recurrence }.next().is_none())
-            {
+            if recurrence.is_paused {
+                self.has_news |= self.paused.insert(Sorted(row.clone()));
+            } else if recurrence.skipped > 0 || (Recurring { timer, recurrence }).next().is_none() {
                 self.stalled.insert(Sorted(row.clone()));
             }
             if !ambiguities(recurrence.rule.cron).is_empty() {
@@ -281,7 +286,7 @@ impl Agenda {
         if let Some(timer) = timer_of(row) {
             self.by_identity.remove(&(identity(&timer), timer.due_us, row.version()));
             let was_schedule = self.schedules.remove(row.key());
-            for listed in [&mut self.stalled, &mut self.ambiguous] {
+            for listed in [&mut self.stalled, &mut self.ambiguous, &mut self.paused] {
                 self.has_news |= listed.remove(row.key());
             }
             self.update(timer.queue, |queue| {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
+use super::agenda::Agenda;
 use super::recurring::{Turn, take_turn};
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
@@ -44,6 +45,30 @@ impl Fire {
     }
 }
 
+/// A batch that waits for a read.
+pub(super) struct Attempt {
+    pub(super) queue: Arc<str>,
+    timers: usize,
+    /// The partition of its first timer, if it waits for partition tables.
+    loading: Option<String>,
+}
+
+impl Attempt {
+    /// Handles a failed read. A partition that cannot be loaded holds back only its own timers, so the batch shrinks
+    /// until it is a single timer, which is then passed over.
+    pub(super) fn note_unreadable(&self, agenda: &mut Agenda, now_us: u64) {
+        let queue = &self.queue;
+        match &self.loading {
+            None => agenda.failed(queue, now_us, "an index file is unreadable; see the daemon's log".into()),
+            Some(_) if self.timers > 1 => agenda.shrink_batch(queue, self.timers),
+            Some(partition) => {
+                let error = "its partition cannot be read from the tables; see `combctl status`";
+                agenda.pass_over(queue, now_us, Some(partition), Some(error.into()));
+            }
+        }
+    }
+}
+
 impl Task for Fire {
     type Output = ();
     type Uses<'a> = (&'a mut Timers, &'a mut EvidenceKeeper, &'a mut Retention);
@@ -69,6 +94,10 @@ impl Task for Fire {
             let (lost_since, count) = (queue_lost_since(cx.view(), &name), auto_partitions(cx, &name));
             let mut batch = Batch::gather(queue.next_batch(now_us, count), lost_since, count);
             let is_schedule = queue.next_schedule().is_some();
+            let first_partition = match queue.next_schedule().and_then(timer_of) {
+                Some(schedule) => Some(schedule.partition.to_owned()),
+                None => batch.partitions.first().map(|it| it.partition.clone()),
+            };
             let appended = match queue.next_schedule() {
                 Some(row) => {
                     self.units += SCHEDULE_UNITS;
@@ -84,7 +113,12 @@ impl Task for Fire {
                     batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
                 }
             };
-            match appended.inspect_err(|_| timers.suspended = Some(Arc::clone(&name)))? {
+            let suspend = |interrupt: &Interrupt| {
+                let is_loading = matches!(interrupt, Interrupt::Blocked(Wait::Tables(_)));
+                let loading = first_partition.filter(|_| is_loading);
+                timers.suspended = Some(Attempt { queue: Arc::clone(&name), timers: batch.timers, loading });
+            };
+            match appended.inspect_err(suspend)? {
                 Ok(Some(Turn::Postponed(wait_us))) => {
                     timers.agenda.postpone(&name, now_us.saturating_add(wait_us));
                     timers.update_reservation(cx, &name);

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A timer's message and the removal of its row are in one commit.
 //! - The agenda lists exactly the rows of the timers table, which only this folder changes. The exception is a delayed
-//!   push that a plain push has removed: `forget_overtaken` catches up with that before any timer fires.
+//!   push that a plain push has settled: `forget_overtaken` catches up with that before any timer fires.
 //! - Rows are read in the step that fires them, so a cancelled or replaced timer never fires.
 
 mod agenda;
@@ -19,7 +19,7 @@ mod tests;
 use std::sync::{Arc, Weak};
 
 use self::agenda::{Agenda, QueueTimers};
-use self::fire::Fire;
+use self::fire::{Attempt, Fire};
 use self::query::{Failure, Pending};
 use self::recurring::{ClockFollower, Recurring};
 use crate::broker::protocol::step::NoRoom;
@@ -36,8 +36,8 @@ pub(crate) struct Timers {
     agenda: Agenda,
     /// Alive while a [`Fire`] task exists.
     firing: Weak<()>,
-    /// The queue for which that task is suspended.
-    suspended: Option<Arc<str>>,
+    /// What that task is suspended for.
+    suspended: Option<Attempt>,
     /// Limits warnings about duplicates to one per second.
     next_warning: LogTime,
     follower: ClockFollower,
@@ -73,10 +73,18 @@ impl Timers {
         checked.map_err(|full| TableFull { used: full.used + index_bytes, ..full })
     }
 
-    /// Takes the delayed pushes that plain pushes have removed off the agenda.
+    /// Takes the delayed pushes that plain pushes have removed off the agenda, and updates those that were replaced.
     fn forget_overtaken(&mut self, cx: &mut Staging<'_>) {
         for row in std::mem::take(cx.overtaken_timers) {
             self.agenda.remove(&row);
+            if timer_of(&row).is_some_and(|timer| timer.repeats_id) {
+                // It may have been cancelled since.
+                if cx.state.rows(Space::Timers).get(row.key()).is_some_and(|it| it.version() == row.version())
+                {
+                    self.agenda.insert(&row);
+                }
+                continue;
+            }
             cx.meters.all.timers.fired.add(1);
             cx.meters.all.timers.duplicates.add(1);
             timer_of(&row).inspect(|timer| self.update_reservation(cx, timer.queue));
@@ -151,11 +159,11 @@ impl Feature for Timers {
         };
         let now_us = cx.stamps.steady.timer_us();
         meters.oldest_late_us.set(now_us.saturating_sub(oldest_us));
-        // The runtime drops a suspended task if its index lookup fails.
-        if let Some(queue) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
+        // The runtime drops a suspended task if its read fails.
+        if let Some(attempt) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
             meters.failed_attempts.add(1);
-            cx.backlogs.set_due_timers(&queue, None);
-            self.agenda.failed(&queue, now_us, "an index file is unreadable; see the daemon's log".into());
+            cx.backlogs.set_due_timers(&attempt.queue, None);
+            attempt.note_unreadable(&mut self.agenda, now_us);
         }
         if self.next_ready_us().is_some_and(|ready_us| ready_us <= now_us) {
             let alive = Arc::new(());

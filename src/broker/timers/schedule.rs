@@ -10,6 +10,7 @@ use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::queue::append::backlog::check_size;
 use crate::broker::queue::append::need_partitions;
 use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
+use crate::broker::rules::repeated_ids::has_contract;
 use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
@@ -142,6 +143,9 @@ impl Rider for TimerRider<'_> {
                 // The removal of the row that it names, or of the one that it adds by a later operation or a push.
                 footprint.record_bytes +=
                     rows::record_bytes(current.map_or(key.len(), |row| row.key().len()), 0);
+                if has_contract(cx, &op.queue) {
+                    footprint.conflict_bytes += value_bytes as u64;
+                }
             }
             plan.push((key, stored, repeats));
         }

@@ -263,6 +263,10 @@ async fn an_ambiguous_expression_is_kept_and_reported_until_it_is_rewritten() {
     lane.api.daemon.expect_log("schedule_ambiguous");
     declare(&lane, "s", json!({"cron": "0 0 1 * *"})).await;
     problems::expect_none(&lane.api, "schedule_ambiguous").await;
+    lane.api.post(&path(&lane, "s/pause"), &json!({})).await;
+    assert_eq!(problems::expect(&lane.api, "schedule_paused").await["subject"], "s");
+    lane.api.post(&path(&lane, "s/resume"), &json!({})).await;
+    problems::expect_none(&lane.api, "schedule_paused").await;
 }
 
 #[tokio::test]
@@ -285,6 +289,21 @@ async fn a_plain_push_replaces_the_delayed_push_with_its_id() {
         assert_eq!(response["results"][3]["status"], "cancelled", "{response}");
         assert_eq!(column(&read(&lane, "").await["rows"], "txn"), left);
     }
+}
+
+#[tokio::test]
+async fn under_a_contract_a_delayed_push_survives_a_plain_push_with_other_data() {
+    let desk = testkit::desk::Desk::new("delays", json!({})).await;
+    let lane = &desk.lane;
+    let push = |id| json!({"type": "push", "queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": 5});
+    // The push comes first in a transaction, so neither timer can fire before it.
+    let body = json!({"operations": [push("a"), push("b")], "timers": [delayed(lane, "a", 0), delayed(lane, "b", HOUR)]});
+    assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
+    wait_for_count(lane, 1).await;
+    assert_eq!(column(&send(lane, &[withdraw(lane, "b")]).await, "status"), json!(["cancelled"]));
+    let jobs = desk.reserve_all(3).await;
+    let seen = jobs.iter().map(|job| (&*job.message.transaction_id, job.state() == "conflicting"));
+    assert_eq!(Vec::from_iter(seen), [("a", false), ("b", false), ("a", true)]);
 }
 
 #[tokio::test]

@@ -1,6 +1,10 @@
-//! Removes a pending delayed push when a push without a delay stores the same transaction id.
+//! Settles a pending delayed push when a push without a delay stores the same transaction id.
 //!
-//! Deduplication cannot do this when the timer fires, because the stored message may have left the window by then.
+//! The delayed push is a duplicate, and is removed. Deduplication cannot do this when the timer fires, because the stored
+//! message may have left the window by then.
+//!
+//! Under a contract, the same id with other data is a conflict, which must not disappear as a duplicate. Such a delayed
+//! push is exempted from deduplication instead. It is then stored when it is due, and the ledger marks it as conflicting.
 
 use super::routing::auto_partitions;
 use crate::broker::protocol::{PushGroup, PushVerdict};
@@ -13,17 +17,24 @@ use crate::format::row::Space;
 use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key};
 use crate::types::DEFAULT_PARTITION;
 
+/// What becomes of a delayed push.
+pub(in crate::broker::queue) enum Overtaken {
+    Duplicate(Row),
+    /// The row that replaces it. It keeps the version and due time, and so its place in the firing order.
+    Conflict(Row),
+}
+
 /// The delayed pushes that have the id and the partition of a new message of this batch.
 #[inline]
 pub(in crate::broker::queue) fn overtaken(
     cx: &Staging<'_>,
     batch: &PushGroup,
     verdicts: &[PushVerdict],
-) -> Vec<Row> {
+) -> Vec<Overtaken> {
     if cx.state.rows(Space::Timers).is_empty() { Vec::new() } else { search(cx, batch, verdicts) }
 }
 
-fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<Row> {
+fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<Overtaken> {
     let (table, mut found) = (cx.state.rows(Space::Timers), Vec::new());
     if table.scan(&row_key(&batch.queue, DELAYED_PREFIX), None).next().is_none() {
         return found;
@@ -33,41 +44,60 @@ fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<
         let Some(id) = peek_transaction_text(entry).filter(|_| !item.minted && !verdict.duplicate) else {
             continue;
         };
-        // A timer that repeats its id on purpose, to deliver a message again, is exempt from deduplication. Under a
-        // contract, the same id with other data is a conflict, not a duplicate.
-        let is_same = |timer: Timer<'_>| {
+        // A timer that repeats its id on purpose, to deliver a message again, is exempt from deduplication.
+        let is_same = |timer: &Timer<'_>| {
             !timer.repeats_id
                 && peek_transaction_text(timer.entry).is_some_and(|pending| *pending == *id)
                 && destination(timer.partition, timer.entry, count) == batch.partition
-                && !(has_contract(cx, &batch.queue) && data_differs(cx, timer.entry, entry))
         };
         // A timer for this partition either names it, or names `Default` and is routed here.
         let own = Some(batch.partition.as_str());
         let routed = Some(DEFAULT_PARTITION).filter(|name| count > 0 && *name != batch.partition);
         for partition in [own, routed].into_iter().flatten() {
-            let row = table.get(&row_key(&batch.queue, &delayed_key(&id, Some(partition))));
-            found.extend(row.filter(|row| Timer::decode(row.key(), row.value()).is_ok_and(is_same)).cloned());
+            let Some(row) = table.get(&row_key(&batch.queue, &delayed_key(&id, Some(partition)))) else {
+                continue;
+            };
+            let Some(timer) = Timer::decode(row.key(), row.value()).ok().filter(is_same) else { continue };
+            if !(has_contract(cx, &batch.queue) && data_differs(cx, timer.entry, entry)) {
+                found.push(Overtaken::Duplicate(row.clone()));
+            } else if cx.allows_format(Timer::REPEATS_SINCE_FORMAT) {
+                let value = Timer { repeats_id: true, ..timer }.encode_value();
+                found.push(Overtaken::Conflict(Row::new(row.key(), &value, row.version(), None)));
+            }
         }
     }
     found
 }
 
-/// The size of the records that remove these rows.
-pub(in crate::broker::queue) fn removal_bytes(rows: &[Row]) -> u64 {
-    rows.iter().map(|row| record_bytes(row.key().len(), 0)).sum()
+/// The size of the records that `settle` stages.
+pub(in crate::broker::queue) fn settlement_bytes(found: &[Overtaken]) -> u64 {
+    let size = |overtaken: &Overtaken| match overtaken {
+        Overtaken::Duplicate(row) => record_bytes(row.key().len(), 0),
+        Overtaken::Conflict(row) => record_bytes(row.key().len(), row.value().len()),
+    };
+    found.iter().map(size).sum()
 }
 
-/// Removes the rows that `overtaken` found, if the queue deduplicates. Call it after the batch has been staged, because
-/// that may create the queue.
+/// Removes or replaces the rows that `overtaken` found, if the queue deduplicates. Call it after the batch has been
+/// staged, because that may create the queue.
 #[inline]
-pub(in crate::broker::queue) fn remove(cx: &mut Staging<'_>, queue: &str, rows: Vec<Row>) {
-    if rows.is_empty()
+pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found: Vec<Overtaken>) {
+    if found.is_empty()
         || cx.state.queue_named(queue).is_none_or(|queue| queue.options.dedup_window_seconds == 0)
     {
         return;
     }
-    for row in rows {
-        cx.remove_row(Space::Timers, row.key());
+    for overtaken in found {
+        let row = match overtaken {
+            Overtaken::Duplicate(row) => {
+                cx.remove_row(Space::Timers, row.key());
+                row
+            }
+            Overtaken::Conflict(row) => {
+                cx.put_row(Space::Timers, row.clone());
+                row
+            }
+        };
         cx.overtaken_timers.push(row);
     }
 }

@@ -146,7 +146,7 @@ pub(in crate::broker) fn push(
     outcome.map(|()| work.routes.take().unwrap_or_default().restore(std::mem::take(&mut work.verdicts)))
 }
 
-/// Stages one batch if it fits the open commit, and removes the delayed pushes that its new messages replace.
+/// Stages one batch if it fits the open commit, and settles the delayed pushes with the ids of its new messages.
 #[inline]
 fn store_batch(
     cx: &mut Staging<'_>,
@@ -155,9 +155,9 @@ fn store_batch(
     plan: &AppendPlan,
 ) -> Result<(), Interrupt> {
     let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
-    let removals = (0, delayed::removal_bytes(&overtaken));
-    let append = AdmittedAppend::new(cx, proofs, slice::from_ref(batch), slice::from_ref(plan), removals)?;
+    let records = (0, delayed::settlement_bytes(&overtaken));
+    let append = AdmittedAppend::new(cx, proofs, slice::from_ref(batch), slice::from_ref(plan), records)?;
     stage_append(cx, append);
-    delayed::remove(cx, &batch.queue, overtaken);
+    delayed::settle(cx, &batch.queue, overtaken);
     Ok(())
 }

@@ -50,6 +50,8 @@ pub(crate) type Decided<Output, Rejection> = Result<(TransactionReply, Option<Ou
 pub(in crate::broker) struct RiderFootprint {
     /// The maximum size of the rider's records.
     pub(in crate::broker) record_bytes: u64,
+    /// The records that its delayed pushes need in addition, if the transaction pushes their ids with other data.
+    pub(in crate::broker) conflict_bytes: u64,
     /// Whether the rider adds data, so that the transaction must be rejected if the disk is full.
     pub(in crate::broker) adds_data: bool,
     /// The cursors that the transaction moves, with their next offsets. It starts with those of the acks.

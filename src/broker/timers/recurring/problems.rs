@@ -16,6 +16,7 @@ const INTERVAL_SECONDS: u64 = 1;
 /// Maximum schedules of each kind that one report examines.
 const STALLED_MAX: usize = 1024;
 const AMBIGUOUS_MAX: usize = 100;
+const PAUSED_MAX: usize = 100;
 
 /// Withdraws the published problems when this node stops leading.
 pub(in crate::broker::timers) struct Published(Arc<Meters>);
@@ -38,6 +39,12 @@ fn ambiguous(row: &Row) -> Option<Problem> {
     let problem =
         Code::ScheduleAmbiguous.because(format!("{} has cron {cron:?}, and {cause}", title(&schedule)));
     Some(problem.remedy(remedy).queue(schedule.timer.queue).subject(schedule.timer.key))
+}
+
+fn paused(row: &Row) -> Option<Problem> {
+    let schedule = Recurring::of(row)?;
+    let problem = Code::SchedulePaused.because(format!("{} is paused", title(&schedule)));
+    Some(problem.queue(schedule.timer.queue).subject(schedule.timer.key))
 }
 
 /// The problem's count is the number of skipped occurrences, and its seconds are the age of the unfinished run.
@@ -84,6 +91,7 @@ impl Timers {
         }
         let stalled = self.agenda.stalled().take(STALLED_MAX).filter_map(|row| blocked(cx, row));
         let problems = stalled.chain(self.agenda.ambiguous().take(AMBIGUOUS_MAX).filter_map(ambiguous));
+        let problems = problems.chain(self.agenda.paused().take(PAUSED_MAX).filter_map(paused));
         cx.meters.all.timers.problems.store(Vec::from_iter(problems).into());
         self.published.get_or_insert_with(|| Published(Arc::clone(&cx.meters.all)));
         self.agenda.mark_reported();
