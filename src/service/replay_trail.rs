@@ -28,6 +28,8 @@ const MATCHED_BY_ID: &str = "a replay in another queue or partition was matched 
     payload, so it may belong to an identical message";
 const FAILURES_DROPPED: &str = "the queue keeps no dead letters, so a group shown as completed may have \
     dropped the message after its last retry";
+const BEFORE_START: &str = "the message is older than the start of every consumer group, so it counts as \
+    completed although it may never have been delivered";
 
 /// A message, or one of its replays.
 pub(crate) struct Hop {
@@ -172,6 +174,11 @@ impl Tracker<'_> {
             && message.standing.readers.iter().any(|it| hop.status_in(&it.group) == Some(Status::Completed))
         {
             self.caveats.insert(FAILURES_DROPPED);
+        }
+        if message.status == Status::Completed
+            && message.standing.first_start.is_some_and(|start| message.created < start)
+        {
+            self.caveats.insert(BEFORE_START);
         }
         let (identity, hash, id) = read::one(self.service, message.piece.clone(), |entry| {
             hop.transaction_id = entry.transaction_id.to_string();

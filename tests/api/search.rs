@@ -191,6 +191,19 @@ async fn has_caveat(lane: &Lane, id: &str, words: &str) -> bool {
 }
 
 #[tokio::test]
+async fn a_message_that_a_returning_group_has_skipped_is_not_shown_as_certainly_completed() {
+    let lane = Lane::on(Arc::new(Daemon::start(testkit::SMALL_FILES)), "skipped").group("billing");
+    lane.push(&["done", "skipped"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    assert!(!has_caveat(&lane, "done", "never").await);
+    assert_eq!(lane.api.delete("/api/v1/consumer-groups/billing").await.status, 200);
+    let pop = format!("/api/v1/pop/queue/{}?consumerGroup=billing&subscriptionMode=new", lane.queue);
+    assert_eq!(lane.api.get(&pop).await.status, 204);
+    assert_eq!(testkit::problems::expect(&lane.api, "messages_skipped").await["group"], "billing");
+    assert!(has_caveat(&lane, "skipped", "may never have been delivered").await);
+}
+
+#[tokio::test]
 async fn reclaimed_dead_letters_are_followed_to_other_queues_or_reported_as_uncertain() {
     let flags = [testkit::SMALL_FILES, &["--log-retention-sweep-ms=50"][..]].concat();
     let lane = Lane::on(Arc::new(Daemon::start(&flags)), "reclaimed");

@@ -297,7 +297,7 @@ impl Dispatcher {
         room_to_hand_on(cx, id, 3 * (DELTA_BYTES + group.name.len() as u64))?;
         let contract = cx.state.ledger.contract(id).cloned();
         if forget {
-            self.deleted.remember(cx, id);
+            self.changes.remember_deleted(cx, id);
         }
         if group.letters > 0 {
             cx.stage(&Delta::Group(def(&group, id, group.start, true, group.created)));

@@ -86,7 +86,7 @@ pub(crate) struct Dispatcher {
     rates: GroupRates,
     poison: PoisonWatch,
     controls: Controls,
-    deleted: repeats::DeletedGroups,
+    changes: repeats::GroupChanges,
     /// The cursors for which a `SkipForeign` task has been started and has not finished.
     skipping: HashSet<CursorKey>,
 }

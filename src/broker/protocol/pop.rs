@@ -114,7 +114,7 @@ pub(crate) struct Hints {
     pub(crate) alone: AtomicBool,
     /// Set by the broker: the group has a rate limit.
     pub(crate) limited: AtomicBool,
-    /// Set by the broker: this pop has registered a group that repeats finished messages.
+    /// Set by the broker: the group is new or has returned, and repeats finished messages.
     pub(crate) repeats: AtomicBool,
 }
 

@@ -130,14 +130,17 @@ impl Controls {
         self.groups.remove(&group);
     }
 
-    pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups) {
-        for (_, group) in groups {
+    /// Records a pop, and returns when its first group had last popped.
+    pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups) -> Option<LogTime> {
+        let mut previous = None;
+        for (_, group) in groups.iter().rev() {
             let activity = self.activity(cx, *group);
-            activity.last_pop = Some(cx.now);
+            previous = activity.last_pop.replace(cx.now);
             if !matches!(pop.target, PopTarget::Partition { .. }) {
                 activity.last_open_pop = Some(cx.now);
             }
         }
+        previous
     }
 
     /// Updates the group's count of leases after a cursor has changed. If the list was closed by the concurrency limit,

@@ -11,6 +11,7 @@ use crate::broker::staging::Staging;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::ledger::unresolved::Unresolved;
 use crate::broker::state::{Partition, Queue};
+use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
 use crate::sorted::SharedSort as _;
 use crate::types::{DeadLetterId, Offset, QUEUE_MODE_GROUP, WallTime};
@@ -60,6 +61,8 @@ pub struct Standing {
     pub readers: Vec<Reader>,
     /// Below this every group of the queue is through.
     slowest: Offset,
+    /// The earliest start of the queue's groups, unless there is none or one starts at the first message.
+    pub(crate) first_start: Option<WallTime>,
     /// Passed messages whose operation is parked, by offset.
     unresolved: Vec<Unresolved>,
     /// For a single message: its dead letters by group, oldest first.
@@ -147,6 +150,11 @@ pub(super) fn standing_of(
     partition: &Partition,
 ) -> Result<Standing, Lookup> {
     let mut standing = Standing { slowest: cx.state.first_needed(queue, partition)?, ..Standing::default() };
+    let start_of = |consumer| match cx.state.describe(consumer)? {
+        (_, StartPolicy::From(time)) => Some(time),
+        (_, StartPolicy::All) => None,
+    };
+    standing.first_start = cx.state.consumers(queue).map(start_of).min().flatten();
     for consumer in cx.state.consumers(queue) {
         let cursor = cx.state.position(partition, consumer)?;
         let mut is_reader = cursor.next < partition.next;
