@@ -8,7 +8,8 @@ pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::inventory::{
-    QueuePart, groups_of, has_auto_partitions, has_reused_name, is_matched, other_shards, timer_prefix,
+    QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, other_shards,
+    timer_prefix,
 };
 pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{held_queues, register_group, retained};

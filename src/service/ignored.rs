@@ -1,4 +1,4 @@
-//! The names in a request that the daemon ignored. `http::routing::warnings` explains them to the client.
+//! The names in a request that the daemon ignored, and what it left out of the response. `http::routing::warnings` explains them to the client.
 //!
 //! A parser calls [`note`] only after it has met an unknown name, so other requests pay nothing. Outside a request, as in
 //! the embedded API, nothing is recorded.
@@ -19,6 +19,8 @@ pub(crate) enum Place {
     Query,
     /// An object of the body, with the name of its type.
     Object(&'static str),
+    /// Not in the request: the name says what the counts of the response leave out, because it cannot be read.
+    Unreadable,
 }
 
 /// A name without an effect.

@@ -26,6 +26,12 @@ pub(crate) use crate::broker::queue::recreation::QueueUsers;
 
 pub(crate) use crate::broker::deletion::{Contents, Mode};
 
+fn note_if_partial(survey: &FullSurvey) {
+    if survey.is_partial {
+        super::ignored::note(super::ignored::Place::Unreadable, &[], "partitions");
+    }
+}
+
 impl Service {
     pub(crate) async fn survey(&self, query: SurveyQuery) -> Result<Survey, Error> {
         Ok(self.full_survey(query).await?.survey)
@@ -34,6 +40,7 @@ impl Service {
     /// Like `survey`, with the parts of each queue's size.
     pub(crate) async fn full_survey(&self, query: SurveyQuery) -> Result<FullSurvey, Error> {
         let full = self.run(TakeSurvey::new(query)).await?;
+        note_if_partial(&full);
         charge_rows(&full.survey).map(|()| full)
     }
 
@@ -45,7 +52,9 @@ impl Service {
     ) -> Result<(Catalog, Option<Arc<FullSurvey>>), Error> {
         let (handle, list) = (self.handle()?, ListCatalog::new(subject.query().queue));
         let both = async { tokio::try_join!(handle.run(list), surveys.get(handle, subject)) };
-        self.within(Duration::ZERO, both).await
+        let (catalog, survey) = self.within(Duration::ZERO, both).await?;
+        survey.as_deref().inspect(|survey| note_if_partial(survey));
+        Ok((catalog, survey))
     }
 
     /// The bytes of each queue's settled operations.

@@ -231,6 +231,8 @@ pub struct SurveyWork {
     idle_subscribers: SortedSet<usize>,
     /// For the queues that have consumed messages or dead letters.
     pub(super) disk_use: SortedMap<QueueId, DiskUse>,
+    /// The counts leave out a partition that could not be read.
+    pub(super) is_partial: bool,
 }
 
 /// The first unread message of a group in a partition.
@@ -267,6 +269,7 @@ impl SurveyWork {
             timed: (0, 0),
             idle_subscribers: SortedSet::new(),
             disk_use: SortedMap::new(),
+            is_partial: false,
         }
     }
 }
@@ -287,8 +290,14 @@ pub(in crate::broker) fn survey(
     while left > 0 {
         if let Some(open) = &mut work.open {
             open.weighing.finish_partition(cx.state, open.partitions.upcoming(), &mut left)?;
-            if let Some(partition) = open.partitions.load(cx.state)? {
-                let known = cx.state.loaded(partition);
+            // The unreadable partitions of one queue must not fail the listings of all the others.
+            let next = match work.query.queue {
+                Some(_) => open.partitions.load(cx.state)?,
+                None => open.partitions.try_load(cx.state).map_err(Wait::optional)?,
+            };
+            if let Some(partition) = next {
+                let known = cx.state.resident(partition);
+                work.is_partial |= known.is_none() && cx.state.is_cold(partition);
                 let count = |known| {
                     count_partition(
                         cx,

@@ -20,6 +20,8 @@ const LOOKUPS_PER_STEP: usize = 64;
 pub(crate) struct FullSurvey {
     pub(crate) survey: Survey,
     disk_use: SortedMap<QueueId, DiskUse>,
+    /// The counts leave out a partition that could not be read.
+    pub(crate) is_partial: bool,
 }
 
 impl FullSurvey {
@@ -30,7 +32,7 @@ impl FullSurvey {
 
 impl From<Survey> for FullSurvey {
     fn from(survey: Survey) -> FullSurvey {
-        FullSurvey { survey, disk_use: SortedMap::new() }
+        FullSurvey { survey, disk_use: SortedMap::new(), is_partial: false }
     }
 }
 
@@ -55,7 +57,7 @@ tasks! {
     impl Task for TakeSurvey => FullSurvey {
         |task, cx, keeper: EvidenceKeeper, retention: Retention| {
             let survey = *survey(cx, keeper, retention, &mut task.0)?;
-            Ok(FullSurvey { survey, disk_use: std::mem::take(&mut task.0.disk_use) })
+            Ok(FullSurvey { survey, disk_use: std::mem::take(&mut task.0.disk_use), is_partial: task.0.is_partial })
         };
         const READ_ONLY: bool = true;
     }

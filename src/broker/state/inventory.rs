@@ -5,19 +5,20 @@
 
 use std::sync::Arc;
 
+use super::policies::cursor_owner;
 use super::{Queue, State};
 use crate::auth::QueueScope;
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::GroupControls;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::partitions::Predecessors;
-use crate::format::attribute::policy::{Audience, QueuePolicy};
+use crate::format::attribute::policy::{Audience, QueuePolicy, Retries};
 use crate::format::attribute::policy_definition::{AllOptions, FIELDS, PolicyDefinition};
 use crate::format::delta::StartPolicy;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
-use crate::types::{PartitionId, QueueOptions, enum_table};
+use crate::types::{GroupId, PartitionId, QueueOptions, enum_table};
 
 enum_table! {
     /// A part of the state of a queue.
@@ -96,6 +97,13 @@ pub fn has_auto_partitions(state: &State, queue: &Queue) -> bool {
 #[must_use]
 pub fn has_reused_name(state: &State, partition: PartitionId) -> bool {
     state.attributes.get::<Predecessors>(Owner::Partition(partition)).is_some()
+}
+
+/// Whether a group has failures or a wait for a retry in a loaded partition.
+#[must_use]
+pub fn has_retries(state: &State, partition: PartitionId, group: GroupId) -> bool {
+    state.attributes.get::<Retries>(cursor_owner((partition, group))).is_some()
+        || state.resident_cursor((partition, group)).is_some_and(|cursor| cursor.retries_used > 0)
 }
 
 impl QueuePart {

@@ -114,12 +114,12 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
     // The client of a failed request already knows that something is wrong, and anybody can call a public route.
     let is_listed = response.status().is_success() && route.level != Level::Public;
     let names = ignored.take();
-    let warnings = names.iter().filter_map(|it| Some((&it.name, explain(request.router, route, it)?)));
-    for (name, warning) in warnings.take(WARNINGS_MAX) {
+    let warnings = names.iter().filter_map(|it| Some((it, explain(request.router, route, it)?)));
+    for (IgnoredName { name, place, .. }, warning) in warnings.take(WARNINGS_MAX) {
         if let Ok(value) = HeaderValue::try_from(&warning) {
             response.headers_mut().append(WARNING, value);
         }
-        if is_listed {
+        if is_listed && *place != Place::Unreadable {
             let Route { method, path, .. } = route;
             let problem = Code::NameIgnored.because(format!("in {method} {path}, {warning}")).split_remedy();
             let problem = problem.subject(&format!("{method} {path} {}", name.escape_default()));
@@ -136,7 +136,7 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
 #[cold]
 pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<ResponseBody>) {
     let warning = format!(
-        "the group \"{}\" has just been registered, and receives finished messages again; see `combctl status`",
+        "the group \"{}\" is new or has returned, and receives finished messages again; see `combctl status`",
         pop.group.escape_default()
     );
     if let Ok(value) = HeaderValue::try_from(&warning) {
@@ -146,6 +146,12 @@ pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<ResponseB
 
 /// The warning about a name in printable ASCII, if it deserves one.
 fn explain(router: &Router, route: &Route, ignored: &IgnoredName) -> Option<String> {
+    if ignored.place == Place::Unreadable {
+        let what = &ignored.name;
+        return Some(format!(
+            "some {what} cannot be read, so the counts are a minimum; see `combctl status`"
+        ));
+    }
     if ignored.place == UNREAD_BODY {
         return Some(
             "the body is ignored; a GET request takes its parameters in the query string".to_owned(),

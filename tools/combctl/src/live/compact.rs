@@ -19,6 +19,9 @@ const OUTAGE: Duration = Duration::from_secs(30);
 /// A wait of this length is explained on standard error.
 const NOTICE: Duration = Duration::from_secs(10);
 
+const LOST_TABLE: &str = "the erasure cannot finish, because both copies of a partition table are corrupt; run \
+    `combctl verify`, which names the remedy";
+
 const MEMBERS: &[Column] = &[
     ("MEMBER", "/address", plain),
     ("ERASED IF DELETED BEFORE", "/erasedBefore", plain),
@@ -39,6 +42,12 @@ pub(crate) struct Compact {
 
 pub(super) fn status(client: &Client) -> Result<Value, Failure> {
     client.get(&Route::api(&["compaction"]))
+}
+
+fn has_lost_table(client: &Client) -> bool {
+    let listed = client.get::<Value>(&Route::api(&["status", "problems"]));
+    listed
+        .is_ok_and(|it| rows(&it["problems"]).iter().any(|problem| problem["code"] == "partition_table_lost"))
 }
 
 impl Compact {
@@ -97,11 +106,11 @@ impl Compact {
         let route = Route::api(&["compaction"]).with("erase", self.erase);
         let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
         let (mut id, progress) = (start()?, Progress::new("compacting"));
-        let (mut active, mut noticed) = (Instant::now(), Instant::now());
+        let (mut active, mut noticed) = (Some(Instant::now()), Instant::now());
         loop {
             std::thread::sleep(Duration::from_millis(200));
             let now = match status(client) {
-                Err(_) if active.elapsed() < OUTAGE => continue,
+                Err(_) if active.is_some_and(|it| it.elapsed() < OUTAGE) => continue,
                 now => now?,
             };
             // A restart forgets a compaction, but not an erasure.
@@ -132,9 +141,21 @@ impl Compact {
                 missing.push("the archive has not listed its holds; see `combctl status`".to_owned());
             }
             missing.dedup();
-            active = if is_running { Instant::now() } else { active };
+            // Only a cluster repairs such a table by itself.
+            let is_single = erasure["members"][0]["address"].is_null();
+            if self.erase
+                && is_running
+                && is_single
+                && left == 0
+                && noticed.elapsed() >= NOTICE
+                && has_lost_table(client)
+            {
+                (missing, active) = (vec![LOST_TABLE.to_owned()], None);
+            } else if is_running {
+                active = Some(Instant::now());
+            }
             if missing.is_empty()
-                || active.elapsed() >= OUTAGE
+                || active.is_none_or(|it| it.elapsed() >= OUTAGE)
                 || self.wait.is_some_and(|it| begun.elapsed() >= it)
             {
                 if let skipped @ 1.. = number(&if self.erase { erasure } else { &now }["skippedSegments"]) {

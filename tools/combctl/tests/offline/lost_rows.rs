@@ -10,7 +10,7 @@ use testkit::lane::Lane;
 use testkit::problems::{expect, expect_none};
 use testkit::{Daemon, SMALL_FILES};
 
-use crate::ctl::{copy, ctl};
+use crate::ctl::{Said, copy, ctl};
 use crate::setups::{hundred, lane_on, target, write};
 use crate::tables::{PAGED, PARTITIONS, backed_up, drain, messages, run, table};
 
@@ -99,6 +99,7 @@ async fn deleting_the_queue_of_lost_rows_lets_checkpoints_continue() {
     lose_block(&data, 100);
     daemon.restart();
     let (before, other) = (checkpoints(&data), Lane::on(daemon.clone(), "other"));
+    assert!(lane.api.get(&format!("/api/v1/resources/queues/{}", lane.queue)).await.status.is_server_error());
     let said = crate::live::Cli::of(&lane).text(&format!("queues delete {} --yes", lane.queue));
     assert!(said.contains("Deleted queue"), "{said}");
     for _ in 0..45 {
@@ -136,4 +137,30 @@ async fn only_unfinished_work_under_a_contract_keeps_a_lost_row_from_starting() 
             expect(&desk.lane.api, "partition_table_lost").await;
         }
     }
+}
+
+#[tokio::test]
+async fn lost_rows_hold_back_neither_listings_nor_the_timers_of_other_partitions() {
+    let (lane, source) = backed_up().await;
+    let before = start(source.path(), &lane);
+    let timer = |partition: &str| json!({"op": "push", "queue": lane.queue, "partition": partition, "txn": "due", "data": 1, "delayMs": 0});
+    // The backlog limit keeps the timers from firing before the block is lost.
+    before.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    assert_eq!(before.api.post("/api/v1/timers", &json!([timer("order-1"), timer("new")])).await.status, 200);
+    before.api.daemon.terminate(std::time::Duration::from_secs(60));
+    let data = copy(&before.api.daemon.data());
+    lose_block(data.path(), 100);
+    let lane = start(data.path(), &lane);
+    lane.configure(json!({"maxBacklog": null})).await;
+    let timers = format!("/api/v1/timers/{}", lane.queue);
+    eventually(async || (lane.api.get(&timers).await.json()["rows"].as_array()?.len() == 1).then_some(()))
+        .await;
+    assert_eq!(lane.api.get(&timers).await.json()["rows"][0]["partition"], "order-1");
+
+    assert!(lane.api.get(&format!("/api/v1/resources/queues/{}", lane.queue)).await.status.is_server_error());
+    let cli = crate::live::Cli::of(&lane);
+    let said = Said::of(&mut cli.command("queues list"));
+    assert!(said.status == 0 && said.error.contains("the counts are a minimum"), "{said:?}");
+    let said = cli.feed("compact --erase", "", 1);
+    assert!(said.error.contains("cannot finish"), "{said:?}");
 }
