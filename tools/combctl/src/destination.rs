@@ -130,6 +130,9 @@ impl Rejection {
             ("backlog_full", Some(true)) => Rejection::TooLarge(cause),
             // Version 0.2.0 does not send `oversized`.
             (_, Some(true)) | ("backlog_full", None) if items > 1 => Rejection::TooLarge(cause),
+            ("backlog_full", _) => Rejection::Temporary(format!(
+                "{cause} (copies of finished messages count too, so raise maxBacklog until the copy is complete)"
+            )),
             _ => Rejection::Temporary(cause),
         }
     }

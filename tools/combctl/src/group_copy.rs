@@ -1,7 +1,8 @@
 //! Creates the consumer groups of a replayed queue in the target, so that none skips a message that it had not finished.
 //!
 //! This runs after the messages are stored, and depends on nothing that an interrupted run knew. A group that the target
-//! has is never changed. Only a replay of a whole queue under its own name is a move, in which a new group also passes
+//! has is never changed, unless a replay has created it and was interrupted. To show that, and to keep workers from
+//! repeating finished messages meanwhile, a new group is paused until it has its cursors. Only a replay of a whole queue under its own name is a move, in which a new group also passes
 //! the messages that it had finished; any other replay is meant to deliver its messages again.
 //!
 //! A cursor is set only if the target's partition begins with the copies. If this run has stored all of them, it is
@@ -14,8 +15,8 @@ use std::sync::Arc;
 use comb::broker::state::State;
 use comb::format::delta::StartPolicy;
 use comb::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
-use comb::unstable::groups_of;
 use comb::unstable::tables::load_named;
+use comb::unstable::{groups_of, has_retries};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -31,6 +32,9 @@ use crate::partitions::{BATCH, PartitionWalk};
 use crate::pending_timers::now;
 use crate::target_view::TargetView;
 
+/// The reason of the pause during which a new group gets its cursors.
+const INCOMPLETE: &str = "combctl replay is setting its cursors; if it was interrupted, repeat it";
+
 struct Group {
     name: Arc<str>,
     /// `None` if it has only subscribed.
@@ -42,6 +46,8 @@ struct Group {
     has_other_state: bool,
     finished: u64,
     unfinished: u64,
+    /// The partitions in which it has failures or waits for a retry.
+    retrying: u64,
     /// The target lacked it before the first message was sent.
     was_absent: bool,
     /// The finished messages that its new cursors have passed.
@@ -58,6 +64,8 @@ enum Outcome {
     /// The token may not see it. A released script with such a token must still succeed.
     Unchecked(String),
     Failed(String),
+    /// Its cursors could not be set, so it stays paused.
+    Incomplete(String),
 }
 
 /// What to find out about a group on one shard.
@@ -103,6 +111,29 @@ fn register(
 ) -> Result<Option<String>, Failure> {
     let response: Value = patiently(|| client.query(&registration(queue, group), &json!({"start": start})))?;
     Ok(response.get("start").and_then(Value::as_str).map(str::to_owned))
+}
+
+/// Whether a group is paused in one daemon or shard, and whether a replay has paused it. `None` if that is unknown.
+fn pause_of(client: &Client, queue: &str, group: &str) -> Option<(bool, bool)> {
+    let route = Route::api(&["consumer-groups", group, "queues", queue, "limits"]);
+    let status: Value = patiently(|| client.get(&route)).ok()?;
+    Some((status.get("paused")?.as_bool()?, status.get("pauseReason").is_some_and(|it| it == INCOMPLETE)))
+}
+
+fn is_incomplete(client: &Client, queue: &str, group: &str) -> bool {
+    pause_of(client, queue, group).is_some_and(|(_, is_own)| is_own)
+}
+
+/// Pauses a group until it has its cursors. An operator's pause stays, and a token may lack the right to pause.
+fn pause(client: &Client, queue: &str, group: &str) -> Result<(), Failure> {
+    if pause_of(client, queue, group).is_none_or(|(is_paused, _)| is_paused) {
+        return Ok(());
+    }
+    let route = Route::api(&["consumer-groups", group, "queues", queue, "pause"]);
+    match patiently(|| client.query::<Value>(&route, &json!({"reason": INCOMPLETE}))) {
+        Ok(_) | Err(Failure::Denied(_)) => Ok(()),
+        Err(failure) => Err(failure),
+    }
 }
 
 fn shards(client: &Client, queue: &str) -> Result<Vec<u8>, Failure> {
@@ -198,6 +229,7 @@ impl<'a> GroupCopy<'a> {
                     || name.starts_with("streams."),
                 finished: 0,
                 unfinished: 0,
+                retrying: 0,
                 was_absent: target.client().and_then(is_absent).unwrap_or(false),
                 passed: 0,
                 outcome: Outcome::Omitted,
@@ -235,6 +267,8 @@ impl<'a> GroupCopy<'a> {
                 let next = cursor(&mut messages, state, id, group)?;
                 group.finished += next.0.saturating_sub(start.0);
                 group.unfinished += end.0.saturating_sub(next.0);
+                group.retrying +=
+                    u64::from(next < end && group.id.is_some_and(|it| has_retries(state, id, it)));
             }
         }
         match target {
@@ -242,6 +276,7 @@ impl<'a> GroupCopy<'a> {
                 for shard in shards(client, self.queue)? {
                     let tasks = self.register_all(client, shard);
                     self.run_tasks((client, shard), &tasks, &mut messages, state)?;
+                    self.resume_all(&client.shard(shard))?;
                 }
             }
             Destination::Offline(inside) => {
@@ -281,7 +316,15 @@ impl<'a> GroupCopy<'a> {
         let (queue, own, mut tasks) = (self.queue, client.shard(shard), Vec::new());
         for (index, group) in self.groups.iter_mut().enumerate() {
             let sets_cursors = self.is_move && !group.has_other_state;
+            let needs_cursors = sets_cursors && group.finished > 0;
             let outcome = match register(&own, queue, &group.name, None) {
+                Ok(Some(start))
+                    if start == "all" && needs_cursors && is_incomplete(&own, queue, &group.name) =>
+                {
+                    tasks.push((index, Task::SetCursors));
+                    tasks.extend(self.removes_completed.then_some((index, Task::CheckRetained)));
+                    Ok(Outcome::Created)
+                }
                 Ok(Some(start)) => {
                     // With the same start, it is the source's group in a restored directory.
                     let time =
@@ -295,14 +338,13 @@ impl<'a> GroupCopy<'a> {
                     let since = group.since.filter(|_| !self.is_move);
                     let start = since.map_or("all".to_owned(), comb::http::wire_time);
                     let stored = spread::configure(client, queue, true)
+                        .and_then(|()| if needs_cursors { pause(&own, queue, &group.name) } else { Ok(()) })
                         .and_then(|()| register(&own, queue, &group.name, Some(&start)));
                     stored.map(|stored| {
                         if since.is_none() && stored.as_deref() != Some("all") {
                             return Outcome::Skips;
                         }
-                        tasks.extend(
-                            (sets_cursors && group.finished > 0).then_some((index, Task::SetCursors)),
-                        );
+                        tasks.extend(needs_cursors.then_some((index, Task::SetCursors)));
                         tasks.extend(self.removes_completed.then_some((index, Task::CheckRetained)));
                         Outcome::Created
                     })
@@ -315,6 +357,18 @@ impl<'a> GroupCopy<'a> {
             group.note(outcome);
         }
         tasks
+    }
+
+    /// Ends the pauses of the groups that have their cursors.
+    fn resume_all(&self, client: &Client) -> Result<(), Failure> {
+        let paused = self.groups.iter().filter(|it| self.is_move && it.finished > 0);
+        for Group { name, .. } in paused.filter(|it| !matches!(it.outcome, Outcome::Incomplete(_))) {
+            if is_incomplete(client, self.queue, name) {
+                let route = Route::api(&["consumer-groups", name, "queues", self.queue, "resume"]);
+                patiently(|| client.query::<Value>(&route, &json!({})))?;
+            }
+        }
+        Ok(())
     }
 
     fn run_tasks(
@@ -373,9 +427,9 @@ impl<'a> GroupCopy<'a> {
         if let Err(failure) = self.try_settle(client, is_shard, probes) {
             for probe in probes.iter().filter(|probe| matches!(probe.task, Task::SetCursors)) {
                 if let Some(group) = self.groups.get_mut(probe.group) {
-                    group.outcome = Outcome::Failed(format!(
-                        "was created, but not all its cursors ({failure}), so it gets finished messages again; delete it \
-                         there and repeat this"
+                    group.outcome = Outcome::Incomplete(format!(
+                        "was created, but not all its cursors ({failure}); repeat this, and if the group is not paused \
+                         there, delete it first"
                     ));
                 }
             }
@@ -442,7 +496,10 @@ impl Group {
 
     /// Records the outcome on one shard. A problem on another one stays.
     fn note(&mut self, outcome: Result<Outcome, Failure>) {
-        if !matches!(self.outcome, Outcome::Skips | Outcome::Unchecked(_) | Outcome::Failed(_)) {
+        if !matches!(
+            self.outcome,
+            Outcome::Skips | Outcome::Unchecked(_) | Outcome::Failed(_) | Outcome::Incomplete(_)
+        ) {
             self.outcome = outcome.unwrap_or_else(|failure| {
                 let kind = if matches!(failure, Failure::Denied(_)) { Outcome::Unchecked } else { Outcome::Failed };
                 kind(format!(
@@ -455,6 +512,12 @@ impl Group {
 
     /// Says what became of it, and returns whether that is acceptable.
     fn report(&self, queue: &str, has_cursors: bool) -> bool {
+        if self.retrying > 0 {
+            warn(&format!(
+                "group {:?} loses its retry counts and waits in {} partition(s), so those messages are delivered at once",
+                self.name, self.retrying
+            ));
+        }
         let repeated = self.finished.saturating_sub(self.passed);
         let text = match &self.outcome {
             Outcome::Omitted => return true,
@@ -468,7 +531,7 @@ impl Group {
                 )
             }
             Outcome::Created if repeated == 0 => {
-                "was created, and gets the messages that it had not finished, without their retry counts and waits".into()
+                "was created, and gets the messages that it had not finished".into()
             }
             Outcome::Created => {
                 format!("was created, and also gets messages that it had finished (up to {repeated})")
@@ -478,9 +541,9 @@ impl Group {
                                have moved it since, use `combctl groups seek`"
                     .into()
             }
-            Outcome::Unchecked(text) | Outcome::Failed(text) => text.clone(),
+            Outcome::Unchecked(text) | Outcome::Failed(text) | Outcome::Incomplete(text) => text.clone(),
         };
         warn(&format!("group {:?} of the target's queue {queue:?} {text}", self.name));
-        !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_))
+        !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_) | Outcome::Incomplete(_))
     }
 }

@@ -414,7 +414,8 @@ Examples:
     /// At the end it creates the consumer groups that the target lacks, unless a part of the queue goes --into
     /// another one. If the whole queue goes to a daemon under its own name, they also get their cursors, except
     /// under a contract, for streams, and in partitions that had other messages. Otherwise only groups with
-    /// unfinished messages are created, and get all copies. Groups that exist are not changed.
+    /// unfinished messages are created, and get all copies. Groups that exist are not changed. A new group is
+    /// paused until it has its cursors, so after an interruption it waits until the replay is repeated.
     ///
     /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
     /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.

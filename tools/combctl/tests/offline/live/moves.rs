@@ -63,6 +63,25 @@ async fn a_moved_group_gets_what_it_had_not_finished() {
 }
 
 #[tokio::test]
+async fn a_repeated_replay_sets_the_cursors_that_an_interrupted_one_has_left_out() {
+    let (source, (moved, cli)) = (half_consumed().await, fresh());
+    let reader = source.partition("a").group("billing");
+    reader.settle(&reader.pop(1).await, &[("a1", "failed")]).await;
+    // The state after a kill between the registration and the cursors.
+    cli.feed("import -", Cli::of(&source).text("export q"), 0);
+    let reason = "combctl replay is setting its cursors; if it was interrupted, repeat it";
+    for (action, body) in [("pause", json!({"reason": reason})), ("register", json!({"start": "all"}))] {
+        let path = format!("/api/v1/consumer-groups/billing/queues/q/{action}");
+        assert_eq!(moved.api.post(&path, &body).await.status, 200);
+    }
+    assert!(popped(&moved, "billing").await.is_empty());
+    assert!(replay(&source, &cli, "", 0).error.contains("retry counts and waits in 1 partition"));
+    for group in ["billing", "late"] {
+        assert_eq!(popped(&moved, group).await, ["a1", "a2"], "{group}");
+    }
+}
+
+#[tokio::test]
 async fn a_copy_that_is_no_move_creates_groups_at_its_first_message() {
     let (source, (copy, cli)) = (half_consumed().await, fresh());
     assert!(replay(&source, &cli, " --into other", 0).error.contains("had finished (up to 2)"));
