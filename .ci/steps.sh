@@ -123,6 +123,9 @@ step_simulation() {
     COMB_EVIDENCE_SEEDS=0..100 cargo test --workspace --lib -- evidence::tests::no_history
 }
 
+step equivalence debug build "a broker in memory against one on disk"
+step_equivalence() { "$target/debug/combsim" equivalence --seeds 0..300; }
+
 step test main build "the README's test command"
 step_test() {
     local command
@@ -136,9 +139,6 @@ step_faults() {
     after console
     cargo test --workspace --test faults -- --ignored --test-threads 2
 }
-
-step equivalence main build "a broker in memory against one on disk"
-step_equivalence() { "$target/debug/combsim" equivalence --seeds 0..300; }
 
 step instructions main build "instructions per request, against the recorded counts"
 step_instructions() { benches/run.py instructions --check "$target/debug/combd"; }
