@@ -161,6 +161,8 @@ async fn lost_rows_hold_back_neither_listings_nor_the_timers_of_other_partitions
     let cli = crate::live::Cli::of(&lane);
     let said = Said::of(&mut cli.command("queues list"));
     assert!(said.status == 0 && said.error.contains("the counts are a minimum"), "{said:?}");
+    // Its row stays in the table, which an erasure must therefore rewrite.
+    lane.api.delete(&format!("/api/v1/resources/queues/{}/partitions/order-299", lane.queue)).await;
     let said = cli.feed("compact --erase", "", 1);
     assert!(said.error.contains("cannot finish"), "{said:?}");
 }
