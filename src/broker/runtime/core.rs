@@ -268,7 +268,10 @@ impl<J: Journal> Core<J> {
         if let Some(missed) = self.state.store.missed_load.take() {
             #[cfg(feature = "sim")]
             assert!(super::sim::RESIDENT.get().is_none(), "{missed}");
-            tracing::error!("{missed}");
+            // Background work would repeat the same mistake in every step.
+            if self.state.store.logged_miss.replace(missed) != Some(missed) {
+                tracing::error!("{missed}");
+            }
         }
     }
 }

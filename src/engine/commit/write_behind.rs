@@ -8,6 +8,8 @@
 //! This is safe because everything that discards the other copy, or declares a file complete, waits for *written*:
 //! checkpoints, seals, no-op frames and the trimming of the Raft log. Until then the batch serves reads. After a crash,
 //! recovery restores the frame from its copy, or Raft applies the commit again.
+//!
+//! Invariant: the batches of a file are in the order of their commits, so the oldest batch determines *written*.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -80,6 +82,10 @@ impl<File> BatchQueue<File> {
 
     /// Appends a frame to the last batch if possible, or else starts a new one. Returns whether that batch is full.
     fn add(&mut self, FrameWrite { seq, number, file, frame, .. }: FrameWrite<File>, now_us: u64) -> bool {
+        assert!(
+            self.queue.back().is_none_or(|last| last.first <= seq),
+            "invariant violated: the frame of commit {seq} joins the batches after a later one"
+        );
         self.bytes += frame.data.len();
         let open = self.queue.back_mut().filter(|last| {
             let end = (last.number, last.position + last.data.len() as u64);
@@ -263,5 +269,69 @@ impl<File> WriteBehind<File> {
         }
         self.shared.set_first(self.first());
         began_us
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::BLOCK_BYTES;
+
+    fn batches() -> WriteBehind<()> {
+        WriteBehind {
+            is_enabled: true,
+            delay_us: 100,
+            segments: BatchQueue::new(1 << 30, 1 << 20),
+            cursors: BatchQueue::new(1 << 30, 1 << 20),
+            hurried: Seq(0),
+            shared: Arc::default(),
+            write_sizes: FrameSizes::default(),
+        }
+    }
+
+    /// Defers a frame of one block, which is filled with the commit's number.
+    fn defer(batches: &mut WriteBehind<()>, seq: u8, block: usize) {
+        let data = Arc::new(AlignedBuf::from([seq; BLOCK_BYTES].as_slice()));
+        let frame = Frame { position: (block * BLOCK_BYTES) as u64, data, body_hash: 0, body_bytes: 0 };
+        let (seq, kind, number) = (Seq(seq.into()), FileKind::Segment, FileNumber(1));
+        batches.defer(FrameWrite { seq, ticket: 0, kind, number, file: Arc::new(()), frame, is_deferred: true }, 0);
+    }
+
+    fn write_oldest(batches: &mut WriteBehind<()>) {
+        batches.segments.queue.iter_mut().take(1).for_each(|batch| batch.ticket = Some(7));
+        assert!(batches.finish(7).is_some());
+    }
+
+    #[test]
+    fn a_commit_counts_as_written_only_after_its_batch_and_is_readable_until_then() {
+        let mut batches = batches();
+        // The third frame is not adjacent, so it starts another batch.
+        for (seq, block) in [(5, 0), (6, 1), (8, 3)] {
+            defer(&mut batches, seq, block);
+        }
+        let read = |batches: &WriteBehind<()>| batches.read(FileNumber(1), BLOCK_BYTES as u64, 1);
+        assert_eq!((batches.written(Seq(9)), read(&batches)), (Seq(4), Some(Bytes::from_static(&[6]))));
+        write_oldest(&mut batches);
+        assert_eq!((batches.written(Seq(9)), read(&batches)), (Seq(7), None));
+        write_oldest(&mut batches);
+        assert!(batches.written(Seq(9)) == Seq(9) && batches.is_empty());
+    }
+
+    #[test]
+    fn a_batch_is_due_after_the_delay_or_when_its_commit_is_awaited() {
+        let mut batches = batches();
+        defer(&mut batches, 5, 0);
+        batches.hurry(Seq(4));
+        assert_eq!(batches.due_us(Seq(5)), Some(100));
+        batches.hurry(Seq(5));
+        assert_eq!(batches.due_us(Seq(5)), Some(0));
+    }
+
+    #[test]
+    #[should_panic(expected = "after a later one")]
+    fn frames_must_arrive_in_the_order_of_their_commits() {
+        let mut batches = batches();
+        defer(&mut batches, 6, 0);
+        defer(&mut batches, 5, 1);
     }
 }

@@ -177,6 +177,7 @@ pub(in crate::broker) struct Store {
     pub(in crate::broker) focus: Option<Box<deferred::Focus>>,
     /// The first missed load that `Core` has not reported yet.
     pub(in crate::broker) missed_load: OnceLock<MissedLoad>,
+    pub(in crate::broker) logged_miss: Option<MissedLoad>,
 }
 
 /// Numbers for operators.
