@@ -261,3 +261,25 @@ async fn new_partitions_count_as_debt_and_a_small_debt_delays_no_push() {
     let limit = metric(&api, r#"queen_background_debt_limit{kind="index_files"}"#).await;
     assert_eq!((limit, metric(&api, "queen_push_delay_seconds_total").await), (6.0, 0.0));
 }
+
+#[tokio::test]
+async fn stream_state_keeps_its_partition_in_memory() {
+    compare(json!({}), async |script| {
+        let post = async |path: &str, body: Value| {
+            let response = script.api.post(&format!("/streams/v1/{path}"), &body).await;
+            assert!(response.status.is_success(), "{path}: {response:?}");
+            response.json()
+        };
+        let query = json!({"name": "s", "source_queue": "q", "config_hash": "1"});
+        let query = post("queries", query).await["query_id"].take();
+        let listed = script.api.get("/api/v1/resources/partitions?queue=q").await.json();
+        for partition in listed["partitions"].as_array().unwrap() {
+            let upsert = json!([{"type": "upsert", "key": "k", "value": 1}]);
+            post("cycle", json!({"query_id": query, "partition_id": partition["id"], "state_ops": upsert}))
+                .await;
+        }
+        assert!(metric(&script.api, "queen_stored_partitions").await < 1.0);
+        post("state/partitions", json!({"query_id": query})).await;
+    })
+    .await;
+}

@@ -309,7 +309,7 @@ impl Staging<'_> {
     }
 
     pub(in crate::broker) fn sees_partition(&self, id: PartitionId) -> bool {
-        self.scope().is_none()
-            || self.state.loaded(id).is_some_and(|partition| self.sees_queue(partition.queue))
+        let queue = || self.state.resident(id).map(|it| it.queue).or_else(|| self.state.store.queue_of(id));
+        self.scope().is_none() || queue().is_some_and(|queue| self.sees_queue(queue))
     }
 }

@@ -226,3 +226,22 @@ fn pushes_that_arrive_together_keep_their_own_scope_and_subject() {
         assert_eq!(message["producerSub"], if message["data"] == 0 { "olga" } else { "sam" });
     }
 }
+
+#[test]
+fn traces_of_a_partition_on_disk_can_be_read_with_a_scope() {
+    let (server, owner) = (Server::with_secret(&["--memory-partitions=2"]), owner_token());
+    let items: Value =
+        (0..24).map(|n| json!({"queue": "mine", "partition": format!("p{n}"), "payload": n})).collect();
+    server.ok(&owner, "POST push", &json!({"items": items}));
+    let listed = server.get(&owner, "resources/partitions");
+    eventually(|| {
+        let metrics = text(&server.get(&owner, "/metrics/prometheus"));
+        let stored = metrics.lines().find_map(|line| line.strip_prefix("queen_stored_partitions"));
+        stored.and_then(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok()) >= Some(20.0)
+    });
+    for token in ["mine*", "theirs*"].map(scoped_token) {
+        for partition in listed["partitions"].as_array().unwrap() {
+            server.get(&token, &format!("traces/{}/any", text(&partition["id"])));
+        }
+    }
+}

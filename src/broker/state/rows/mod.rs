@@ -266,6 +266,7 @@ impl State {
 
     /// Has the effect of applying the row's record, without copying the row.
     pub(in crate::broker) fn store_row(&mut self, space: Space, row: Row) {
+        self.before_row(&row.record(space));
         self.note_stamp(WallTime(row.version()));
         self.row_tables.table(space).put(row);
     }
