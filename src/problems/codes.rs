@@ -272,6 +272,9 @@ codes! {
     MessagesSkipped "messages_skipped" Warning "a-group-repeats-or-skips-messages"
         "in the last hour, a deleted consumer group returned, and starts after messages that it had not finished"
         "if they are needed, move it back with `combctl groups seek`; it then also repeats later messages";
+    DelayedPushReplaced "delayed_push_replaced" Warning "a-delayed-push-was-replaced"
+        "in the last hour, a push removed a delayed push that had its transaction id but other data"
+        "if both messages must arrive, give them different ids, and delay the removed one again";
     SchedulePaused "schedule_paused" Info "a-schedule-does-not-run-as-intended"
         "a schedule is paused"
         "resume it with `combctl schedules resume`, or delete it. A worker declares a schedule as paused after its queue was deleted";

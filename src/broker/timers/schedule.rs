@@ -211,6 +211,16 @@ impl Rider for TimerRider<'_> {
         let mut outcomes: Vec<TimerOutcome> = outcomes.collect();
         // Only now are the other timers and the pushes of the same request visible.
         for (op, outcome) in self.ops.iter().zip(&mut outcomes) {
+            // The transaction is about to remove a delayed push whose id it has pushed itself.
+            if let (TimerOutcome::Scheduled(row, _), Some(Schedule { message, .. })) =
+                (&*outcome, &op.schedule)
+                && op.by_id
+                && timer_of(row).is_some_and(|timer| !timer.repeats_id)
+                && !has_contract(cx, &op.queue)
+                && let Some((_, hit)) = stored_copy(cx, message, 0, &mut Vec::new())
+            {
+                *outcome = TimerOutcome::Stored(hit.id);
+            }
             if let TimerOutcome::Scheduled(row, found) | TimerOutcome::Rescheduled(row, found) = outcome
                 && let Some(Schedule { message, delay_us, .. }) = &op.schedule
             {

@@ -287,8 +287,21 @@ async fn a_plain_push_replaces_the_delayed_push_with_its_id() {
         let body = json!({"operations": pushes, "timers": [withdraw(&lane, "d"), delayed(&lane, "e", HOUR)]});
         let response = lane.api.post("/api/v1/transaction", &body).await.json();
         assert_eq!(response["results"][3]["status"], "cancelled", "{response}");
+        let is_kept = left.as_array().unwrap().contains(&json!("e"));
+        assert_eq!(response["results"][4]["status"], if is_kept { "scheduled" } else { "duplicate" });
         assert_eq!(column(&read(&lane, "").await["rows"], "txn"), left);
     }
+}
+
+#[tokio::test]
+async fn a_plain_push_that_replaces_other_data_is_reported() {
+    let lane = own_daemon(&[]);
+    send(&lane, &[delayed(&lane, "same", HOUR), delayed(&lane, "other", HOUR)]).await;
+    let item = |id| json!([{"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": "same"}]);
+    lane.api.push_items(item("same")).await;
+    problems::expect_none(&lane.api, "delayed_push_replaced").await;
+    lane.api.push_items(item("other")).await;
+    problems::expect(&lane.api, "delayed_push_replaced").await;
 }
 
 #[tokio::test]

@@ -15,11 +15,14 @@ use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::entry::peek_transaction_text;
 use crate::format::row::Space;
 use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key};
+use crate::problems::Code;
 use crate::types::DEFAULT_PARTITION;
 
 /// What becomes of a delayed push.
 pub(in crate::broker::queue) enum Overtaken {
     Duplicate(Row),
+    /// It is removed too, but had other data, so its id was probably reused by mistake.
+    Replaced(Row),
     /// The row that replaces it. It keeps the version and due time, and so its place in the firing order.
     Conflict(Row),
 }
@@ -58,8 +61,10 @@ fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<
                 continue;
             };
             let Some(timer) = Timer::decode(row.key(), row.value()).ok().filter(is_same) else { continue };
-            if !(has_contract(cx, &batch.queue) && data_differs(cx, timer.entry, entry)) {
+            if !data_differs(cx, timer.entry, entry) {
                 found.push(Overtaken::Duplicate(row.clone()));
+            } else if !has_contract(cx, &batch.queue) {
+                found.push(Overtaken::Replaced(row.clone()));
             } else if cx.allows_format(Timer::REPEATS_SINCE_FORMAT) {
                 let value = Timer { repeats_id: true, ..timer }.encode_value();
                 found.push(Overtaken::Conflict(Row::new(row.key(), &value, row.version(), None)));
@@ -72,7 +77,7 @@ fn search(cx: &Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) -> Vec<
 /// The size of the records that `settle` stages.
 pub(in crate::broker::queue) fn settlement_bytes(found: &[Overtaken]) -> u64 {
     let size = |overtaken: &Overtaken| match overtaken {
-        Overtaken::Duplicate(row) => record_bytes(row.key().len(), 0),
+        Overtaken::Duplicate(row) | Overtaken::Replaced(row) => record_bytes(row.key().len(), 0),
         Overtaken::Conflict(row) => record_bytes(row.key().len(), row.value().len()),
     };
     found.iter().map(size).sum()
@@ -88,8 +93,11 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
         return;
     }
     for overtaken in found {
+        if let Overtaken::Replaced(row) = &overtaken {
+            report_replaced(cx, queue, row);
+        }
         let row = match overtaken {
-            Overtaken::Duplicate(row) => {
+            Overtaken::Duplicate(row) | Overtaken::Replaced(row) => {
                 cx.remove_row(Space::Timers, row.key());
                 row
             }
@@ -99,5 +107,20 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
             }
         };
         cx.overtaken_timers.push(row);
+    }
+}
+
+#[cold]
+fn report_replaced(cx: &Staging<'_>, queue: &str, row: &Row) {
+    let id = Timer::decode(row.key(), row.value()).ok().and_then(|timer| peek_transaction_text(timer.entry));
+    let id = id.as_deref().unwrap_or_default();
+    let cause = format!(
+        "in queue {queue:?}, a push with other data has removed the delayed push with its id, last {id:?}"
+    );
+    let problem = Code::DelayedPushReplaced.because(cause).queue(queue);
+    let message = problem.message();
+    // The list has one row for each queue, which also limits how often this is logged.
+    if cx.meters.all.problems.note_harm(problem) {
+        tracing::warn!(code = Code::DelayedPushReplaced.name(), "{message}");
     }
 }
