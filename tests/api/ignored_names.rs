@@ -85,6 +85,13 @@ async fn usual_and_misplaced_names_get_the_right_remedy() {
     let push = push_with("partition", "p");
     for (method, target, body, remedy) in [
         ("post", "push", push_with("delay", 5), "/api/v1/timers"),
+        (
+            "post",
+            "push",
+            json!({"items": [{"queue": "q", "payload": 1}], "timers": []}),
+            "/api/v1/transaction",
+        ),
+        ("post", "push", push_with("timezone", "Europe/Rome"), "UTC offset"),
         ("post", "push", push_with("delayMs", 5), "/api/v1/timers"),
         ("post", "push", push_with("at", "2030-01-01"), "/api/v1/timers"),
         ("post", "push", push_with("id", "x"), r#"use "transactionId""#),

@@ -57,11 +57,18 @@ const POP_OPTIONS: [(&str, &str); 2] = [
     ),
 ];
 
+/// The parts of a transaction, which the routes for pushes or acks alone lack.
+const TRANSACTION_PARTS: &str = "timers kv positions requiredleases operations";
+
 /// The body of a request that takes none.
 const UNREAD_BODY: Place = Place::Object("body");
 
 /// Options of a message in other queues, and what to use instead. They also apply to the message of a timer.
-const MESSAGE_OPTIONS: [(&str, &str); 5] = [
+const MESSAGE_OPTIONS: [(&str, &str); 6] = [
+    (
+        "timezone tz zone",
+        "only a schedule has a time zone; for a delayed push, write \"at\" with its UTC offset",
+    ),
     (
         "cron* repeat* recurr* every everyms everyseconds interval rrule",
         "the message is not repeated; to repeat it, create a schedule with PUT /api/v1/schedules/QUEUE/NAME",
@@ -183,6 +190,9 @@ fn remedy(
     }
     let names: Vec<_> = known.iter().map(|(known, _)| *known).collect();
     let is_message = is_one_of(MESSAGES) && !is_ack;
+    if (is_message || is_ack) && is_in(TRANSACTION_PARTS, name) {
+        return Some("it belongs at the top level of POST /api/v1/transaction".to_owned());
+    }
     let options: &[(&str, &str)] = if is_message || is_one_of(&["TimerOperation"]) {
         &MESSAGE_OPTIONS
     } else if *place == Place::Query && names.contains(&"subscriptionMode") && names.contains(&"partitions") {
