@@ -266,6 +266,9 @@ impl Dispatcher {
                 if *skip {
                     cx.recheck_contract_owner(group)?;
                 }
+                if work.partitions.is_none() {
+                    self.changes.note_return(cx, group);
+                }
                 // The walk is ascending, so that the partitions enter the ready list in the order of their ids.
                 let walk = work
                     .partitions

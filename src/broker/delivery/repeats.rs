@@ -1,37 +1,43 @@
 //! Warns when a change of consumer groups is about to repeat or skip work.
 //!
-//! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group of the same
-//!   name, has finished. A new group beside other named groups is ordinary fan-out.
+//! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group that it
+//!   replaces, has finished. A new group beside other named groups is ordinary fan-out.
 //! - A deleted group skips work if it returns and starts after messages that it had not finished.
-//! - A worker's group repeats work if it returns after a newer group has taken its place, as in a rollback.
+//! - A group repeats work if it returns after a newer group has taken its place, as in a rollback.
 //!
 //! The checks read nothing from disk and examine a bounded number of partitions, so they can miss a case. Deleted groups
-//! and the times of pops are forgotten at a restart or a change of leader.
+//! and rollbacks are forgotten at a restart or a change of leader.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Dispatcher;
+use super::pop::PopGroups;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Group, Partition};
 use crate::format::delta::StartPolicy;
+use crate::index::Lookup;
 use crate::problems::Code;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 
 /// The check examines at most this many of a queue's newest partitions, and as many of its oldest.
 const EXAMINED_MAX: usize = 512;
 
-const DELETED_MAX: usize = 1024;
+/// Maximum deleted groups, and maximum rollbacks.
+const REMEMBERED_MAX: usize = 1024;
 
-/// A worker polls more often than this, so a group without a pop for this long has had no worker.
+/// A running consumer pops more often than this.
 const ABSENT_SECONDS: u64 = 60;
 
+/// Groups that were registered within this time belong to one deployment, so neither replaces the other.
+const TOGETHER_US: u64 = 1_000_000;
+
 /// How long the old and the new workers of a rolling deployment may run together.
-const OVERLAP_SECONDS: u64 = 900;
+const OVERLAP_US: u64 = 900_000_000;
 
 /// A queue with more groups than this is taken for fan-out, and not searched for a successor.
 const SUCCESSORS_MAX: usize = 8;
@@ -88,28 +94,60 @@ fn examined<'a>(cx: &'a Staging<'_>, queue: QueueId) -> impl Iterator<Item = &'a
         .filter_map(|id| cx.state.resident(id))
 }
 
-fn has_backlog(cx: &mut Staging<'_>, queue: QueueId, group: GroupId) -> bool {
+fn backlog(cx: &mut Staging<'_>, queue: QueueId, group: GroupId) -> Option<Backlog> {
     let consumer = Consumer::Registered(group);
-    examined(cx, queue).any(|it| cx.state.position(it, consumer).is_ok_and(|cursor| cursor.next < it.next))
-        || cx.state.stored_sum(queue, Position::Of(consumer)).messages > 0
+    let unfinished = |it: &Partition| {
+        let next = cx.state.position(it, consumer).ok()?.next;
+        (next < it.next).then_some(Some((it.id, next)))
+    };
+    let found = examined(cx, queue).find_map(unfinished);
+    found.or_else(|| (cx.state.stored_sum(queue, Position::Of(consumer)).messages > 0).then_some(None))
 }
 
-/// Whether `newer` has finished a message that `older` will still receive.
-fn is_ahead(cx: &Staging<'_>, newer: &Group, older: GroupId) -> bool {
-    let StartPolicy::From(start) = newer.start else { return false };
-    examined(cx, newer.queue).any(|partition| {
-        let Some(cursor) = cx.state.resident_cursor((partition.id, newer.id)) else { return false };
-        let position = cx.state.position(partition, Consumer::Registered(older));
-        matches!((position, cx.created_from(partition, start)), (Ok(older), Ok(first)) if older.next.max(first) < cursor.next)
-    })
+/// The lowest and the highest offset that the first message from this time on can have, without reading an index file.
+fn offsets_from(cx: &Staging<'_>, partition: &Partition, time: WallTime) -> (Offset, Offset) {
+    match cx.created_from(partition, time) {
+        Ok(offset) => (offset, offset),
+        Err(_) if time > partition.last_created => (partition.next, partition.next),
+        Err(Lookup::Created { base, end, .. }) => (base, end),
+        Err(_) => (partition.start, partition.next),
+    }
+}
+
+/// Whether `successor` has taken the place of a group at about this time: it has finished a later message that the group
+/// will still receive, and the group has finished none from after the time of a rolling deployment.
+fn has_taken_over(cx: &Staging<'_>, successor: &Group, group: &Group, since: WallTime) -> bool {
+    let from = |group: &Group, time: WallTime| match group.start {
+        StartPolicy::From(start) => start.max(time),
+        StartPolicy::All => time,
+    };
+    let has_passed = |group: &Group, partition: &Partition, offset: Offset| {
+        cx.state.resident_cursor((partition.id, group.id)).is_some_and(|cursor| offset < cursor.next)
+    };
+    let is_ahead = |it: &Partition| {
+        let first = offsets_from(cx, it, from(successor, since)).0;
+        let own = cx.state.position(it, Consumer::Registered(group.id));
+        own.is_ok_and(|own| has_passed(successor, it, first.max(own.next)))
+    };
+    let overlap_end = from(group, WallTime(since.0 + OVERLAP_US));
+    examined(cx, group.queue).any(is_ahead)
+        && !examined(cx, group.queue).any(|it| has_passed(group, it, offsets_from(cx, it, overlap_end).1))
+}
+
+/// The first message that a group has not finished in one partition, or `None` if only the summary shows a backlog.
+type Backlog = Option<(PartitionId, Offset)>;
+
+/// Whether a group that starts at this time skips a former backlog.
+fn is_skipped(cx: &Staging<'_>, backlog: Backlog, start: WallTime) -> bool {
+    let known = backlog.and_then(|(id, next)| Some((cx.state.resident(id)?, next)));
+    known.is_none_or(|(partition, next)| offsets_from(cx, partition, start).1 > next)
 }
 
 struct DeletedGroup {
     queue: QueueId,
     name: Arc<str>,
-    deleted: WallTime,
     progress: Option<GroupProgress>,
-    has_backlog: bool,
+    backlog: Option<Backlog>,
 }
 
 /// What the checks remember about recent changes.
@@ -117,7 +155,8 @@ struct DeletedGroup {
 pub(super) struct GroupChanges {
     /// Oldest first.
     deleted: VecDeque<DeletedGroup>,
-    last_registration: LogTime,
+    /// Each group that has returned, the group that it replaced in turn, and the time. Oldest first.
+    rollbacks: VecDeque<(GroupId, GroupId, WallTime)>,
 }
 
 impl GroupChanges {
@@ -126,14 +165,37 @@ impl GroupChanges {
         let Some((queue, name)) = cx.state.groups.get(&id).map(|it| (it.queue, Arc::clone(&it.name))) else {
             return;
         };
-        let (progress, has_backlog) =
-            (GroupProgress::find(cx, queue, id, StartPolicy::All), has_backlog(cx, queue, id));
-        if progress.is_some() || has_backlog {
-            if self.deleted.len() == DELETED_MAX {
+        let (progress, backlog) =
+            (GroupProgress::find(cx, queue, id, StartPolicy::All), backlog(cx, queue, id));
+        if progress.is_some() || backlog.is_some() {
+            if self.deleted.len() == REMEMBERED_MAX {
                 self.deleted.pop_front();
             }
-            self.deleted.push_back(DeletedGroup { queue, name, deleted: cx.stamp(), progress, has_backlog });
+            self.deleted.push_back(DeletedGroup { queue, name, progress, backlog });
         }
+    }
+
+    /// Finds a group that has taken the place of this one, as a newer group or by a rollback, and remembers that this one
+    /// returns. Call it also before a seek, which is how an operator prepares a rollback.
+    #[cold]
+    pub(super) fn note_return<'a>(
+        &mut self,
+        cx: &'a Staging<'_>,
+        id: GroupId,
+    ) -> Option<(&'a Group, &'a Group)> {
+        let group = cx.state.groups.get(&id)?;
+        let groups =
+            Some(&cx.state.queues.get(&group.queue)?.groups).filter(|it| it.len() <= SUCCESSORS_MAX)?;
+        let successor = groups.values().filter_map(|other| cx.state.groups.get(other)).find(|other| {
+            let returned = self.rollbacks.iter().rfind(|it| (it.0, it.1) == (other.id, id)).map(|it| it.2);
+            let created = Some(other.created).filter(|it| it.0 >= group.created.0 + TOGETHER_US);
+            returned.or(created).is_some_and(|since| has_taken_over(cx, other, group, since))
+        })?;
+        if self.rollbacks.len() == REMEMBERED_MAX {
+            self.rollbacks.pop_front();
+        }
+        self.rollbacks.push_back((id, successor.id, cx.moment()));
+        Some((group, successor))
     }
 
     fn take_deleted(&mut self, group: &Group) -> Option<DeletedGroup> {
@@ -159,14 +221,16 @@ impl Dispatcher {
     /// Reports a problem if a newly registered consumer group repeats or skips messages. Returns whether it repeats any.
     #[cold]
     pub(super) fn report_repeats(&mut self, cx: &mut Staging<'_>, id: GroupId) -> bool {
-        self.changes.last_registration = cx.now;
         let Some(group) = cx.state.groups.get(&id).cloned() else { return false };
         let Some(queue) = cx.state.queues.get(&group.queue) else { return false };
         let default = queue.groups.get(QUEUE_MODE_GROUP).copied().filter(|default| *default != id);
+        // The only group of a queue takes the place of a deleted one, whatever its name was.
+        let is_alone = queue.groups.len() == 1;
         let former = self.changes.take_deleted(&group);
+        let mut others = self.changes.deleted.iter().filter(|it| is_alone && it.queue == group.queue);
+        let replaces = others.any(|it| it.progress.is_some_and(|it| it.is_repeated(cx, group.start)));
         if let (Some(former), StartPolicy::From(start)) = (&former, group.start)
-            && former.has_backlog
-            && former.deleted <= start
+            && former.backlog.is_some_and(|backlog| is_skipped(cx, backlog, start))
         {
             let what = "had unfinished messages when it was deleted. It has returned, and starts after them";
             report(cx, Code::MessagesSkipped, &group, what);
@@ -174,6 +238,8 @@ impl Dispatcher {
         let finisher = if former.and_then(|it| it.progress).is_some_and(|it| it.is_repeated(cx, group.start))
         {
             "it had finished before it was deleted"
+        } else if replaces {
+            "a deleted group had finished"
         } else if default
             .and_then(|default| GroupProgress::find(cx, group.queue, default, group.start))
             .is_some()
@@ -186,35 +252,29 @@ impl Dispatcher {
         true
     }
 
-    /// Reports a problem if a worker pops for a group that a newer one had replaced. The group last popped at `previous`.
-    ///
-    /// Only worker libraries are checked, because they poll without pause. A client that pops for several groups in turn
-    /// would look the same.
+    /// Reports a problem if a group returns that another had replaced. A worker library marks its first poll. Of other
+    /// clients, only a long time since the `previous` pop shows a return.
     #[inline]
-    pub(super) fn report_return(&self, cx: &Staging<'_>, pop: &Pop, id: GroupId, previous: LogTime) {
-        if let Some(hints) = &pop.presence.hints
-            && (previous <= self.changes.last_registration || previous.plus_seconds(ABSENT_SECONDS) <= cx.now)
-            && report_successor(cx, id, previous).is_some()
+    pub(super) fn report_return(
+        &mut self,
+        cx: &Staging<'_>,
+        pop: &Pop,
+        groups: &PopGroups,
+        previous: Option<LogTime>,
+    ) {
+        let hints = pop.presence.hints.as_ref();
+        let returns = hints.is_some_and(|hints| hints.starting.swap(false, Ordering::Relaxed))
+            || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
+        if returns
+            && let [(_, group)] = groups.as_slice()
+            && let Some((group, Group { name, .. })) = self.changes.note_return(cx, *group)
         {
-            hints.repeats.store(true, Ordering::Relaxed);
+            let what =
+                format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
+            report(cx, Code::MessagesRepeated, group, &what);
+            hints.inspect(|hints| hints.repeats.store(true, Ordering::Relaxed));
         }
     }
-}
-
-/// Reports a group that took over when this one stopped popping, and has finished messages that this one has not.
-#[cold]
-fn report_successor(cx: &Staging<'_>, id: GroupId, previous: LogTime) -> Option<()> {
-    let group = cx.state.groups.get(&id)?;
-    let groups = Some(&cx.state.queues.get(&group.queue)?.groups).filter(|it| it.len() <= SUCCESSORS_MAX)?;
-    let absent_us = cx.now.0.saturating_sub(previous.0);
-    let overlap_us = if absent_us >= ABSENT_SECONDS * 1_000_000 { OVERLAP_SECONDS * 1_000_000 } else { 0 };
-    let stopped = cx.wall_of(cx.now).0.saturating_sub(absent_us + overlap_us);
-    let newer = groups.values().filter(|other| **other > id).filter_map(|other| cx.state.groups.get(other));
-    let successor = newer.filter(|other| other.created.0 >= stopped).find(|other| is_ahead(cx, other, id))?;
-    let what =
-        format!("has returned, and receives messages that the newer group {:?} has finished", successor.name);
-    report(cx, Code::MessagesRepeated, group, &what);
-    Some(())
 }
 
 #[cfg(test)]
@@ -224,7 +284,7 @@ mod tests {
     use super::super::registration::{GroupStart, RegisterGroup};
     use super::*;
     use crate::broker::protocol::GroupChange;
-    use crate::broker::protocol::pop::{Presence, StartRequest};
+    use crate::broker::protocol::pop::{Hints, Presence, StartRequest};
     use crate::broker::tests::bench::{Bench, named, pop};
 
     fn consume(bench: &mut Bench, group: &str, start: StartRequest) {
@@ -252,31 +312,61 @@ mod tests {
         listed(bench, Code::MessagesRepeated)
     }
 
-    /// Finishes the available messages like a worker library that starts at new messages.
-    fn work(bench: &mut Bench, group: &str) {
-        let presence = Arc::new(Presence::new(None, None, Some(Arc::default())));
+    /// Starts a worker after some seconds, which finishes the available messages.
+    fn deploy(bench: &mut Bench, seconds: u64, group: &str, start: StartRequest) {
+        let hints = Arc::new(Hints { starting: true.into(), ..Hints::default() });
+        let presence = Arc::new(Presence::new(None, None, Some(hints)));
+        bench.pass_ms(seconds * 1000);
+        bench.pop(Pop { start, auto_ack: true, presence, ..named(group, pop("q")) });
+    }
+
+    fn finish_one(bench: &mut Bench, groups: &[&str]) {
         bench.pass_ms(1);
-        bench.pop(Pop { start: StartRequest::New, auto_ack: true, presence, ..named(group, pop("q")) });
+        bench.push("q", "p", 1);
+        groups.iter().for_each(|group| consume(bench, group, StartRequest::All));
     }
 
     #[test]
     fn a_group_that_returns_after_its_successor_has_worked_is_reported() {
-        // How long both groups run together, how long the old one is then absent, and whether that is a rollback.
-        for (overlap, absence, is_reported) in
-            [(0, 1, true), (30, 60, true), (30, 5, false), (3600, 60, false)]
-        {
-            let mut bench = finished_by("old");
-            work(&mut bench, "new");
-            if overlap > 0 {
+        // When the second group begins, how long both run together, and whether that is a rollback.
+        for (later, overlap, is_reported) in [(5, 0, true), (5, 30, true), (5, 3600, false), (0, 0, false)] {
+            for start in [StartRequest::New, StartRequest::All] {
+                let mut bench = finished_by("old");
+                deploy(&mut bench, later, "new", start);
                 bench.pass_ms(overlap * 1000);
-                work(&mut bench, "old");
+                finish_one(&mut bench, &["old", "new"]);
+                finish_one(&mut bench, &["new"]);
+                deploy(&mut bench, 1, "old", StartRequest::All);
+                assert_eq!(
+                    reported(&bench),
+                    Vec::from_iter(is_reported.then_some("old")),
+                    "{later} {overlap}"
+                );
             }
-            bench.push("q", "p", 1);
-            work(&mut bench, "new");
-            bench.pass_ms(absence * 1000);
-            work(&mut bench, "old");
-            assert_eq!(reported(&bench), Vec::from_iter(is_reported.then_some("old")), "{overlap} {absence}");
         }
+    }
+
+    #[test]
+    fn another_client_counts_as_returning_after_a_minute() {
+        for (seconds, is_reported) in [(10, false), (60, true)] {
+            let mut bench = finished_by("old");
+            deploy(&mut bench, 5, "new", StartRequest::New);
+            finish_one(&mut bench, &["new"]);
+            bench.pass_ms(seconds * 1000);
+            consume(&mut bench, "old", StartRequest::All);
+            assert_eq!(reported(&bench), Vec::from_iter(is_reported.then_some("old")));
+        }
+    }
+
+    #[test]
+    fn a_change_that_is_deployed_again_after_its_rollback_is_reported() {
+        let mut bench = finished_by("old");
+        deploy(&mut bench, 5, "new", StartRequest::New);
+        finish_one(&mut bench, &["new"]);
+        deploy(&mut bench, 5, "old", StartRequest::All);
+        finish_one(&mut bench, &["old"]);
+        deploy(&mut bench, 5, "new", StartRequest::New);
+        assert_eq!(reported(&bench), ["new", "old"]);
     }
 
     #[test]
@@ -286,6 +376,7 @@ mod tests {
         {
             let mut bench = finished_by("g");
             (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
+            bench.pass_ms(1);
             delete(&mut bench, "g");
             consume(&mut bench, "g", start);
             assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("g")));
@@ -301,6 +392,14 @@ mod tests {
         let (queue, group) = ("q".to_owned(), "registered".to_owned());
         bench.run_task(RegisterGroup { queue, group, start: Some(GroupStart::All) });
         assert_eq!(reported(&bench), ["all", "early", "registered"]);
+    }
+
+    #[test]
+    fn the_only_group_is_reported_if_it_repeats_the_work_of_a_deleted_one() {
+        let mut bench = finished_by("old");
+        delete(&mut bench, "old");
+        consume(&mut bench, "new", StartRequest::All);
+        assert_eq!(reported(&bench), ["new"]);
     }
 
     #[test]
@@ -321,6 +420,7 @@ mod tests {
             ("g", StartRequest::New, false),
         ] {
             let mut bench = finished_by(group);
+            consume(&mut bench, "first", StartRequest::New);
             delete(&mut bench, group);
             consume(&mut bench, "other", StartRequest::All);
             consume(&mut bench, group, start);

@@ -110,6 +110,8 @@ pub struct Presence {
 pub(crate) struct Hints {
     /// Where in the ready list to claim, in percent from its front. The broker resets it when it has chosen.
     pub(crate) probe: AtomicU8,
+    /// This is the worker's first poll for the group. The broker resets it when it has checked for a rollback.
+    pub(crate) starting: AtomicBool,
     /// Set by the broker: the claimed partition may have killed its earlier workers.
     pub(crate) alone: AtomicBool,
     /// Set by the broker: the group has a rate limit.

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import time
 from datetime import datetime
 from typing import Any
 from urllib.parse import quote
@@ -136,3 +137,19 @@ async def test_the_warnings_of_a_client_are_bounded(caplog: pytest.LogCaptureFix
         for number in range(6):
             await client.request("GET", f"/{number}")
     assert caplog.text.count("daemon warns") == 50 + 256 and caplog.text.count("further warnings") == 1
+
+
+async def test_a_rollback_of_a_group_change_warns(shop: Shop) -> None:
+    await shop.push("a")
+    await stop(shop, shop.worker(consume=True, group="old", start="all"))
+    # Groups that were registered within a second belong to one deployment.
+    registered = time.monotonic()
+    await until(lambda: time.monotonic() > registered + 1)
+    worker = shop.worker(consume=True, group="new", start="all")
+    await until(lambda: len(shop.provider.calls) == 2)
+    await shop.push("b")
+    await until(lambda: len(shop.provider.calls) == 3)
+    worker.terminate()
+    assert await exit_status(worker) == 0 and "finished messages again" not in shop.log()
+    shop.worker(consume=True, group="old", start="all")
+    await until(lambda: "finished messages again" in shop.log())

@@ -130,10 +130,10 @@ impl Controls {
         self.groups.remove(&group);
     }
 
-    /// Records a pop, and returns when its first group had last popped.
+    /// Records a pop, and returns when its last group had popped before.
     pub(super) fn note_pop(&mut self, cx: &Staging<'_>, pop: &Pop, groups: &PopGroups) -> Option<LogTime> {
         let mut previous = None;
-        for (_, group) in groups.iter().rev() {
+        for (_, group) in groups {
             let activity = self.activity(cx, *group);
             previous = activity.last_pop.replace(cx.now);
             if !matches!(pop.target, PopTarget::Partition { .. }) {

@@ -514,6 +514,11 @@ fn delete(
             "group {group:?} has running workers, which register it again at once and can repeat all retained \
              messages; stop them before deleting it"
         ));
+    } else if groups.iter().any(|row| number(&row["partitionCursors"]) > 0) {
+        crate::output::warn(&format!(
+            "group {group:?} loses its progress, so a group that takes its place can repeat all retained messages; \
+             to keep the progress under another name, use `combctl groups rename`"
+        ));
     }
     if let unfinished @ 1.. = groups.iter().map(|row| number(&row["totalLag"])).sum() {
         crate::output::warn(&format!(

@@ -15,6 +15,13 @@ def _label(group: str) -> str:
     return "the default group" if group == DEFAULT_GROUP else f"the group {group!r}"
 
 
+def group_name(group: object) -> str:
+    """A released worker with `group=None` consumes as the group "None". Moving it to another would repeat its work."""
+    if group is None:
+        log.warning("group=None names the group 'None'; write group='None' to keep it, or '' for the default group")
+    return str(group)
+
+
 async def warn_of_history(session: Session, options: Options) -> None:
     """Runs before the group's first pop. No request is resent, because a warning must not keep a worker waiting."""
     queue, group = options.queue, options.group or DEFAULT_GROUP

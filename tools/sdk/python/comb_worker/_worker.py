@@ -14,6 +14,7 @@ from ._contract import Requirements
 from ._dispatcher import Dispatcher
 from ._effect import BlockingEffect, Effect, EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
+from ._history import group_name
 from ._intake import Intake
 from ._messages import ResultId
 from ._recurring import ScheduledConsumer, content, timing
@@ -82,7 +83,7 @@ class Worker:
         and an effect's `pause_after` apply to each shard. On a shard that was replaced, the worker repeats its
         start-up: the queue, the group's starting point, the contract and the schedule.
         """
-        options = Options(queue, group, concurrency, batch, lease, backoff, start)
+        options = Options(queue, group_name(group), concurrency, batch, lease, backoff, start)
 
         def register(handler: H) -> H:
             self._add(Consumer(options, handler, timeout))
@@ -131,7 +132,7 @@ class Worker:
             catch_up: How many of the occurrences that the daemon missed while it was down are pushed.
             skip_if_unfinished: Skip an occurrence while the previous one is unfinished.
         """
-        options = Options(queue, group, concurrency, batch, lease, backoff, start)
+        options = Options(queue, group_name(group), concurrency, batch, lease, backoff, start)
         if catch_up not in ("one", "all", "none"):
             raise ConfigurationError(f"catch_up is {catch_up!r}; use 'one', 'all' or 'none'")
         fields = timing(cron, timezone, every) | content(data, headers, partition)
