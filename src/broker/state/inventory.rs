@@ -10,6 +10,7 @@ use super::{Queue, State};
 use crate::auth::QueueScope;
 use crate::format::attribute::Owner;
 use crate::format::attribute::controls::GroupControls;
+use crate::format::attribute::dispatch::FormerCounts;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::partitions::Predecessors;
 use crate::format::attribute::policy::{Audience, QueuePolicy, Retries};
@@ -52,6 +53,8 @@ enum_table! {
         Streams => "stream",
         /// Traces of its messages.
         Traces => "trace",
+        /// The earlier values of `autoPartitions`, under which deduplication still looks for transaction ids.
+        FormerCounts => "earlier value of autoPartitions",
         /// The transaction ids of removed messages, which still make a push a duplicate.
         RemovedIds => "removed message's id",
     }
@@ -99,11 +102,11 @@ pub fn has_reused_name(state: &State, partition: PartitionId) -> bool {
     state.attributes.get::<Predecessors>(Owner::Partition(partition)).is_some()
 }
 
-/// Whether a group has failures or a wait for a retry in a loaded partition.
+/// Whether a group has unfinished deliveries, failures or a wait for a retry in a loaded partition.
 #[must_use]
 pub fn has_retries(state: &State, partition: PartitionId, group: GroupId) -> bool {
     state.attributes.get::<Retries>(cursor_owner((partition, group))).is_some()
-        || state.resident_cursor((partition, group)).is_some_and(|cursor| cursor.retries_used > 0)
+        || state.resident_cursor((partition, group)).is_some_and(|it| it.retries_used > 0 || it.attempts > 0)
 }
 
 impl QueuePart {
@@ -121,6 +124,9 @@ impl QueuePart {
             QueuePart::Messages | QueuePart::RemovedIds => return None,
             QueuePart::Timers => state.rows(Space::Timers).scan(&timer_prefix(name), None).count(),
             QueuePart::Schedules => state.rows(Space::Timers).scan(&schedule_key(name, ""), None).count(),
+            QueuePart::FormerCounts => {
+                queue.map_or(0, |queue| state.attributes.of::<FormerCounts>(Owner::Queue(queue.id)).count())
+            }
             QueuePart::Options => queue.map_or(0, |queue| changed_options(state, queue)),
             QueuePart::Policies => {
                 let policies = state.attributes.of::<PolicyDefinition>(Owner::Log);
@@ -199,7 +205,8 @@ mod tests {
                 "contractVersion contractOptions idOrigin lost_interval restoredTimers undelivered unroutedIds"
             }
             QueuePart::Streams => "streamGate",
-            QueuePart::RemovedIds => "predecessors tombstonesUntil idTimes formerCounts deletedAt",
+            QueuePart::RemovedIds => "predecessors tombstonesUntil idTimes deletedAt",
+            QueuePart::FormerCounts => "formerCounts",
             QueuePart::Timers | QueuePart::Schedules | QueuePart::DeadLetters | QueuePart::Traces => "",
         }
     }

@@ -294,7 +294,10 @@ mod tests {
         let data = Arc::new(AlignedBuf::from([seq; BLOCK_BYTES].as_slice()));
         let frame = Frame { position: (block * BLOCK_BYTES) as u64, data, body_hash: 0, body_bytes: 0 };
         let (seq, kind, number) = (Seq(seq.into()), FileKind::Segment, FileNumber(1));
-        batches.defer(FrameWrite { seq, ticket: 0, kind, number, file: Arc::new(()), frame, is_deferred: true }, 0);
+        batches.defer(
+            FrameWrite { seq, ticket: 0, kind, number, file: Arc::new(()), frame, is_deferred: true },
+            0,
+        );
     }
 
     fn write_oldest(batches: &mut WriteBehind<()>) {

@@ -95,7 +95,7 @@ impl Conflicts {
     /// Notes a timer whose key or transaction id the target already has.
     pub(crate) fn note_timer(&mut self, item: &Item, met: Met) {
         match met {
-            Met::Same => {}
+            Met::Same | Met::Fired => {}
             Met::Unknown => self.unchecked += 1,
             Met::Other(what) => {
                 if self.timers < NAMED_MAX as u64 {

@@ -219,8 +219,9 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     let (route, body) = match items {
         [item @ Item { repeat_id: Some(_), .. }] => ("import", item.to_json()),
         [Item { delay: Some(_), .. }, ..] => {
+            let now = crate::pending_timers::now();
             let operations: Vec<_> =
-                items.iter().filter_map(|item| Some(item.delay.as_ref()?.operation(item))).collect();
+                items.iter().filter_map(|item| Some(item.delay.as_ref()?.operation(item, now))).collect();
             ("timers", format!("{{\"operations\":[{}]}}", operations.join(",")))
         }
         _ => (

@@ -72,6 +72,8 @@ enum Outcome {
 #[derive(Clone, Copy)]
 enum Task {
     SetCursors,
+    /// Undoes the cursors of an interrupted run, which the source may have moved back since.
+    Rewind,
     CheckStart(WallTime),
     /// Whether retention has removed unfinished copies before the group existed.
     CheckRetained,
@@ -299,6 +301,10 @@ impl<'a> GroupCopy<'a> {
         if self.has_cursors() { self.groups.iter().filter(is_copied).count() as u64 } else { 0 }
     }
 
+    pub(crate) fn has_created(&self) -> bool {
+        self.groups.iter().any(|it| matches!(it.outcome, Outcome::Created))
+    }
+
     /// The state that is recovered for a single partition has only its messages.
     fn has_cursors(&self) -> bool {
         self.selection.partition.is_none()
@@ -316,12 +322,14 @@ impl<'a> GroupCopy<'a> {
         let (queue, own, mut tasks) = (self.queue, client.shard(shard), Vec::new());
         for (index, group) in self.groups.iter_mut().enumerate() {
             let sets_cursors = self.is_move && !group.has_other_state;
-            let needs_cursors = sets_cursors && group.finished > 0;
+            // A group whose start is still to come needs no cursors.
+            let is_early = group.since.is_some_and(|since| since > self.began);
+            let needs_cursors = sets_cursors && group.finished > 0 && !is_early;
             let outcome = match register(&own, queue, &group.name, None) {
                 Ok(Some(start))
-                    if start == "all" && needs_cursors && is_incomplete(&own, queue, &group.name) =>
+                    if start == "all" && sets_cursors && is_incomplete(&own, queue, &group.name) =>
                 {
-                    tasks.push((index, Task::SetCursors));
+                    tasks.extend([(index, Task::Rewind), (index, Task::SetCursors)]);
                     tasks.extend(self.removes_completed.then_some((index, Task::CheckRetained)));
                     Ok(Outcome::Created)
                 }
@@ -335,7 +343,8 @@ impl<'a> GroupCopy<'a> {
                     Ok(if is_late { Outcome::Skips } else { Outcome::Existed })
                 }
                 Ok(None) if group.needs_creation(sets_cursors) => {
-                    let since = group.since.filter(|_| !self.is_move);
+                    let since = group.since.filter(|_| !self.is_move || is_early);
+                    group.passed = if is_early { group.finished } else { group.passed };
                     let start = since.map_or("all".to_owned(), comb::http::wire_time);
                     let stored = spread::configure(client, queue, true)
                         .and_then(|()| if needs_cursors { pause(&own, queue, &group.name) } else { Ok(()) })
@@ -361,7 +370,7 @@ impl<'a> GroupCopy<'a> {
 
     /// Ends the pauses of the groups that have their cursors.
     fn resume_all(&self, client: &Client) -> Result<(), Failure> {
-        let paused = self.groups.iter().filter(|it| self.is_move && it.finished > 0);
+        let paused = self.groups.iter().filter(|_| self.is_move);
         for Group { name, .. } in paused.filter(|it| !matches!(it.outcome, Outcome::Incomplete(_))) {
             if is_incomplete(client, self.queue, name) {
                 let route = Route::api(&["consumer-groups", name, "queues", self.queue, "resume"]);
@@ -379,6 +388,7 @@ impl<'a> GroupCopy<'a> {
         state: &mut State,
     ) -> Result<(), Failure> {
         let (mut walk, map, mut probes) = (self.walk(state)?, client.map(), Vec::new());
+        let mut rewound = Vec::new();
         while !tasks.is_empty()
             && let Some(id) = walk.next(state)?
         {
@@ -388,6 +398,10 @@ impl<'a> GroupCopy<'a> {
                 let Some(group) = self.groups.get(index) else { continue };
                 let next = cursor(messages, state, id, group)?;
                 let offsets = match task {
+                    Task::Rewind if next == start => {
+                        rewound.push(json!({"queue": self.queue, "consumerGroup": &*group.name, "partition": partition, "offset": null}));
+                        continue;
+                    }
                     Task::SetCursors if next > start => [start, Offset(next.0 - 1)],
                     Task::CheckStart(_) | Task::CheckRetained if next < end => [next, next],
                     _ => continue,
@@ -420,7 +434,7 @@ impl<'a> GroupCopy<'a> {
             }
         }
         self.settle(&client.shard(shard), map.is_some(), &probes);
-        Ok(())
+        rewound.chunks(BATCH).try_for_each(|batch| set_positions(&client.shard(shard), map.is_some(), batch))
     }
 
     fn settle(&mut self, client: &Client, is_shard: bool, probes: &[Probe]) {
@@ -460,7 +474,7 @@ impl<'a> GroupCopy<'a> {
                 Task::CheckStart(start) if parse_time(&copy.ts) < Some(start) => {
                     group.outcome = Outcome::Skips
                 }
-                Task::CheckStart(_) | Task::CheckRetained => {}
+                Task::CheckStart(_) | Task::CheckRetained | Task::Rewind => {}
                 Task::SetCursors => {
                     let (partition, offset) = (&probe.partition, probe.ends[1].0 + 1);
                     positions.push(
@@ -470,18 +484,22 @@ impl<'a> GroupCopy<'a> {
                 }
             }
         }
-        if positions.is_empty() {
-            return Ok(());
-        }
-        let mut request = json!({"positions": positions});
-        if is_shard {
-            crate::inspect::add(&mut request, "shardLocal", true.into());
-        }
-        let response = patiently(|| client.change(Method::POST, &Route::api(&["transaction"]), &request))?;
-        match response.get("error").and_then(Value::as_str) {
-            Some(error) => Err(Failure::Plain(error.to_owned())),
-            None => Ok(()),
-        }
+        set_positions(client, is_shard, &positions)
+    }
+}
+
+fn set_positions(client: &Client, is_shard: bool, positions: &[Value]) -> Result<(), Failure> {
+    if positions.is_empty() {
+        return Ok(());
+    }
+    let mut request = json!({"positions": positions});
+    if is_shard {
+        crate::inspect::add(&mut request, "shardLocal", true.into());
+    }
+    let response = patiently(|| client.change(Method::POST, &Route::api(&["transaction"]), &request))?;
+    match response.get("error").and_then(Value::as_str) {
+        Some(error) => Err(Failure::Plain(error.to_owned())),
+        None => Ok(()),
     }
 }
 
@@ -512,7 +530,7 @@ impl Group {
 
     /// Says what became of it, and returns whether that is acceptable.
     fn report(&self, queue: &str, has_cursors: bool) -> bool {
-        if self.retrying > 0 {
+        if self.retrying > 0 && matches!(self.outcome, Outcome::Created | Outcome::Existed) {
             warn(&format!(
                 "group {:?} loses its retry counts and waits in {} partition(s), so those messages are delivered at once",
                 self.name, self.retrying

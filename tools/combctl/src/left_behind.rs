@@ -30,6 +30,9 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::Contracts => ("contracts", " (and the evidence)"),
         QueuePart::Streams => ("streams", " (and the state)"),
         QueuePart::Traces => ("traces", ""),
+        QueuePart::FormerCounts => {
+            ("earlier values of autoPartitions", " (so a resend of a message from then is stored again)")
+        }
         QueuePart::RemovedIds => ("removed messages' ids", " (so a resend is stored again)"),
     }
 }

@@ -20,6 +20,7 @@ mod cluster;
 mod completeness;
 mod conflicts;
 mod copy;
+mod copy_effects;
 mod destination;
 mod directory;
 mod disk_use;

@@ -66,7 +66,7 @@ impl LostRows {
     pub(crate) fn cost(&self) -> String {
         let LostRows { partitions, letters, .. } = self;
         format!(
-            "{letters} dead letters, and the names and cursors of {partitions} partitions; those are now named salvaged-ID, and their messages are delivered again"
+            "{letters} dead letters, and the names and cursors of {partitions} partitions; such partitions are now named salvaged-ID, and their messages are delivered again, or skipped by a group that started after them, even if it was moved back"
         )
     }
 }

@@ -21,16 +21,22 @@ use crate::live::{Client, Route, fetch};
 pub(crate) const PUSH_PREFIX: &str = "push:";
 
 /// A timer is sent as a delay, so its time in the target also depends on the request's latency and on two clocks.
-const SAME_TIME_US: u64 = 60_000_000;
+pub(crate) const SAME_TIME_US: u64 = 60_000_000;
 
 /// What the target already has under a timer's key or transaction id.
 #[derive(Clone, Copy)]
 pub(crate) enum Met {
     Same,
+    /// A stored message with its id and payload. The timer has fired there, unless the source has such a message too.
+    Fired,
     /// Describes what it has instead.
     Other(&'static str),
     /// It cannot be compared.
     Unknown,
+}
+
+impl Met {
+    pub(crate) const EARLIER: Met = Met::Other("an earlier message with its id");
 }
 
 /// What makes an item a timer.
@@ -47,6 +53,11 @@ impl Delay {
             true => format!("with the id {transaction_id:?}"),
             false => format!("with the id {transaction_id:?} and the key {:?}", self.key),
         }
+    }
+
+    /// Whether the copy that an earlier run has made may have fired.
+    pub(crate) fn is_due(&self) -> bool {
+        self.at.0 <= now().0 + SAME_TIME_US
     }
 
     /// Compares the item with the target's timer that `operation` would replace. A delayed push replaces none.
@@ -101,21 +112,21 @@ impl Delay {
             .retain(|it| it.partition == item.partition || (it.id.is_some() && it.id == verdict.message_id));
         let met = if !stored.iter().any(|it| is_same_json(it.payload.get(), &item.payload)) {
             Met::Other("a message with its id and another payload")
-        } else if self.at.0 > now().0 + SAME_TIME_US {
+        } else if !self.is_due() {
             // A timer that is not due cannot have stored it.
-            Met::Other("an earlier message with its id")
+            Met::EARLIER
         } else {
-            Met::Same
+            Met::Fired
         };
         Ok((!stored.is_empty()).then_some(met))
     }
 
-    /// The operation that creates the timer.
-    pub(crate) fn operation(&self, item: &Item) -> String {
+    /// The operation that creates the timer. The timers of a request keep their order if they share `now`.
+    pub(crate) fn operation(&self, item: &Item, now: WallTime) -> String {
         let mut operation = json!({"queue": item.queue, "txn": item.transaction_id});
         headers::add(&mut operation, &item.headers);
         let mut set = |name: &str, value| crate::inspect::add(&mut operation, name, value);
-        let delay_us = i64::try_from(self.at.0).unwrap_or(i64::MAX) - jiff::Timestamp::now().as_microsecond();
+        let delay_us = self.at.0.saturating_sub(now.0);
         let is_push = self.key.starts_with(PUSH_PREFIX);
         // The key of a push without a partition ends in the colon.
         if !is_push || !self.key.ends_with(':') {
@@ -123,7 +134,7 @@ impl Delay {
         }
         match is_push && delay_us > 0 {
             true => set("at", wire_time(self.at).into()),
-            false => set("delayMs", delay_us.max(0).unsigned_abs().div_ceil(1000).into()),
+            false => set("delayMs", delay_us.div_ceil(1000).into()),
         }
         if is_push {
             set("op", "push".into());
@@ -161,7 +172,12 @@ pub(crate) fn selected<'a>(
         let set = WallTime(row.version());
         has_timers && since.is_none_or(|since| set >= since) && before.is_none_or(|before| set < before)
     });
-    rows.collect::<Vec<_>>().into_iter().filter_map(move |row| {
+    // Timers that are due together in the target fire in the order in which they were sent.
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by_cached_key(|row| {
+        (Timer::decode(row.key(), row.value()).map_or(0, |it| it.due_us), row.version())
+    });
+    rows.into_iter().filter_map(move |row| {
         let decoded = Timer::decode(row.key(), row.value())
             .and_then(|timer| Ok((timer, Entry::decode(timer.entry)?.0)));
         let (timer, entry) = match decoded {

@@ -147,6 +147,15 @@ impl Precheck {
         decision
     }
 
+    /// Whether an earlier run has copied a timer, and it has fired.
+    pub(crate) fn has_fired(&mut self, item: &Item) -> Result<bool, Failure> {
+        self.load(&item.queue)?;
+        let known = self.queues.get(&item.queue).and_then(Option::as_ref);
+        let Some(known) = known.filter(|it| it.queue.exists && !self.has_failed) else { return Ok(false) };
+        let copy = patiently(|| self.view.copy_of(item, known.is_routed(item)));
+        Ok(copy.inspect_err(|failure| self.note_failure(failure)).is_ok_and(|copy| copy.is_some()))
+    }
+
     /// Whether a request that failed has stored its exported items, if the target would not recognize them again.
     pub(crate) fn has_stored(&mut self, items: &[Item]) -> Result<bool, Rejection> {
         let mut found = 0;

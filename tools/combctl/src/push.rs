@@ -8,7 +8,7 @@
 //!
 //! Must not: know how a message is stored.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -21,6 +21,7 @@ use comb::types::DEFAULT_PARTITION;
 use serde_json::json;
 
 use crate::conflicts::Conflicts;
+use crate::copy_effects::CopyEffects;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
 use crate::export::{After, Exported, Order, ProgressFile, Selection, each_message, parse_time};
@@ -37,7 +38,7 @@ use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
-use crate::pending_timers::{self, Delay};
+use crate::pending_timers::{self, Delay, Met};
 use crate::precheck::{Decision, Precheck};
 use crate::progress::Progress;
 use crate::repeats::Repeats;
@@ -117,6 +118,8 @@ struct Pusher<'a> {
     precheck: Precheck,
     /// The source has `autoPartitions`, so its messages in the default partition are older than that option, and ordered.
     keeps_default_order: bool,
+    /// The transaction ids of the source's timers, and whether one of its messages has that id too.
+    timer_ids: HashMap<String, bool>,
 }
 
 impl<'a> Pusher<'a> {
@@ -165,6 +168,7 @@ impl<'a> Pusher<'a> {
             conflicts: Conflicts::default(),
             precheck: Precheck::new(view),
             keeps_default_order: false,
+            timer_ids: HashMap::new(),
         })
     }
 
@@ -353,6 +357,13 @@ impl<'a> Pusher<'a> {
                 }
             };
             let owner = self.destination.route(&mut item);
+            if item.delay.as_ref().is_some_and(Delay::is_due)
+                && !self.has_twin(&item)
+                && self.precheck.has_fired(&item)?
+            {
+                (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+                continue;
+            }
             if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())
                 && let Some(met) = delay.compare_replaced(&client.shard(owner), &item)?
             {
@@ -371,6 +382,11 @@ impl<'a> Pusher<'a> {
             batch.push(item);
         }
         self.send_timers(shard, &batch).map(|()| true)
+    }
+
+    /// Whether the source has a message with the id of this timer. Its copy does not show that the timer has fired.
+    fn has_twin(&self, timer: &Item) -> bool {
+        self.timer_ids.get(&timer.transaction_id) == Some(&true)
     }
 
     fn reject_timer(&mut self, what: &str) {
@@ -408,7 +424,8 @@ impl<'a> Pusher<'a> {
                 && let Some(met) = delay.compare_duplicate(client, item, verdict)
             {
                 self.duplicates += 1;
-                self.conflicts.note_timer(item, met);
+                let is_earlier = matches!(met, Met::Fired) && self.has_twin(item);
+                self.conflicts.note_timer(item, if is_earlier { Met::EARLIER } else { met });
             }
         }
         Ok(())
@@ -422,6 +439,13 @@ impl<'a> Pusher<'a> {
         for number in 1_u64.. {
             let at_line = |error: Failure| Failure::Plain(format!("line {number}: {error}"));
             let text = match lines.next() {
+                Ok(None) if number <= skip => {
+                    warn(&format!(
+                        "--skip {skip} passes over the whole file, which has {} line(s)",
+                        number - 1
+                    ));
+                    break;
+                }
                 Ok(None) => break,
                 Ok(Some(text)) => text,
                 Err(error) if number <= skip && error.kind() == io::ErrorKind::InvalidData => continue,
@@ -573,6 +597,11 @@ pub(crate) fn replay(
     }
     let into = target.into.as_ref().unwrap_or(&selection.queue);
     let mut groups = GroupCopy::new(&directory.state, &selection, into, &pusher.destination);
+    let mut effects = CopyEffects::new(&directory.state, &selection, into, pusher.destination.client());
+    let timers = pending_timers::selected(&directory.state, &selection).flatten();
+    pusher
+        .timer_ids
+        .extend(timers.filter_map(|(line, _)| Some((Line::parse(&line).ok()?.transaction_id, false))));
     let progress = Progress::new("replaying");
     // A timer creates its queue only when it fires.
     let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
@@ -581,6 +610,8 @@ pub(crate) fn replay(
         true => Ok(0),
         false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
             let line = Line::parse(message.line)?;
+            effects.note(line.created_at.as_deref());
+            pusher.timer_ids.get_mut(&line.transaction_id).into_iter().for_each(|has_twin| *has_twin = true);
             let Exported { partition, offset, seen, .. } = *message;
             let resume = After { partition: partition.to_owned(), offset, seen: Some(seen) };
             pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
@@ -600,6 +631,7 @@ pub(crate) fn replay(
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
+    let has_all = effects.report(&mut directory.state, &pusher.precheck.view, groups.has_created());
     left_behind::report(&directory.state, &selection, Some(groups.copied()));
-    Ok(pusher.end(output)? && is_whole)
+    Ok(pusher.end(output)? && is_whole && has_all)
 }

@@ -17,7 +17,8 @@ use crate::export::parse_time;
 use crate::failure::Failure;
 use crate::live::{Client, Route, fetch};
 use crate::messages::Messages;
-use crate::{headers, keys, pending_timers};
+use crate::pending_timers::{self, SAME_TIME_US};
+use crate::{headers, keys};
 
 pub(crate) enum TargetView {
     Running(Box<Client>),
@@ -137,9 +138,12 @@ impl TargetView {
     /// message id if a copy keeps that. `is_routed`: it may be in any automatic partition.
     pub(crate) fn copy_of(&mut self, item: &Item, is_routed: bool) -> Result<Option<WallTime>, Failure> {
         let Some(created) = item.created else { return Ok(None) };
-        // A line has whole milliseconds, and the message itself is no copy.
+        // A line has whole milliseconds, and the message itself is no copy. If its timer was copied, that may have fired
+        // slightly earlier in the target.
         let is_copy = |id: Option<&str>, stored: WallTime| {
-            stored.0 / 1000 > created.0 / 1000 && item.repeat_id.as_deref().is_none_or(|own| id == Some(own))
+            stored.0 / 1000 != created.0 / 1000
+                && stored.0 + SAME_TIME_US > created.0
+                && item.repeat_id.as_deref().is_none_or(|own| id == Some(own))
         };
         match self {
             TargetView::Running(client) => {

@@ -105,7 +105,8 @@ impl Order {
 pub(crate) struct After {
     pub(crate) partition: String,
     pub(crate) offset: Offset,
-    /// A time at which the partition existed. It tells the partition from a later one with the same name.
+    /// A time at which the partition existed, and after which no copied message was created. It tells the partition from
+    /// a later one with the same name, and reveals the messages that were added before this position since.
     pub(crate) seen: Option<WallTime>,
 }
 
@@ -122,21 +123,30 @@ impl After {
 
 impl Selection {
     /// Names and returns the number of selected messages before the resume position that no earlier run has copied.
-    pub(crate) fn report_passed(&self, preceding: u64) -> u64 {
+    ///
+    /// `late` of them are newer than all copies. The totals alone would miss these if as many old ones had expired.
+    pub(crate) fn report_passed(&self, preceding: u64, late: u64) -> u64 {
         if let Some(After { partition, .. }) = self.after.as_ref().filter(|_| self.is_unchecked()) {
             crate::output::warn(&format!(
                 "messages that --after passes over: {preceding}. If the earlier run has copied fewer, partition {partition:?} \
                  may have been created again; start again without --after"
             ));
         }
-        let missing = self.copied.map_or(0, |copied| preceding.saturating_sub(copied));
+        let missing = self.copied.map_or(0, |copied| preceding.saturating_sub(copied)).max(late);
         if missing > 0 {
             crate::output::warn(&format!(
                 "messages before the resume position that no run has copied: at least {missing}. They were unreadable or not \
-                 selected, or were added to finished partitions; to get them, start again with a new --output or --progress-file"
+                 selected, or were added to finished partitions; to get them, start again without --after, \
+                 and with a new --output or --progress-file"
             ));
         }
         missing
+    }
+
+    /// The time from which selected messages are newer than all that earlier runs have copied.
+    pub(crate) fn late_since(&self) -> Option<WallTime> {
+        Some(WallTime(self.after.as_ref()?.seen?.0 + 1))
+            .map(|time| self.since.map_or(time, |since| since.max(time)))
     }
 
     /// Whether `--after` was typed without the time that identifies its partition.

@@ -5,11 +5,14 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::mpsc;
 use std::thread;
 
 use comb::encryption::Keyring;
-use comb::types::{Offset, WallTime};
+use comb::engine::Layout;
+use comb::format::file_header::FileKind;
+use comb::types::{FileNumber, Offset, WallTime};
 use comb::unstable::RemoteSegments;
 
 use super::earlier::EarlierIds;
@@ -20,6 +23,7 @@ use super::{Order, Selection};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::output::warn;
+use crate::partitions::Loading;
 use crate::progress::Progress;
 use crate::sorter::{buffer_bytes, temporary_bytes};
 
@@ -80,7 +84,9 @@ fn read_all(
     let stretches = Stretches::new(directory, selection)?;
     let is_counted = selection.copied.is_some() || selection.is_unchecked();
     let preceding = is_counted.then(|| stretches.preceding(&mut messages, &mut directory.state));
-    let passed = selection.report_passed(preceding.transpose()?.unwrap_or(0));
+    let late = stretches.late(&mut messages, &mut directory.state)?;
+    let passed = selection.report_passed(preceding.transpose()?.unwrap_or(0), late);
+    let mut seen = selection.after.as_ref().and_then(|after| after.seen).unwrap_or_default();
     let pieces: &mut dyn Pieces = match order {
         Order::Log => &mut LogOrder::new(stretches, &mut messages, &mut directory.state)?,
         Order::Partition => {
@@ -90,6 +96,7 @@ fn read_all(
         }
     };
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
+    let mut removals = Removals::new(directory);
     let (mut earlier, state) = (EarlierIds::new(directory), &mut directory.state);
     let (mut losses, mut unindexed) = (Losses::new(&selection.queue), Losses::new(&selection.queue));
     thread::scope(|scope| {
@@ -110,12 +117,16 @@ fn read_all(
                 && in_flight.iter().map(|(_, bytes)| bytes).sum::<u64>() < 2 * buffer_bytes() as u64
                 && let Some((jobs, results)) = turns.next()
             {
-                let mut job = Vec::new();
-                let lost = &mut |Part { stretch, offsets, .. }: &Part, cause| {
-                    unindexed.add(&stretch.name, offsets.start.0..offsets.end.0, cause);
-                    unindexed.flush();
+                let (mut job, mut checked) = (Vec::new(), Ok(()));
+                let lost = &mut |Part { stretch, offsets, .. }: &Part, cause: String| {
+                    checked = std::mem::replace(&mut checked, Ok(())).and_then(|()| removals.check(&cause));
+                    if checked.is_ok() {
+                        unindexed.add(&stretch.name, offsets.start.0..offsets.end.0, cause);
+                        unindexed.flush();
+                    }
                 };
                 has_more = fill(&mut job, pieces, &mut Finder { messages: &mut messages, state, lost });
+                checked?;
                 in_flight.push_back((results, job.iter().map(Piece::bytes).sum::<u64>()));
                 // If the worker has ended, its missing result is reported below.
                 let _ = jobs.send(job);
@@ -136,9 +147,13 @@ fn read_all(
                         {
                             super::mark_repeat(&mut line);
                         }
-                        each(&Exported { partition, offset, seen: stretch.last_pushed, line: &line })?;
+                        seen = seen.max(stretch.last_pushed);
+                        each(&Exported { partition, offset, seen, line: &line })?;
                     }
-                    Outcome::Lost(cause) => losses.add(partition, offset.0..offset.0 + 1, cause),
+                    Outcome::Lost(cause) => {
+                        removals.check(&cause)?;
+                        losses.add(partition, offset.0..offset.0 + 1, cause);
+                    }
                     Outcome::Failed(error) => return Err(error),
                 }
             }
@@ -146,6 +161,40 @@ fn read_all(
             progress.set(done, total);
         }
     })
+}
+
+/// Tells a lost segment from one that a running daemon has compacted. Skipping the messages of the latter would report
+/// them as lost, and a repeated copy would store them out of order.
+struct Removals {
+    /// The directory, if a daemon runs on it.
+    live: Option<Layout>,
+    segments: Vec<FileNumber>,
+    last_cause: String,
+}
+
+impl Removals {
+    fn new(directory: &Directory) -> Removals {
+        Removals {
+            live: directory.live.as_ref().map(|_| directory.layout.clone()),
+            segments: directory.state.index.segments().map(|(number, _)| number).collect(),
+            last_cause: String::new(),
+        }
+    }
+
+    /// Fails if the cause of a loss names a missing segment that the daemon no longer needs.
+    fn check(&mut self, cause: &str) -> Result<(), Failure> {
+        let Some(layout) = self.live.as_ref().filter(|_| self.last_cause != cause) else { return Ok(()) };
+        cause.clone_into(&mut self.last_cause);
+        let is_named =
+            |path: &Path| path.file_stem().is_some_and(|stem| cause.contains(&*stem.to_string_lossy()));
+        let mut paths = self.segments.iter().map(|number| (*number, layout.path(FileKind::Segment, *number)));
+        let Some((number, path)) = paths.find(|(_, path)| is_named(path) && !path.exists()) else {
+            return Ok(());
+        };
+        let current = Loading::Paged.during(|| Directory::open(layout.root()))?;
+        let is_needed = current.state.index.segments().any(|(needed, _)| needed == number);
+        if is_needed { Ok(()) } else { Err(Failure::file(&path, 0, "it was removed")) }
+    }
 }
 
 /// Names lost messages on standard error, in one line for consecutive messages with the same cause.

@@ -60,12 +60,14 @@ impl OutputFile {
             let place =
                 serde_json::from_slice::<Place>(&line).ok().filter(|place| place.queue == selection.queue);
             let Place { partition, offset, created_at, .. } = place.ok_or_else(foreign)?;
-            // A line has whole milliseconds.
-            let seen = Some(WallTime(super::parse_time(&created_at).ok_or_else(foreign)?.0 + 999));
-            selection.after = Some(After { partition, offset: Offset(offset), seen });
             let unordered =
                 || rejected("is not in partition order, so it cannot be resumed; name another file");
-            selection.copied = Some(count_lines(&file, end)?.ok_or_else(unordered)?);
+            let (count, newest) = count_lines(&file, end)?.ok_or_else(unordered)?;
+            // A line has whole milliseconds.
+            let seen =
+                Some(WallTime(super::parse_time(&newest.max(created_at)).ok_or_else(foreign)?.0 + 999));
+            (selection.after, selection.copied) =
+                (Some(After { partition, offset: Offset(offset), seen }), Some(count));
         } else if !br#"{"createdAt":"#.starts_with(&read(&file, 0, bytes.min(13))?) {
             return Err(foreign());
         }
@@ -81,23 +83,27 @@ fn read(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, start).map(|()| bytes)
 }
 
-/// Counts the lines before `end`. `None` if the lines of a partition are not consecutive.
-fn count_lines(file: &File, end: u64) -> io::Result<Option<u64>> {
+/// Counts the lines before `end`, and finds their latest `createdAt`. `None` if the lines of a partition are not consecutive.
+fn count_lines(file: &File, end: u64) -> io::Result<Option<(u64, String)>> {
     #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
     struct Line {
+        created_at: String,
         partition: String,
     }
     let (hasher, mut seen) = (RandomState::new(), HashSet::new());
-    let (mut count, mut current) = (0, None);
+    let (mut count, mut current, mut newest) = (0, None, String::new());
     for line in BufReader::with_capacity(1 << 20, file.take(end)).split(b'\n') {
-        let Ok(Line { partition }) = serde_json::from_slice(&line?) else { continue };
+        let Ok(Line { created_at, partition }) = serde_json::from_slice(&line?) else { continue };
+        // These times have a fixed width, so they sort as text.
+        newest = newest.max(created_at);
         let name = hasher.hash_one(partition);
         if current.replace(name) != Some(name) && !seen.insert(name) {
             return Ok(None);
         }
         count += 1;
     }
-    Ok(Some(count))
+    Ok(Some((count, newest)))
 }
 
 /// The position after the last line break before `end`, or 0.

@@ -114,6 +114,13 @@ impl<'a> Stretches<'a> {
         Ok(count)
     }
 
+    /// Counts those of them that are newer than all that earlier runs have copied.
+    pub(super) fn late(&self, messages: &mut Messages, state: &mut State) -> Result<u64, Failure> {
+        let Some(since) = self.selection.late_since() else { return Ok(0) };
+        let selection = &Selection { since: Some(since), ..self.selection.clone() };
+        Stretches { selection, ..self.clone() }.preceding(messages, state)
+    }
+
     /// The parts of the next partition in offset order. There may be none.
     pub(super) fn next(
         &mut self,

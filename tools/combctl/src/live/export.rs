@@ -60,15 +60,21 @@ pub(crate) fn export(
         }
     }
     let mut exporter = Exporter { client, selection, printer, has_skipped: false, removed: 0 };
-    let mut preceding = 0;
+    let (mut preceding, mut late) = (0, 0);
     // Partitions are listed in the order of their creation, to which `--after` refers.
     Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
         let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();
         if let Some(since) = selection.since {
             partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
         }
+        let mut newer = page.clone();
+        if let Some(since) = selection.late_since().filter(|_| after.is_some()) {
+            partitions.locate(&mut newer, &Position::Time(input::timestamp(since)))?;
+        } else {
+            newer.iter_mut().for_each(|partition| partition.next = partition.end);
+        }
         let mut selected = VecDeque::new();
-        for (partition, start) in page.into_iter().zip(starts) {
+        for ((partition, start), newer) in page.into_iter().zip(starts).zip(newer) {
             let resumed = after.take_if(|after| after.partition == partition.name);
             if only.is_some_and(|name| name != partition.name) {
                 continue;
@@ -78,6 +84,7 @@ pub(crate) fn export(
             let first = resumed.map_or(0, |after| after.offset.0.saturating_add(1));
             let first = if after.is_some() { end } else { first.max(lowest) };
             preceding += first.min(end).saturating_sub(lowest);
+            late += first.min(end).saturating_sub(lowest.max(newer.next));
             selected.extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
         }
         exporter.page(selected).map(|()| true)
@@ -90,7 +97,7 @@ pub(crate) fn export(
         ));
     }
     // This count ignores --before, so it would be too high.
-    exporter.has_skipped |= selection.before.is_none() && selection.report_passed(preceding) > 0;
+    exporter.has_skipped |= selection.before.is_none() && selection.report_passed(preceding, late) > 0;
     match inventory::left_behind(client, &selection.queue) {
         Ok(left) => left.report(&selection.queue),
         Err(failure) => {
@@ -135,6 +142,19 @@ impl Exporter<'_> {
         Ok(())
     }
 
+    /// Fails if the message that was read last has changed its time. The partition has then been created again, and its
+    /// offsets belong to other messages.
+    fn check_identity(&self, name: &str, (offset, time): &(u64, String)) -> Result<(), Failure> {
+        let entry = fetch::read(self.client, [(&*self.selection.queue, name, *offset)], 1)?.pop();
+        if entry.iter().flat_map(|it| &it.records).any(|it| it.offset == *offset && it.ts != *time) {
+            return Err(Failure::Plain(format!(
+                "partition {name:?} was removed and created again while it was read, so the output is incomplete; export again \
+                 to a new file"
+            )));
+        }
+        Ok(())
+    }
+
     /// Moves past consecutive lost messages, and names those from the offset `first` on.
     fn skip_lost(&mut self, partition: &mut Partition, first: u64, cause: &Failure) {
         let start = partition.next.max(first);
@@ -163,7 +183,7 @@ impl Exporter<'_> {
     ) -> Result<(), Failure> {
         let Selection { queue, before, .. } = self.selection;
         let (mut bytes, mut repeats) = (RESPONSE_BYTES, Repeats::default());
-        let is_single = partition.next + 1 == partition.end;
+        let (is_single, mut last) = (partition.next + 1 == partition.end, None);
         while partition.next.max(first) < partition.end {
             let entry =
                 match known.take().map_or_else(|| self.read(&partition, bytes), |entry| Ok(Some(entry))) {
@@ -188,6 +208,7 @@ impl Exporter<'_> {
                 self.removed += 1;
                 return Ok(());
             }
+            last.take().map_or(Ok(()), |last| self.check_identity(&partition.name, &last))?;
             let Some(entry) =
                 entry.filter(|it| !is_gone(it) && (!it.records.is_empty() || it.error.is_some()))
             else {
@@ -209,6 +230,7 @@ impl Exporter<'_> {
                     self.printer.put(&head.line(record.payload.get()))?;
                 }
             }
+            last = entry.records.last().map(|record| (record.offset, record.ts.clone()));
             partition.next = match entry.error {
                 // An unreadable message before the selection is not an error of this export.
                 Some(_) if partition.next < first => entry.log_start_offset.max(partition.next + 1),

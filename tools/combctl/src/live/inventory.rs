@@ -55,7 +55,9 @@ fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Res
     let count = match part {
         QueuePart::Messages => 0,
         // No route counts these for one queue.
-        QueuePart::Audiences | QueuePart::Traces | QueuePart::RemovedIds => return Ok(None),
+        QueuePart::Audiences | QueuePart::Traces | QueuePart::FormerCounts | QueuePart::RemovedIds => {
+            return Ok(None);
+        }
         QueuePart::Timers => {
             return Ok(get(Route::api(&["timers", queue]).with("mode", "count"))?["count"].as_u64());
         }

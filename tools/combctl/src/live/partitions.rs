@@ -10,6 +10,7 @@ use super::{Client, Route, deployment, queues};
 use crate::failure::Failure;
 
 /// The offsets `next..end` of a partition. A listing returns all that are retained.
+#[derive(Clone)]
 pub(super) struct Partition {
     pub(super) id: String,
     pub(super) name: String,

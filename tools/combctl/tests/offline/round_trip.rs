@@ -43,7 +43,10 @@ async fn put(lane: &Lane, path: &str, body: Value) {
 
 async fn build(lane: &Lane, chance: &mut Chance) {
     let cli = Cli::of(lane);
-    lane.configure(json!({"retryLimit": chance.between(5, 9)})).await;
+    let limit = chance.between(5, 9);
+    lane.configure(json!({"retryLimit": limit, "autoPartitions": 64})).await;
+    lane.partition("Default").push(&["spread"]).await;
+    lane.configure(json!({"retryLimit": limit, "autoPartitions": 0})).await;
     put(lane, "policies/team", json!({"queues": ["mov*"], "quotas": {"storedBytes": "1GiB"}})).await;
     for partition in 0..chance.between(4, 9) {
         let item = |id: u64| json!({"queue": QUEUE, "partition": format!("p{partition}"), "transactionId": format!("t{id}"), "payload": [partition, id], "headers": {"n": id.to_string()}});
@@ -125,6 +128,7 @@ async fn probe(lane: &Lane, part: QueuePart) -> Value {
         }
         QueuePart::Streams => listed(lane, "streams", "/streams", &["name", "queryId"]).await,
         QueuePart::Traces => listed(lane, "traces/by-name/seen", "/traces", &["data"]).await,
+        QueuePart::FormerCounts => lane.partition("Default").push(&["spread"]).await[0].status.clone().into(),
         QueuePart::RemovedIds => lane.partition("deleted").push(&["removed"]).await[0].status.clone().into(),
     }
 }
@@ -132,7 +136,9 @@ async fn probe(lane: &Lane, part: QueuePart) -> Value {
 /// Every part, by its noun. The probes that change something come last.
 async fn observe(lane: &Lane) -> BTreeMap<&'static str, Value> {
     let (mut parts, mut seen) = (QueuePart::ALL, BTreeMap::new());
-    parts.sort_by_key(|part| matches!(part, QueuePart::Audiences | QueuePart::RemovedIds));
+    parts.sort_by_key(|part| {
+        matches!(part, QueuePart::Audiences | QueuePart::FormerCounts | QueuePart::RemovedIds)
+    });
     for part in parts {
         seen.insert(part.noun(), probe(lane, part).await);
     }
@@ -145,6 +151,7 @@ fn names(report: &str, part: QueuePart) -> bool {
         QueuePart::Audiences => "to one group",
         QueuePart::RemovedIds => "removed message",
         QueuePart::Policies => "team polic",
+        QueuePart::FormerCounts => "of autoPartitions",
         part => part.noun(),
     };
     report.lines().any(|line| line.contains("not copied from") && line.contains(&format!(" {start}")))

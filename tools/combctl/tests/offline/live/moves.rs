@@ -227,6 +227,28 @@ fn a_live_export_continues_after_a_partition_that_was_removed_meanwhile() {
 }
 
 #[test]
+fn a_live_export_fails_if_its_partition_is_created_again_meanwhile() {
+    let (_lane, cli) = fresh();
+    let lines = format!("{}\n", json!({"text": "x".repeat(40_000)})).repeat(42);
+    cli.feed("push q -p p --batch 1", &lines, 0);
+    // The first response does not fit into the pipe, so the export waits there.
+    let mut export = cli.command("export q").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut output = BufReader::new(export.stdout.take().unwrap()).lines();
+    output.next().unwrap().unwrap();
+    cli.text("queues delete-partition q p --yes");
+    cli.feed("push q -p p --batch 1", &lines, 0);
+    assert!(output.count() < 41);
+    assert_eq!(export.wait().unwrap().code(), Some(2));
+}
+
+#[tokio::test]
+async fn a_resumed_move_fails_if_the_target_has_lost_the_earlier_copies() {
+    let (source, (_moved, cli)) = (half_consumed().await, fresh());
+    let after = format!(" --after a:2@{}", jiff::Timestamp::now().as_microsecond());
+    assert!(replay(&source, &cli, &after, 1).error.contains("the target lacks at least 3"));
+}
+
+#[test]
 fn a_typed_position_in_a_partition_that_was_created_again_is_not_trusted() {
     let (lane, cli) = fresh();
     for line in ["push q 1 -p a", "push q 1 -p b", "queues delete-partition q a --yes", "push q 2 -p a"] {
@@ -310,4 +332,51 @@ async fn a_group_whose_copies_have_been_removed_fails_the_replay() {
     testkit::wait::until(async || cli.text("export q").is_empty()).await;
     let error = replay(&source, &cli, "", 1).error;
     assert!(error.contains("completedRetentionSeconds removed their copies"), "{error}");
+}
+
+#[tokio::test]
+async fn a_resumed_copy_notices_a_late_message_although_as_many_were_removed() {
+    let (source, cli) = fresh();
+    for partition in ["a", "b", "c"] {
+        source.partition(partition).push(&["old"]).await;
+    }
+    let (home, data) = (target().0, format!("--data {}", source.api.daemon.data().display()));
+    let lines = [("live", ""), ("offline", &*format!(" {data}"))]
+        .map(|(name, from)| format!("export q --resume -o {}{from}", home.path().join(name).display()));
+    lines.iter().for_each(|line| drop(cli.text(line)));
+    cli.text("queues delete-partition q a --yes");
+    source.partition("b").push(&["late"]).await;
+    lines.iter().for_each(|line| cli.fails(line, 1, "that no run has copied: at least 1"));
+}
+
+#[tokio::test]
+async fn copied_timers_keep_their_order_and_fire_once() {
+    let ((source, _), (moved, cli)) = (fresh(), fresh());
+    // The full queue keeps the due timers pending in the source.
+    source.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    moved.configure(json!({"dedupWindowSeconds": 0})).await;
+    source.push(&["first"]).await;
+    let timer = |id| json!({"op": "push", "queue": "q", "partition": source.partition, "txn": id, "data": 1, "delayMs": 0});
+    assert_eq!(source.api.post("/api/v1/timers", &json!(["z", "y", "x"].map(timer))).await.status, 200);
+    for stored in [4, 0] {
+        assert_eq!(replay(&source, &cli, " --json", 0).json()["stored"], stored);
+        testkit::wait::until(async || {
+            moved.api.get("/api/v1/timers/q?mode=count").await.json()["count"] == 0
+        })
+        .await;
+    }
+    assert_eq!(moved.partition(&source.partition).ids().await, ["first", "z", "y", "x"]);
+}
+
+#[tokio::test]
+async fn a_repeated_move_names_what_the_source_has_removed_since() {
+    let (source, (_moved, cli)) = (half_consumed().await, fresh());
+    let own = Cli::of(&source);
+    // An interrupted run has stored everything but the groups.
+    cli.feed("import -", own.text("export q"), 0);
+    cli.text("push q 1 --id cancelled --delay 1h");
+    own.text("queues delete-partition q b --yes");
+    let said = replay(&source, &cli, "", 0).error;
+    assert!(said.contains("at least 1 message(s) that the source lacks"), "{said}");
+    assert!(said.contains("at least 1 timer(s) that the source lacks"), "{said}");
 }

@@ -1,0 +1,142 @@
+//! Names the ways in which a moved queue behaves differently although its messages, timers and groups were copied.
+
+use comb::broker::state::State;
+use comb::types::{QueueId, QueueOptions, WallTime};
+use comb::unstable::{QueuePart, has_auto_partitions, other_shards};
+use serde_json::Value;
+
+use crate::export::{Selection, parse_time};
+use crate::failure::Failure;
+use crate::live::{Client, Route};
+use crate::output::warn;
+use crate::partitions::PartitionWalk;
+use crate::pending_timers::now;
+use crate::target_view::TargetView;
+
+/// A limit on the age of messages. It starts again for a copy, which gets a new time.
+struct AgeLimit {
+    seconds: u32,
+    /// What it means for the copies of older messages.
+    effect: &'static str,
+    older: u64,
+}
+
+pub(crate) struct CopyEffects {
+    /// The queue and the target, if this is a move to a running daemon.
+    moved: Option<(String, Client)>,
+    /// It continues an earlier run. A position that was typed by hand can leave messages out on purpose.
+    is_resumed: bool,
+    limits: Vec<AgeLimit>,
+    now: WallTime,
+}
+
+fn age_limits(options: &QueueOptions) -> Vec<AgeLimit> {
+    let retention = if options.retention_enabled { options.retention_seconds } else { 0 };
+    let expiry = [retention, options.max_wait_seconds].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
+    let limits = [
+        (expiry, "had expired, and can be delivered again"),
+        (options.delayed_processing_seconds, "wait for delayedProcessing again"),
+        (
+            options.dedup_window_seconds,
+            "had left the deduplication window, and make a push with their id a duplicate again",
+        ),
+    ];
+    limits
+        .into_iter()
+        .filter(|it| it.0 > 0)
+        .map(|(seconds, effect)| AgeLimit { seconds, effect, older: 0 })
+        .collect()
+}
+
+impl CopyEffects {
+    /// `into` is the target's queue.
+    pub(crate) fn new(
+        state: &State,
+        selection: &Selection,
+        into: &str,
+        target: Option<&Client>,
+    ) -> CopyEffects {
+        let is_move = selection.is_whole_queue() && into == selection.queue;
+        let source = state.queue_named(&selection.queue).filter(|_| is_move);
+        CopyEffects {
+            moved: target.filter(|_| is_move).map(|client| (into.to_owned(), client.clone())),
+            limits: source.map_or_else(Vec::new, |queue| age_limits(&queue.options)),
+            is_resumed: selection.after.is_some() && !selection.is_unchecked(),
+            now: now(),
+        }
+    }
+
+    /// Counts a copied message.
+    pub(crate) fn note(&mut self, created_at: Option<&str>) {
+        let Some(created) = created_at.filter(|_| !self.limits.is_empty()).and_then(parse_time) else {
+            return;
+        };
+        for limit in &mut self.limits {
+            limit.older += u64::from(created.0 + u64::from(limit.seconds) * 1_000_000 < self.now.0);
+        }
+    }
+
+    /// Returns false if the new groups lack messages that an earlier run had copied.
+    pub(crate) fn report(&self, state: &mut State, view: &TargetView, has_new_groups: bool) -> bool {
+        for AgeLimit { effect, older, .. } in self.limits.iter().filter(|limit| limit.older > 0) {
+            warn(&format!("copies get a new time, so {older} message(s) {effect}"));
+        }
+        let Some((queue, client)) = &self.moved else { return true };
+        let source = state.queue_named(queue);
+        if source.is_none() {
+            warn(&format!(
+                "queue {queue:?} has only timers, so no group is copied; start its workers in the target before those fire, \
+                 or pop with subscriptionMode=all"
+            ));
+        }
+        if source.is_some_and(|it| has_auto_partitions(state, it))
+            && view.queue(queue).is_ok_and(|it| it.is_some_and(|it| !it.has_auto_partitions))
+        {
+            warn(
+                "only the source has autoPartitions, so the target stores a resent message again if it names no partition",
+            );
+        }
+        // The target rightly has more than one shard.
+        if !other_shards(state, queue).is_empty() {
+            return true;
+        }
+        let id = source.map(|it| it.id).filter(|_| has_new_groups || self.is_resumed);
+        let retained = id.and_then(|id| retained(state, id).ok());
+        let count =
+            |route: Route, pointer: &str| client.get::<Value>(&route).ok()?.pointer(pointer)?.as_u64();
+        let stored =
+            retained.and_then(|_| count(Route::api(&["resources", "queues", queue]), "/totals/total"));
+        match stored.zip(retained) {
+            Some((stored, retained)) if has_new_groups && stored > retained => warn(&format!(
+                "the target has at least {} message(s) that the source lacks, and the new groups get them too; if an \
+                 earlier run copied them and the source has removed them since, they may have been finished",
+                stored - retained
+            )),
+            Some((stored, retained)) if self.is_resumed && stored < retained => warn(&format!(
+                "the target lacks at least {} of the source's messages; unless it has finished them, repeat this without \
+                 --after, and with a new --progress-file",
+                retained - stored
+            )),
+            _ => {}
+        }
+        let timers = count(Route::api(&["timers", queue]).with("mode", "count"), "/count");
+        if let more @ 1.. =
+            timers.unwrap_or(0).saturating_sub(QueuePart::Timers.count(state, queue).unwrap_or(0))
+        {
+            warn(&format!(
+                "the target has at least {more} timer(s) that the source lacks; if an earlier run copied them and they were \
+                 cancelled since, cancel them there too"
+            ));
+        }
+        !(self.is_resumed && has_new_groups && stored.zip(retained).is_some_and(|(stored, all)| stored < all))
+    }
+}
+
+/// The number of a queue's messages.
+fn retained(state: &mut State, queue: QueueId) -> Result<u64, Failure> {
+    let (mut walk, mut count) = (PartitionWalk::new(queue), 0);
+    while let Some(id) = walk.next(state)? {
+        count += state.partitions.get(&id).map_or(0, |it| it.next.0 - it.start.0);
+    }
+    Ok(count)
+}
