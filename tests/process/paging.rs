@@ -278,7 +278,8 @@ async fn stream_state_keeps_its_partition_in_memory() {
             post("cycle", json!({"query_id": query, "partition_id": partition["id"], "state_ops": upsert}))
                 .await;
         }
-        assert!(metric(&script.api, "queen_stored_partitions").await < 1.0);
+        // The gauge is updated periodically.
+        eventually(async || (metric(&script.api, "queen_stored_partitions").await < 1.0).then_some(())).await;
         post("state/partitions", json!({"query_id": query})).await;
     })
     .await;

@@ -334,7 +334,8 @@ mod tests {
                 let mut bench = finished_by("old");
                 deploy(&mut bench, later, "new", start);
                 bench.pass_ms(overlap * 1000);
-                finish_one(&mut bench, &["old", "new"]);
+                // These fill several segments, so that their times are known without an index file.
+                (0..20).for_each(|_| finish_one(&mut bench, &["old", "new"]));
                 finish_one(&mut bench, &["new"]);
                 deploy(&mut bench, 1, "old", StartRequest::All);
                 assert_eq!(
