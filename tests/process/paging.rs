@@ -284,3 +284,21 @@ async fn stream_state_keeps_its_partition_in_memory() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn work_in_doubt_is_counted_in_partitions_that_the_summary_lacks() {
+    compare(json!({}), async |script| {
+        script.push(ALL, "b", 201).await;
+        let contract = script.api.put("/api/v1/contracts/q/billing", &json!({})).await;
+        assert!(contract.status.is_success(), "{contract:?}");
+        let newest = script.api.get("/api/v1/messages?queue=q&transactionId=b0").await.json();
+        script.restart().await;
+        // The summary cannot tell where a group starts whose time lies among a partition's messages.
+        let start = json!({"start": newest["messages"][0]["createdAt"]});
+        script.api.ask("/api/v1/consumer-groups/audit/queues/q/register", &start).await;
+        let report =
+            script.api.ask("/api/v1/lost-interval", &json!({"by": "on-call", "reason": "rollback"})).await;
+        assert_eq!(report["groups"][0]["undeliveredInDoubt"], 2 * PARTITIONS);
+    })
+    .await;
+}

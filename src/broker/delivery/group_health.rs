@@ -5,7 +5,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::evidence::lost_interval::waiting::{has_handoffs_in_doubt, undelivered};
+use crate::broker::evidence::lost_interval::count::UndeliveredCount;
+use crate::broker::evidence::lost_interval::waiting::has_handoffs_in_doubt;
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::metering::{Failures, GroupMeter};
@@ -50,6 +51,8 @@ pub(crate) struct ListGroupHealth {
     last_unknown: (WallTime, OperationId),
     last_uncommitted: (WallTime, OperationId),
     groups: HashMap<GroupId, GroupHealth>,
+    /// The listed groups whose undelivered messages are still being counted.
+    counts: Vec<(GroupId, UndeliveredCount)>,
 }
 
 impl ListGroupHealth {
@@ -88,9 +91,13 @@ impl ListGroupHealth {
                 .get_index(at)
                 .map(|(id, _)| *id)
                 .filter(|id| cx.state.ledger.contract(*id).is_some());
-            if let Some((id, health)) = id.and_then(|id| Some((id, self.groups.get_mut(&id)?))) {
-                health.undelivered_in_doubt = undelivered(cx.state, id);
+            self.counts.extend(id.map(|id| (id, UndeliveredCount::of(cx.state, id))));
+        }
+        while let Some((id, count)) = self.counts.last_mut() {
+            if let Some(health) = self.groups.get_mut(id) {
+                health.undelivered_in_doubt = count.finish(cx.state)?;
             }
+            self.counts.pop();
         }
         if start > 0 { Err(Wait::Yield) } else { Ok(()) }
     }

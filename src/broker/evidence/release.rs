@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use super::lost_interval::count::UndeliveredCount;
 use super::lost_interval::period;
-use super::lost_interval::waiting::{has_handoffs_in_doubt, lost_since, undelivered};
+use super::lost_interval::waiting::{has_handoffs_in_doubt, lost_since};
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use super::{privacy, relay};
@@ -89,7 +90,7 @@ impl Task for Release {
         // Acknowledged handoffs are not counted, and an older release did not count the undelivered messages.
         let is_uncounted = has_handoffs_in_doubt(cx.state, self.group)
             || (period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some());
-        if is_uncounted || undelivered(cx.state, self.group) > 0 {
+        if is_uncounted || UndeliveredCount::of(cx.state, self.group).at_most() > 0 {
             period::extend(cx);
         }
         cx.remove_attribute::<LostInterval>(mark);

@@ -10,6 +10,7 @@
 //! `restore` records the loss offline. A running broker learns of it through `period::ReportLoss`, or from the position of a
 //! worker (`runs`).
 
+pub(in crate::broker) mod count;
 pub(in crate::broker) mod holding;
 pub(crate) mod period;
 mod provider_keys;

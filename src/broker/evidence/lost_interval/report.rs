@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use super::count::UndeliveredCount;
 use super::period::{self, LossCause};
 use super::provider_keys::{has_changed_key, has_new_contract};
-use super::waiting::{lost_since, undelivered};
+use super::waiting::lost_since;
 use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::evidence::ContractQuery;
@@ -55,13 +56,15 @@ pub(crate) struct ShowLoss {
     query: Option<ContractQuery>,
     /// The last indeterminate operation that was examined. `None` if operations are not counted.
     counted: Option<(WallTime, OperationId)>,
+    /// The counts of the first groups of the report, which have no result yet.
+    counts: Vec<UndeliveredCount>,
     report: LossReport,
 }
 
 impl ShowLoss {
     pub(crate) fn new(query: ContractQuery, counts_operations: bool) -> ShowLoss {
         let counted = counts_operations.then(Default::default);
-        ShowLoss { query: Some(query), counted, report: LossReport::default() }
+        ShowLoss { query: Some(query), counted, counts: Vec::new(), report: LossReport::default() }
     }
 }
 
@@ -105,10 +108,16 @@ impl Task for ShowLoss {
         if let Some(query) = self.query.take() {
             *groups = held_groups(cx, &query);
             for group in groups.iter_mut() {
-                group.undelivered = undelivered(cx.state, group.id);
+                self.counts.push(UndeliveredCount::of(cx.state, group.id));
                 group.predecessor =
                     keeper.possible_predecessor(cx.state, group.id).map(|it| Arc::clone(&it.name));
             }
+        }
+        while let Some((count, earlier)) = self.counts.split_last_mut()
+            && let Some(group) = groups.get_mut(earlier.len())
+        {
+            group.undelivered = count.finish(cx.state)?;
+            self.counts.pop();
         }
         if let Some(last) = self.counted.as_mut().filter(|_| !groups.is_empty()) {
             let mut unknown = cx.state.ledger.unknown_after(*last);

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::count::UndeliveredCount;
 use super::holding::{has_failure_step, holds_group};
 use super::period::{self, DAY_US};
 use crate::broker::evidence::details::PushedAgain;
@@ -28,7 +29,7 @@ use crate::format::delta::StartPolicy;
 use crate::format::ledger::{Effect, Operation};
 use crate::format::row::Space;
 use crate::format::{note, timer};
-use crate::types::{GroupId, Offset, PartitionId, WallTime};
+use crate::types::{GroupId, PartitionId, WallTime};
 
 /// The room that `mark_group` and `mark_new_contract` need.
 pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
@@ -36,19 +37,12 @@ pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 /// Puts the messages of a group that were created up to `since` in doubt, and counts them.
 pub(super) fn mark_group(cx: &mut Staging<'_>, id: GroupId, since: WallTime) {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return };
-    let messages = without_operation(cx.state, &group, since);
+    // If some partitions on disk cannot be counted now, only the backlog limits later counts.
+    let messages = UndeliveredCount::new(cx.state, &group, since, u64::MAX).at_most();
     if lost_since(cx.state, id) != Some(since) {
         cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
     }
     set_undelivered(cx, id, Undelivered { messages, counted_at: cx.state.last_stamp });
-}
-
-/// The waiting messages of a group that have no operation, and the timers of its queue that were set up to `since`.
-fn without_operation(state: &mut State, group: &Group, since: WallTime) -> u64 {
-    let all = (group.id, PartitionId(0), Offset(0))..=(group.id, PartitionId(u64::MAX), Offset(u64::MAX));
-    let delivered = state.ledger.places().range(all).count() as u64;
-    let timers = state.queues.get(&group.queue).map_or(0, |queue| pending_timers(state, &queue.name, since));
-    backlog(state, group).saturating_sub(delivered) + timers
 }
 
 fn set_undelivered(cx: &mut Staging<'_>, group: GroupId, count: Undelivered) {
@@ -109,7 +103,7 @@ pub(in crate::broker::evidence) fn unread(
     state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
 }
 
-/// The messages that a group has yet to pass, including its review queue.
+/// The messages that a group has yet to pass, including its review queue. It omits partitions on disk that are uncounted.
 pub(in crate::broker::evidence) fn backlog(state: &mut State, group: &Group) -> u64 {
     let stored = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
     let partitions = state.uncounted(group.queue);
@@ -147,14 +141,6 @@ pub(super) fn is_contracted_after(state: &State, group: GroupId, time: WallTime)
         .is_some_and(|first| first.changed > time)
 }
 
-/// An upper bound on the messages and timers of a group that will be held when they are delivered.
-pub(in crate::broker) fn undelivered(state: &mut State, id: GroupId) -> u64 {
-    let counted = lost_since(state, id).zip(state.attributes.get::<Undelivered>(Owner::Group(id)).copied());
-    let Some(((since, count), group)) = counted.zip(state.groups.get(&id).cloned()) else { return 0 };
-    // Messages also leave without a delivery, as by a seek, retention or a cancellation.
-    count.messages.min(without_operation(state, &group, since))
-}
-
 /// The time up to which the timers of a queue are in doubt. During the period, the queue or its contract may be yet to come.
 pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<WallTime> {
     let owner = cx.state.queue_named(queue).map(|queue| Owner::Queue(queue.id));
@@ -188,7 +174,7 @@ fn was_waiting(state: &State, message: &Admission, time: WallTime) -> Result<boo
         })
 }
 
-/// Whether `undelivered` includes a message that has no operation yet.
+/// Whether `Undelivered` includes a message that has no operation yet.
 pub(in crate::broker::evidence) fn is_counted(
     state: &State,
     group: GroupId,

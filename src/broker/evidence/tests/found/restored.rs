@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{GROUP, world};
+use crate::broker::evidence::lost_interval::count::UndeliveredCount;
 use crate::broker::evidence::lost_interval::period::seconds_since_restore;
-use crate::broker::evidence::lost_interval::waiting::undelivered;
 use crate::broker::evidence::release::{Release, Released};
 use crate::broker::evidence::restore::mark_lost_interval;
 use crate::broker::evidence::tests::operators::RECONCILER;
@@ -211,7 +211,7 @@ fn the_messages_that_an_older_release_has_put_in_doubt_are_counted_once() {
         world.bench = world.bench.recover();
         world.bench.sweep();
         world.push_one("b", later);
-        assert_eq!(undelivered(&mut world.bench.core.state, group), 3);
+        assert_eq!(UndeliveredCount::of(&mut world.bench.core.state, group).at_most(), 3);
         assert_eq!(seconds_since_restore(world.bench.core.view()), None);
     }
     release(&mut world);
