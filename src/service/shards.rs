@@ -38,6 +38,9 @@ const NEW_US: u64 = 600_000_000;
 /// How long the claim of a request counts. Its sender repeats it sooner.
 const CLAIM_US: u64 = 15_000_000;
 
+/// How long the writes of a former shard stay reported after it has stopped, because nothing shows that they were copied.
+const STRAY_US: u64 = 3_600_000_000;
+
 /// What a shard says when it asks another.
 pub(crate) struct PeerRequest<'a> {
     pub(crate) deployment: &'a str,
@@ -217,7 +220,15 @@ impl Service {
         let (map, (_, durable, staged)) = (&own.assignment.map, self.status.positions());
         let is_whole = request.seen.is_none_or(|seen| !state.history.runs.lacks(seen, Seq(staged)));
         if let Some(since) = request.stray_since {
-            *status.stray.lock() = Some(Stray { shard: request.from, since, until_us: now_us + CLAIM_US });
+            let stray = Stray { shard: request.from, since, until_us: now_us + STRAY_US };
+            if status.stray.lock().replace(stray).is_none_or(|earlier| earlier.until_us <= now_us) {
+                let (shard, since) = (stray.shard, super::json::wire_time(since));
+                tracing::error!(
+                    shard,
+                    since,
+                    "a former daemon of a shard has accepted writes that the deployment lacks"
+                );
+            }
         } else if request.version > map.version {
             *status.claimed_version.lock() = (request.version, now_us + CLAIM_US);
         } else if !is_whole {
