@@ -2,7 +2,8 @@
 //!
 //! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group that it
 //!   replaces, has finished. A new group beside other named groups is ordinary fan-out.
-//! - A deleted group skips work if it returns and starts after messages that it had not finished.
+//! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
+//!   group if it starts after the backlog of a default group that is in use.
 //! - A group repeats work if it returns after a newer group has taken its place, as in a rollback.
 //!
 //! The checks read nothing from disk and examine a bounded number of partitions, so they can miss a case. Deleted groups
@@ -22,6 +23,7 @@ use crate::broker::state::{Group, Partition};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
 use crate::problems::Code;
+use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 
 /// The check examines at most this many of a queue's newest partitions, and as many of its oldest.
@@ -39,7 +41,7 @@ const TOGETHER_US: u64 = 1_000_000;
 /// How long the old and the new workers of a rolling deployment may run together.
 const OVERLAP_US: u64 = 900_000_000;
 
-/// A queue with more groups than this is taken for fan-out, and not searched for a successor.
+/// Only this many of a queue's newest groups are examined as successors.
 const SUCCESSORS_MAX: usize = 8;
 
 /// Shows that a group has finished messages that its queue still retains.
@@ -184,9 +186,11 @@ impl GroupChanges {
         id: GroupId,
     ) -> Option<(&'a Group, &'a Group)> {
         let group = cx.state.groups.get(&id)?;
-        let groups =
-            Some(&cx.state.queues.get(&group.queue)?.groups).filter(|it| it.len() <= SUCCESSORS_MAX)?;
-        let successor = groups.values().filter_map(|other| cx.state.groups.get(other)).find(|other| {
+        let mut others: Vec<u64> =
+            cx.state.queues.get(&group.queue)?.groups.values().map(|it| it.0).collect();
+        others.shared_sort();
+        let newest = others.into_iter().rev().take(SUCCESSORS_MAX);
+        let successor = newest.filter_map(|other| cx.state.groups.get(&GroupId(other))).find(|other| {
             let returned = self.rollbacks.iter().rfind(|it| (it.0, it.1) == (other.id, id)).map(|it| it.2);
             let created = Some(other.created).filter(|it| it.0 >= group.created.0 + TOGETHER_US);
             returned.or(created).is_some_and(|since| has_taken_over(cx, other, group, since))
@@ -226,6 +230,7 @@ impl Dispatcher {
         let default = queue.groups.get(QUEUE_MODE_GROUP).copied().filter(|default| *default != id);
         // The only group of a queue takes the place of a deleted one, whatever its name was.
         let is_alone = queue.groups.len() == 1;
+        let predecessor = default.filter(|_| queue.groups.len() == 2);
         let former = self.changes.take_deleted(&group);
         let mut others = self.changes.deleted.iter().filter(|it| is_alone && it.queue == group.queue);
         let replaces = others.any(|it| it.progress.is_some_and(|it| it.is_repeated(cx, group.start)));
@@ -233,6 +238,12 @@ impl Dispatcher {
             && former.backlog.is_some_and(|backlog| is_skipped(cx, backlog, start))
         {
             let what = "had unfinished messages when it was deleted. It has returned, and starts after them";
+            report(cx, Code::MessagesSkipped, &group, what);
+        } else if let (Some(default), StartPolicy::From(start)) = (predecessor, group.start)
+            && GroupProgress::find(cx, group.queue, default, StartPolicy::All).is_some()
+            && backlog(cx, group.queue, default).is_some_and(|backlog| is_skipped(cx, backlog, start))
+        {
+            let what = "is new, and starts after messages that the default group has not finished";
             report(cx, Code::MessagesSkipped, &group, what);
         }
         let finisher = if former.and_then(|it| it.progress).is_some_and(|it| it.is_repeated(cx, group.start))
@@ -382,6 +393,28 @@ mod tests {
             consume(&mut bench, "g", start);
             assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("g")));
         }
+    }
+
+    #[test]
+    fn a_group_that_starts_after_the_backlog_of_the_default_group_is_reported() {
+        for (former, backlog, is_reported) in
+            [(QUEUE_MODE_GROUP, 1, true), (QUEUE_MODE_GROUP, 0, false), ("other", 1, false)]
+        {
+            let mut bench = finished_by(former);
+            (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
+            deploy(&mut bench, 5, "new", StartRequest::New);
+            assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("new")));
+        }
+    }
+
+    #[test]
+    fn a_rollback_is_reported_in_a_queue_with_many_groups() {
+        let mut bench = finished_by("old");
+        (0..2 * SUCCESSORS_MAX).for_each(|other| consume(&mut bench, &other.to_string(), StartRequest::New));
+        deploy(&mut bench, 5, "new", StartRequest::New);
+        finish_one(&mut bench, &["new"]);
+        deploy(&mut bench, 1, "old", StartRequest::All);
+        assert_eq!(reported(&bench), ["old"]);
     }
 
     #[test]
