@@ -165,6 +165,13 @@ impl Completeness {
         crate::inspect::add(document, "lostRows", lost.iter().map(LostRows::cost).collect());
     }
 
+    /// Adds that the source's Raft log may lack confirmed commits.
+    pub(crate) fn note_raft_problem(&mut self, problem: Option<&str>, document: &mut Value) {
+        self.has_loss |= problem.is_some();
+        self.text.extend(problem.map(|problem| format!("{problem}\n")));
+        add(document, "raftLogProblem", problem.into());
+    }
+
     /// The first line of a report, without its end.
     pub(crate) fn headline(&self, target: &Path, seq: u64) -> String {
         let target = target.display();

@@ -198,6 +198,7 @@ fn report(
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
     let mut checked = Completeness::check(target, new_log, &corrupt, output, &mut document)?;
     checked.note_lost_rows(&directory.lost_rows, &mut document);
+    checked.note_raft_problem(directory.raft_problem.as_deref(), &mut document);
     match output.is_json {
         true => {
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());

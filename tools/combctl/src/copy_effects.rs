@@ -76,8 +76,15 @@ impl CopyEffects {
         }
     }
 
-    /// Returns false if the new groups lack messages that an earlier run had copied.
-    pub(crate) fn report(&self, state: &mut State, view: &TargetView, has_new_groups: bool) -> bool {
+    /// Returns false if the new groups lack messages that an earlier run had copied, or if they get work from such a run
+    /// that the source has finished or cancelled since. `may_be_repeat`: there are signs of an earlier run.
+    pub(crate) fn report(
+        &self,
+        state: &mut State,
+        view: &TargetView,
+        has_new_groups: bool,
+        may_be_repeat: bool,
+    ) -> bool {
         for AgeLimit { effect, older, .. } in self.limits.iter().filter(|limit| limit.older > 0) {
             warn(&format!("copies get a new time, so {older} message(s) {effect}"));
         }
@@ -102,34 +109,47 @@ impl CopyEffects {
         }
         let id = source.map(|it| it.id).filter(|_| has_new_groups || self.is_resumed);
         let retained = id.and_then(|id| retained(state, id).ok());
-        let count =
-            |route: Route, pointer: &str| client.get::<Value>(&route).ok()?.pointer(pointer)?.as_u64();
-        let stored =
-            retained.and_then(|_| count(Route::api(&["resources", "queues", queue]), "/totals/total"));
-        match stored.zip(retained) {
-            Some((stored, retained)) if has_new_groups && stored > retained => warn(&format!(
+        let (stored, retained) = retained
+            .and_then(|retained| Some((stored_messages(client, queue).ok()?, retained)))
+            .unwrap_or_default();
+        let has_more = has_new_groups && stored > retained;
+        if has_more {
+            warn(&format!(
                 "the target has at least {} message(s) that the source lacks, and the new groups get them too; if an \
-                 earlier run copied them and the source has removed them since, they may have been finished",
+                 earlier run copied them and the source has removed them since, they may have been finished, so delete the \
+                 queue there and repeat this",
                 stored - retained
-            )),
-            Some((stored, retained)) if self.is_resumed && stored < retained => warn(&format!(
+            ));
+        }
+        let has_fewer = self.is_resumed && stored < retained;
+        if has_fewer {
+            warn(&format!(
                 "the target lacks at least {} of the source's messages; unless it has finished them, repeat this without \
                  --after, and with a new --progress-file",
                 retained - stored
-            )),
-            _ => {}
-        }
-        let timers = count(Route::api(&["timers", queue]).with("mode", "count"), "/count");
-        if let more @ 1.. =
-            timers.unwrap_or(0).saturating_sub(QueuePart::Timers.count(state, queue).unwrap_or(0))
-        {
-            warn(&format!(
-                "the target has at least {more} timer(s) that the source lacks; if an earlier run copied them and they were \
-                 cancelled since, cancel them there too"
             ));
         }
-        !(self.is_resumed && has_new_groups && stored.zip(retained).is_some_and(|(stored, all)| stored < all))
+        let timers = count(client, &Route::api(&["timers", queue]).with("mode", "count"), "/count");
+        let more_timers =
+            timers.unwrap_or(0).saturating_sub(QueuePart::Timers.count(state, queue).unwrap_or(0));
+        if more_timers > 0 {
+            warn(&format!(
+                "the target has at least {more_timers} timer(s) that the source lacks; if an earlier run copied them and they \
+                 were cancelled since, cancel them there too"
+            ));
+        }
+        !(has_new_groups && (has_fewer || (may_be_repeat && (has_more || more_timers > 0))))
     }
+}
+
+fn count(client: &Client, route: &Route, pointer: &str) -> Result<u64, Failure> {
+    let number = client.get::<Value>(route)?.pointer(pointer).and_then(Value::as_u64);
+    number.ok_or_else(|| Failure::Plain(format!("the daemon's response lacks {pointer}")))
+}
+
+/// The number of a queue's messages in a running daemon.
+pub(crate) fn stored_messages(client: &Client, queue: &str) -> Result<u64, Failure> {
+    count(client, &Route::api(&["resources", "queues", queue]), "/totals/total")
 }
 
 /// The number of a queue's messages.

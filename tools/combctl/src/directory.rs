@@ -81,6 +81,8 @@ pub(crate) struct Directory {
     pub(crate) is_rewound: bool,
     /// The number of commits that came from a member's Raft log.
     pub(crate) raft_commits: u64,
+    /// Why a member may have confirmed later commits that are in none of its files.
+    pub(crate) raft_problem: Option<String>,
     /// Checkpoints that can be used and the first cursor file that each needs, older first.
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
@@ -313,6 +315,7 @@ impl Directory {
             cursor_file: recovered.parts.cursors.active.number(),
             is_rewound: false,
             raft_commits: 0,
+            raft_problem: None,
             checkpoints: recovered.checkpoints,
             report: recovered.report,
             lost_rows,

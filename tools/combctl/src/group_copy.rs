@@ -20,6 +20,7 @@ use comb::unstable::{groups_of, has_retries};
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::copy_effects::stored_messages;
 use crate::destination::{Destination, patiently};
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
@@ -44,6 +45,7 @@ struct Group {
     is_conflating: bool,
     /// A cursor is not all of its progress: a contract can have parked messages, and a stream has state.
     has_other_state: bool,
+    has_contract: bool,
     finished: u64,
     unfinished: u64,
     /// The partitions in which it has failures or waits for a retry.
@@ -96,6 +98,8 @@ pub(crate) struct GroupCopy<'a> {
     removes_completed: bool,
     /// The target had some of the messages before this run.
     had_copies: bool,
+    /// The target was a running daemon without a message of this queue, so it has no evidence of their effects.
+    was_empty: bool,
     began: WallTime,
     groups: Vec<Group>,
 }
@@ -224,11 +228,12 @@ impl<'a> GroupCopy<'a> {
                     client.shard(shard).query(&registration(queue, &name), &json!({})).ok()?;
                 response.get("start").map(Value::is_null)
             };
+            let has_contract = id.is_some_and(|id| state.ledger.contract(id).is_some());
             Group {
                 since: if let StartPolicy::From(time) = start { Some(time) } else { None },
                 is_conflating: id.and_then(|id| state.groups.get(&id)).is_some_and(|it| it.conflating),
-                has_other_state: id.is_some_and(|id| state.ledger.contract(id).is_some())
-                    || name.starts_with("streams."),
+                has_other_state: has_contract || name.starts_with("streams."),
+                has_contract,
                 finished: 0,
                 unfinished: 0,
                 retrying: 0,
@@ -244,7 +249,10 @@ impl<'a> GroupCopy<'a> {
         let is_move = is_whole && !is_renamed;
         let removes_completed =
             is_move && source.is_some_and(|it| it.options.completed_retention_seconds > 0);
-        GroupCopy { selection, queue, is_move, removes_completed, had_copies: false, began: now(), groups }
+        let is_empty = |client| matches!(stored_messages(client, queue), Ok(0) | Err(Failure::NotFound(_)));
+        let was_empty = groups.iter().any(|it| it.has_contract) && target.client().is_some_and(is_empty);
+        let (had_copies, began) = (false, now());
+        GroupCopy { selection, queue, is_move, removes_completed, had_copies, was_empty, began, groups }
     }
 
     /// Creates the groups, and names what differs. Returns false if one would skip messages, or could not be created.
@@ -293,6 +301,30 @@ impl<'a> GroupCopy<'a> {
             }
         }
         Ok(self.groups.iter().filter(|group| !group.report(self.queue, self.has_cursors())).count() == 0)
+    }
+
+    /// Says so if a move to a running daemon would repeat work that the source has finished, and returns whether it
+    /// would. `is_held`: the target holds the copies under a contract, until they are looked up or released.
+    pub(crate) fn report_repeated_work(&self, is_held: bool) -> bool {
+        let repeats = |group: &&Group| match (&group.outcome, group.has_contract) {
+            _ if !self.is_move || group.finished <= group.passed => false,
+            (Outcome::Existed, true) => self.was_empty && !is_held,
+            (Outcome::Created | Outcome::Omitted, true) => !is_held,
+            // A replay is meant to deliver its messages again to a group that the target already has.
+            (outcome, _) => matches!(outcome, Outcome::Created),
+        };
+        let report = |Group { name, has_contract, .. }: &Group| {
+            let remedy = match has_contract {
+                true => {
+                    "run `combctl contracts declare-restore` there, or move the data with `combctl backup` instead"
+                }
+                false => "skip them with `combctl groups seek`, or delete the queue there and repeat this",
+            };
+            warn(&format!(
+                "group {name:?} would handle finished messages again; before you start its workers, {remedy}"
+            ));
+        };
+        self.groups.iter().filter(repeats).map(report).count() > 0
     }
 
     /// How many of the groups are in the target as they were in the source.

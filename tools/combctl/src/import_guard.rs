@@ -57,6 +57,11 @@ impl ImportGuard {
         }
     }
 
+    /// Whether the target was restored, so that it holds imported work under a contract.
+    pub(crate) fn holds_imports(&self) -> bool {
+        self.held_queues.is_some()
+    }
+
     /// Warns if the target was restored, but could not say so when the import began.
     pub(crate) fn finish(&self) {
         let client = self.client.as_ref().filter(|_| self.was_unavailable);

@@ -50,11 +50,10 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
         Until::Seq(seq) => seq.min(end),
         Until::Time(time) => last_by(&directory, &tail, time),
     };
-    if let Some(problem) = tail.problem.as_ref().filter(|_| last == end) {
-        warn(&format!(
-            "{problem}; confirmed writes after seq {end} may be missing, so compare the other members"
-        ));
-    }
+    let problem = tail.problem.as_ref().filter(|_| last == end).map(|problem| {
+        format!("{problem}; confirmed writes after seq {end} may be missing, so compare the other members")
+    });
+    problem.iter().for_each(|problem| warn(problem));
     if last > first {
         let settings = broker_settings(&Config::defaults()).engine;
         tail.append_to(&directory.view, &directory.layout, settings, directory.segment_end.0, last)?;
@@ -63,6 +62,8 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
     directory.epoch = directory.epoch.max(epoch);
     directory.is_rewound |= last < end;
     directory.raft_commits = last.0 - first.0;
+    // A running member may be writing the end of its log, and a commit that was asked for by its seq is complete.
+    directory.raft_problem = problem.filter(|_| directory.live.is_none() && !matches!(until, Until::Seq(_)));
     Ok(directory)
 }
 

@@ -617,9 +617,11 @@ pub(crate) fn replay(
             pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
         }),
     };
+    let mut may_be_repeat = false;
     let pushed = pushed.and_then(|lost| {
         pusher.send()?;
         let had_copies = pusher.duplicates > 0 || selection.after.is_some() || !pusher.ahead.is_empty();
+        may_be_repeat = had_copies || pusher.stored == 0;
         let has_groups = groups.finish(directory, &pusher.destination, &pusher.precheck.view, had_copies)?;
         Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
             && has_groups
@@ -631,7 +633,9 @@ pub(crate) fn replay(
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
-    let has_all = effects.report(&mut directory.state, &pusher.precheck.view, groups.has_created());
+    let is_alike =
+        effects.report(&mut directory.state, &pusher.precheck.view, groups.has_created(), may_be_repeat);
     left_behind::report(&directory.state, &selection, Some(groups.copied()));
-    Ok(pusher.end(output)? && is_whole && has_all)
+    let repeats_work = target.is_daemon() && groups.report_repeated_work(pusher.guard.holds_imports());
+    Ok(pusher.end(output)? && is_whole && is_alike && !repeats_work)
 }

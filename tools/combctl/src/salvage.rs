@@ -709,6 +709,8 @@ impl<'a> Rest<'a> {
         text += &self.timers.text();
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
+        } else if loss.is_minimum {
+            text += "confirmed messages may have been lost with those commits; their number is unknown\n";
         }
         output.text(&(text + &self.in_doubt.text()))?;
         Ok(checked.verdict()? && is_whole)

@@ -142,19 +142,6 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Fails if the message that was read last has changed its time. The partition has then been created again, and its
-    /// offsets belong to other messages.
-    fn check_identity(&self, name: &str, (offset, time): &(u64, String)) -> Result<(), Failure> {
-        let entry = fetch::read(self.client, [(&*self.selection.queue, name, *offset)], 1)?.pop();
-        if entry.iter().flat_map(|it| &it.records).any(|it| it.offset == *offset && it.ts != *time) {
-            return Err(Failure::Plain(format!(
-                "partition {name:?} was removed and created again while it was read, so the output is incomplete; export again \
-                 to a new file"
-            )));
-        }
-        Ok(())
-    }
-
     /// Moves past consecutive lost messages, and names those from the offset `first` on.
     fn skip_lost(&mut self, partition: &mut Partition, first: u64, cause: &Failure) {
         let start = partition.next.max(first);
@@ -208,7 +195,9 @@ impl Exporter<'_> {
                 self.removed += 1;
                 return Ok(());
             }
-            last.take().map_or(Ok(()), |last| self.check_identity(&partition.name, &last))?;
+            if let [name] = fetch::recreated(self.client, queue, last.as_slice())?[..] {
+                return Err(fetch::recreated_failure(name));
+            }
             let Some(entry) =
                 entry.filter(|it| !is_gone(it) && (!it.records.is_empty() || it.error.is_some()))
             else {
@@ -230,7 +219,7 @@ impl Exporter<'_> {
                     self.printer.put(&head.line(record.payload.get()))?;
                 }
             }
-            last = entry.records.last().map(|record| (record.offset, record.ts.clone()));
+            last = entry.last_read();
             partition.next = match entry.error {
                 // An unreadable message before the selection is not an error of this export.
                 Some(_) if partition.next < first => entry.log_start_offset.max(partition.next + 1),

@@ -9,7 +9,7 @@ use comb::telemetry::escape;
 use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::fetch::{self, Entry, RESPONSE_BYTES, Record};
+use super::fetch::{self, Entry, LastRead, RESPONSE_BYTES, Record};
 use super::input::{name, time};
 use super::partitions::{Partition, Partitions, Position};
 use super::{Client, Session, groups, print};
@@ -86,24 +86,33 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Prints messages and advances the partitions, until they are at their end or the limit is reached.
-    fn drain(&mut self, client: &Client, page: &mut [Partition]) -> Result<(), Failure> {
-        let queue = self.queue;
+    /// Prints messages and advances the partitions, until they are at their end or the limit is reached. It stops early
+    /// if one of them has been created again, and returns its name.
+    fn drain(&mut self, client: &Client, page: &mut [Partition]) -> Result<Option<String>, Failure> {
+        let (queue, mut last) = (self.queue, Vec::<LastRead>::new());
         loop {
             let unread: Vec<_> = page.iter_mut().filter(|partition| partition.next < partition.end).collect();
             if unread.is_empty() || self.fetched >= self.limit {
-                return Ok(());
+                return Ok(None);
             }
             let entries =
                 fetch::read(client, unread.iter().map(|at| (queue, &*at.name, at.next)), RESPONSE_BYTES)?;
+            let is_continued = |last: &mut LastRead| {
+                entries.iter().any(|it| it.partition == last.partition && !it.records.is_empty())
+            };
+            let continued: Vec<_> = last.extract_if(.., is_continued).collect();
+            if let [name, ..] = fetch::recreated(client, queue, &continued)?[..] {
+                return Ok(Some(name.to_owned()));
+            }
             let mut has_advanced = false;
             for (partition, entry) in unread.into_iter().zip(&entries) {
                 let next = next_offset(partition, entry, &mut self.has_skipped)?;
                 has_advanced |= std::mem::replace(&mut partition.next, next) != next;
+                last.extend((next < partition.end).then(|| entry.last_read()).flatten());
             }
             self.print(&entries)?;
             if !has_advanced {
-                return Ok(());
+                return Ok(None);
             }
         }
     }
@@ -181,7 +190,9 @@ pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Resul
             (selection.partitions(client), selection.start(client)?.unwrap_or(Position::Start));
         partitions.pages(None, |mut page| {
             partitions.locate(&mut page, &start)?;
-            reader.drain(client, &mut page)?;
+            if let Some(name) = reader.drain(client, &mut page)? {
+                return Err(fetch::recreated_failure(&name));
+            }
             let has_unread = page.iter().any(|partition| partition.next < partition.end);
             has_more |= reader.fetched + u64::from(has_unread) > reader.limit;
             Ok(!has_more)
@@ -220,7 +231,10 @@ pub(super) fn tail(session: &Session, selection: &Selection) -> Result<bool, Fai
                 }
                 let drained = reader.drain(client, &mut page);
                 offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
-                drained.map(|()| reader.fetched < reader.limit)
+                // The next round lists the same partitions again, and finds the new one under its own id.
+                let recreated =
+                    |name| Failure::NotFound(format!("partition {name:?} was removed and created again"));
+                drained?.map_or(Ok(reader.fetched < reader.limit), |name| Err(recreated(name)))
             });
             match round {
                 Ok(safe_time) => (*since, *is_retrying) = (Some(safe_time), false),

@@ -216,7 +216,10 @@ async fn init_works_after_an_early_start_and_after_the_only_member_lost_its_raft
     let offline = format!("--data {}", data.display());
     assert!(run(home, &format!("{offline} verify"), 1).out.contains("no file of the Raft log"));
     run(home, &format!("{offline} salvage salvaged"), 1);
-    assert!(run(home, &format!("{offline} restore restored"), 0).error.contains("may be missing"));
+    for command in ["backup backup", "restore restored"] {
+        let said = run(home, &format!("{offline} {command}"), 1).out;
+        assert!(said.contains("INCOMPLETE") && said.contains("may be missing"), "{said}");
+    }
     fs::write(home.join("line"), r#"{"queue":"orders","transactionId":"a","payload":1}"#).unwrap();
     fails(home, &format!("import line --to-data {}", data.display()), 2, "belongs to a cluster");
     run(home, "import line --to-data restored", 0);

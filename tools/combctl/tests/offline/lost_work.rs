@@ -11,7 +11,7 @@ use crate::ctl::ctl;
 use crate::live::Cli;
 use crate::setups::{lane_on, small, target, write};
 
-async fn charge(desk: &Desk) {
+pub(crate) async fn charge(desk: &Desk) {
     let job = desk.reserve().await;
     desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
     desk.take(&job, "confirm", json!({"resultId": "charge-1"})).await;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
+use testkit::desk::Desk;
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
@@ -101,7 +102,11 @@ async fn a_replay_moves_no_existing_group_and_passes_no_other_message() {
     copy.partition("a").push(&["own"]).await;
     let register = "/api/v1/consumer-groups/late/queues/q/register";
     assert_eq!(copy.api.post(register, &json!({"start": "all"})).await.status, 200);
-    assert!(replay(&source, &cli, "", 0).error.contains("keeps its cursors"));
+    let error = replay(&source, &cli, "", 1).error;
+    assert!(
+        error.contains("keeps its cursors") && error.contains("\"billing\" would handle finished"),
+        "{error}"
+    );
     assert_eq!(popped(&copy, "late").await, ["a0", "a1", "a2", "b0", "own"]);
     assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "own"]);
 }
@@ -227,18 +232,20 @@ fn a_live_export_continues_after_a_partition_that_was_removed_meanwhile() {
 }
 
 #[test]
-fn a_live_export_fails_if_its_partition_is_created_again_meanwhile() {
+fn a_live_read_fails_if_its_partition_is_created_again_meanwhile() {
     let (_lane, cli) = fresh();
     let lines = format!("{}\n", json!({"text": "x".repeat(40_000)})).repeat(42);
     cli.feed("push q -p p --batch 1", &lines, 0);
-    // The first response does not fit into the pipe, so the export waits there.
-    let mut export = cli.command("export q").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let mut output = BufReader::new(export.stdout.take().unwrap()).lines();
-    output.next().unwrap().unwrap();
-    cli.text("queues delete-partition q p --yes");
-    cli.feed("push q -p p --batch 1", &lines, 0);
-    assert!(output.count() < 41);
-    assert_eq!(export.wait().unwrap().code(), Some(2));
+    for command in ["export q", "peek q --all"] {
+        // The first response does not fit into the pipe, so the command waits there.
+        let mut reader = cli.command(command).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut output = BufReader::new(reader.stdout.take().unwrap()).lines();
+        output.next().unwrap().unwrap();
+        cli.text("queues delete-partition q p --yes");
+        cli.feed("push q -p p --batch 1", &lines, 0);
+        assert!(output.count() < 41);
+        assert_eq!(reader.wait().unwrap().code(), Some(2), "{command}");
+    }
 }
 
 #[tokio::test]
@@ -294,7 +301,7 @@ async fn no_cursor_passes_an_unfinished_message_that_the_target_has_in_another_o
     let exported = Cli::of(&source).text("export q");
     let lines: Vec<_> = exported.lines().collect();
     cli.feed("import -", [0, 3, 2, 1].map(|at| lines[at]).join("\n"), 0);
-    assert!(replay(&source, &cli, "", 0).error.contains("had finished (up to 3)"));
+    assert!(replay(&source, &cli, "", 1).error.contains("had finished (up to 3)"));
     assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "a3"]);
 }
 
@@ -369,14 +376,45 @@ async fn copied_timers_keep_their_order_and_fire_once() {
 }
 
 #[tokio::test]
-async fn a_repeated_move_names_what_the_source_has_removed_since() {
+async fn a_repeated_move_fails_and_names_what_the_source_has_removed_since() {
     let (source, (_moved, cli)) = (half_consumed().await, fresh());
     let own = Cli::of(&source);
     // An interrupted run has stored everything but the groups.
     cli.feed("import -", own.text("export q"), 0);
     cli.text("push q 1 --id cancelled --delay 1h");
     own.text("queues delete-partition q b --yes");
-    let said = replay(&source, &cli, "", 0).error;
+    let said = replay(&source, &cli, "", 1).error;
     assert!(said.contains("at least 1 message(s) that the source lacks"), "{said}");
     assert!(said.contains("at least 1 timer(s) that the source lacks"), "{said}");
+}
+
+#[tokio::test]
+async fn a_move_fails_if_it_would_repeat_effects_under_a_contract() {
+    let desk = Desk::on(Arc::new(Daemon::start(SMALL_FILES)), "moved", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    crate::lost_work::charge(&desk).await;
+    let (queue, data) = (&desk.lane.queue, desk.lane.api.daemon.data());
+    let line = format!("--data {} replay {queue}", data.display());
+    let settings = Cli::of(&desk.lane).text("config export");
+    for has_contract in [false, true] {
+        let (_moved, cli) = fresh();
+        if has_contract {
+            cli.feed("config apply - --yes", &settings, 0);
+        }
+        assert!(cli.feed(&line, "", 1).error.contains("would handle finished messages again"));
+    }
+    let (_moved, cli) = fresh();
+    cli.text("contracts declare-restore --reason moved --yes");
+    cli.feed(&line, "", 0);
+}
+
+#[tokio::test]
+async fn a_move_names_the_copies_whose_age_starts_again() {
+    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    from.text("queues configure q dedupWindowSeconds=1");
+    source.push(&["old"]).await;
+    testkit::wait::until(async || {
+        replay(&source, &cli, "", 0).error.contains("1 message(s) had left the deduplication window")
+    })
+    .await;
 }
