@@ -1,6 +1,8 @@
 //! The flags and help text of `combd`, derived from the table of settings.
 
-use clap::{Arg, ArgAction, Command};
+use std::ffi::OsString;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::settings::{Kind, SETTINGS, Setting, Unit};
 use crate::sorted::SharedSort as _;
@@ -55,8 +57,14 @@ precedence over the text that it replaces. Key and certificate files can be
 UTF-8 or UTF-16 with any line endings; invalid key material stops the start
 with status 2.";
 
+/// Parses the command line. Composing the long help takes longer than parsing, so that is done only if it may be shown.
+pub(super) fn parse_flags(arguments: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let parse = |flag| grammar(flag).try_get_matches_from(arguments);
+    parse(described_flag).or_else(|_| parse(flag_with_details))
+}
+
 /// The command line. `-h` lists only the settings without a heading.
-pub(super) fn grammar() -> Command {
+fn grammar(flag: fn(&Setting) -> Arg) -> Command {
     let mut settings: Vec<&Setting> = SETTINGS.iter().collect();
     settings.shared_sort_by_key(|setting| heading(setting));
     Command::new("combd")
@@ -115,7 +123,7 @@ fn everyday_text(setting: &Setting) -> Option<&'static str> {
     EVERYDAY.iter().find(|(key, _)| *key == setting.key).map(|(_, text)| *text)
 }
 
-fn flag(setting: &Setting) -> Arg {
+fn flag_with_details(setting: &Setting) -> Arg {
     let flag = described_flag(setting);
     let mut long = flag.get_long_help().or(flag.get_help()).map(ToString::to_string).unwrap_or_default();
     if let Some(details) = setting.details() {

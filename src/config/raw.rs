@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::ConfigError;
-use super::command_line::grammar;
+use super::command_line::parse_flags;
 use super::environment::{OF_CLIENTS, known_variables, near_miss};
 use super::network::bind_address;
 use super::parse::{boolean, duration, expand_home, size};
@@ -127,7 +127,7 @@ pub(super) fn read(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Raw, ConfigError> {
-    let matches = grammar().try_get_matches_from(arguments).map_err(ConfigError::Usage)?;
+    let matches = parse_flags(&arguments.collect::<Vec<_>>()).map_err(ConfigError::Usage)?;
     let Variables { ours: mut environment, home, without_effect, mut warnings } = variables(environment)?;
     let config = matches.get_one::<String>("config").cloned().or_else(|| environment.remove("COMB_CONFIG"));
     let mut file = match config {

@@ -276,8 +276,7 @@ impl ReadAt for ViewFile {
         if data.len() == bytes && changed.is_empty() {
             return Ok(data);
         }
-        let mut data = data.to_vec();
-        data.resize(bytes, 0);
+        let mut data = [&data[..], &vec![0; bytes - data.len()]].concat();
         for (number, block) in changed {
             let begins = number * BLOCK;
             let (from, to) = (begins.max(position), (begins + BLOCK).min(end));
