@@ -20,4 +20,5 @@ export CARGO_BUILD_BUILD_DIR="${CARGO_TARGET_DIR:-$root/target}" CARGO_TARGET_DI
 export CARGO_PROFILE_DEV_LTO=off
 cd "$directory/source"
 # From 0.4.0 on, the profile `dev` optimizes the library, which takes several times as long.
-"${CARGO:-cargo}" build --locked --config profile.dev.package.comb.opt-level=0 --workspace --example embedded "${programs[@]/#/--bin=}"
+"${CARGO:-cargo}" build --locked --config profile.dev.package.comb.opt-level=0 \
+    --config 'profile.dev.package."*".debug-assertions=false' --workspace --example embedded "${programs[@]/#/--bin=}"
