@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::input::{self, duration, name};
 use super::print::{self, text};
-use super::{Client, Route, Session, contracts, groups, queues};
+use super::{Client, Connection, Route, Session, connection, contracts, groups, queues};
 use crate::failure::Failure;
 use crate::output::{Lines, warn};
 
@@ -69,7 +69,7 @@ enum Status {
     /// Complete the message.
     #[value(aliases = ["ok", "success"])]
     Completed,
-    /// Deliver it again, or make it a dead letter if no retry is left.
+    /// Deliver it again. If no retry is left, make it a dead letter, or drop it in a queue without those.
     Failed,
     /// Deliver it again without using a retry.
     Retry,
@@ -82,9 +82,9 @@ enum Status {
 pub(crate) struct Ack {
     /// Receipts from `combctl pop`. Without one, or with -, the output of `combctl pop --json` is read from standard input.
     receipts: Vec<String>,
-    /// The outcome.
-    #[arg(long, value_enum, ignore_case = true, default_value = "completed")]
-    status: Status,
+    /// The outcome [default: the `status` that you have added to the message, or completed].
+    #[arg(long, value_enum, ignore_case = true)]
+    status: Option<Status>,
     /// The cause of a failure, which a dead letter keeps.
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
@@ -124,19 +124,6 @@ impl Receipt {
         Ok(Receipt { shard, group, partition_id, lease_id, transaction_id })
     }
 
-    /// Reads receipts, or the messages of `combctl pop --json` in any layout.
-    fn all_in(input: &str) -> Result<Vec<Receipt>, Failure> {
-        #[derive(Deserialize)]
-        struct Printed {
-            receipt: String,
-        }
-        if !input.trim_start().starts_with('{') {
-            return input.split_whitespace().map(Receipt::decode).collect();
-        }
-        let messages = serde_json::Deserializer::from_str(input).into_iter::<Printed>();
-        messages.map(|message| Receipt::decode(&message.map_err(|_| no_receipt(input))?.receipt)).collect()
-    }
-
     /// Sends the ack, and reports a rejection. Returns its result.
     fn send(&self, client: &Client, status: Status, error: Option<&str>) -> Result<Value, Failure> {
         let Receipt { shard, group, partition_id, lease_id, transaction_id } = self;
@@ -160,6 +147,32 @@ impl Receipt {
     }
 }
 
+/// A receipt, with the fields that a script can add to a message, as for an ack over HTTP.
+#[derive(Default, Deserialize)]
+struct Input {
+    receipt: String,
+    status: Option<String>,
+    error: Option<String>,
+}
+
+impl Input {
+    /// Reads receipts, or the messages of `combctl pop --json` in any layout.
+    fn all_in(input: &str) -> Result<Vec<Input>, Failure> {
+        if !input.trim_start().starts_with('{') {
+            return Ok(input
+                .split_whitespace()
+                .map(|word| Input { receipt: word.into(), ..Input::default() })
+                .collect());
+        }
+        let messages = serde_json::Deserializer::from_str(input).into_iter();
+        messages.collect::<Result<_, _>>().map_err(|error| {
+            Failure::Plain(format!(
+                "the input is not a receipt from `combctl pop --json` ({error}); nothing was acknowledged"
+            ))
+        })
+    }
+}
+
 fn no_receipt(text: &str) -> Failure {
     let start: String = text.chars().take(40).collect();
     Failure::Plain(format!(
@@ -178,6 +191,14 @@ impl Pop {
         // A long poll could create the queue or the group again after a deletion, so each round checks them.
         loop {
             let responding = session.client.skipping();
+            let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
+            // The first push, or a delayed one that becomes due, creates the queue.
+            if !left().is_zero()
+                && matches!(queues::require(&responding, &self.queue), Err(Failure::NotFound(_)))
+            {
+                std::thread::sleep(left().min(POLL_INTERVAL));
+                continue;
+            }
             self.check_group(&responding, group, start).map_err(|failure| match responding.skipped() {
                 Some(missing) => missing.note(format!("on the other shards, {failure}")),
                 None => failure,
@@ -201,14 +222,13 @@ impl Pop {
             }
             outcome?;
             start = None;
-            let left = self.wait.unwrap_or_default().saturating_sub(began.elapsed());
-            if left.is_zero() {
+            if left().is_zero() {
                 warn(
                     "no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait",
                 );
                 return Ok(false);
             }
-            std::thread::sleep(left.min(POLL_INTERVAL));
+            std::thread::sleep(left().min(POLL_INTERVAL));
         }
     }
 
@@ -297,37 +317,59 @@ impl Pop {
             ));
         }
         if !self.ack && (self.raw || !output.is_json) {
-            warn(&format!("to acknowledge it, run: combctl ack {}", receipt.encode()));
+            let is_usual = connection::base_urls(&Connection::default().live_url())
+                .is_ok_and(|urls| urls.contains(&client.url));
+            let url = if is_usual { String::new() } else { format!("--url {} ", client.url) };
+            warn(&format!("to acknowledge it, run: combctl {url}ack {}", receipt.encode()));
         }
         Ok(true)
     }
 }
 
 impl Ack {
-    pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
-        let error = match (self.status, self.error.as_deref()) {
+    /// Combines the options with a message's own fields.
+    fn resolve(&self, input: Input) -> Result<(Receipt, Status, Option<String>), Failure> {
+        let own = input.status.map(|text| {
+            Status::from_str(&text, true).map_err(|_| {
+                Failure::Plain(format!("{text:?} is not a status; use completed, failed, retry or dlq"))
+            })
+        });
+        let status = match (self.status, own.transpose()?) {
+            (Some(option), Some(own)) if option != own => {
+                return Err(Failure::Plain(
+                    "the message has another status than --status; remove one of them".into(),
+                ));
+            }
+            (option, own) => option.or(own).unwrap_or(Status::Completed),
+        };
+        let error = match (status, input.error.or_else(|| self.error.clone())) {
             (Status::Completed, Some(_)) => {
                 return Err(Failure::Plain(
                     "--error describes a failure; add --status failed, retry or dlq".into(),
                 ));
             }
-            (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`"),
+            (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`".into()),
             (_, error) => error,
         };
-        let receipts = Receipt::all_in(&match &self.receipts[..] {
+        Ok((Receipt::decode(&input.receipt)?, status, error))
+    }
+
+    pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
+        let inputs = Input::all_in(&match &self.receipts[..] {
             [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
             [] => input::read(Path::new("-"))?,
             [only] if only == "-" => input::read(Path::new("-"))?,
             words => words.join("\n"),
         })?;
-        if receipts.is_empty() {
+        let acks: Vec<_> = inputs.into_iter().map(|input| self.resolve(input)).collect::<Result<_, _>>()?;
+        if acks.is_empty() {
             warn("there is nothing to acknowledge; pass a receipt from `combctl pop`");
             return Ok(false);
         }
         let (mut results, mut lines) = (Vec::new(), String::new());
-        for receipt in &receipts {
-            let result = receipt.send(client, self.status, error)?;
-            let outcome = match self.status {
+        for (receipt, status, error) in &acks {
+            let result = receipt.send(client, *status, error.as_deref())?;
+            let outcome = match status {
                 _ if !has_succeeded(&result) => "rejected",
                 _ if result["dlq"] == true => "dead letter",
                 _ if result["noop"] == true => "unchanged",

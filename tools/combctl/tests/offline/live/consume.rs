@@ -64,3 +64,19 @@ async fn the_help_leads_with_the_everyday_commands_and_lists_all_others() {
     );
     cli.fails("pek", 2, "peek");
 }
+
+#[tokio::test]
+async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
+    let (_daemon, lane) = small("edited");
+    let cli = Cli::of(&lane);
+    // The queue does not exist until this is due.
+    cli.text("push Q 1 --delay 200ms");
+    let popped = cli.text("pop Q --json --wait 1m");
+    let with = |fields: &str| popped.replacen('{', &format!("{{{fields},"), 1);
+    assert!(cli.feed("ack", with(r#""status":"done""#), 2).error.contains("not a status"));
+    assert!(
+        cli.feed("ack --status completed", with(r#""status":"failed""#), 2).error.contains("another status")
+    );
+    assert!(cli.feed("ack", with(r#""status":"dlq","error":"declined""#), 0).out.contains("dead letter"));
+    assert!(cli.text("dlq list Q").contains("declined"));
+}
