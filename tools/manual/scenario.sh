@@ -14,7 +14,7 @@ mkdir -p var/lib/comb etc/comb backup
 replacements=()
 replace() { replacements=("$1" "$2" "${replacements[@]}"); }
 replace :6632 ":$COMB_PORT"
-replace 6640 "$COMB_PORT"
+for port in 6640 6641; do replace "$port" "$COMB_PORT"; done
 for path in /var/lib/comb /etc/comb /backup/; do replace "$path" "$HOME$path"; done
 # A busy test machine needs longer than a reader should wait.
 replace "--wait 10s" "--wait 1m"

@@ -144,7 +144,7 @@ def run_commands(site: Site, script: str) -> str:
         "COMB_LOG_CURSOR_FILE_BYTES": "1MiB",
     }
     with (output := site.directory / "output.log").open("w") as file:
-        command = ["bash", "-ec", script.replace("--wait 10s", "--wait 1m").replace("6640", port)]
+        command = ["bash", "-ec", script.replace("--wait 10s", "--wait 1m").replace("6641", port)]
         shell = subprocess.Popen(command, cwd=site.directory, env=env, stdout=file, start_new_session=True)
     try:
         assert shell.wait(240) == 0
