@@ -14,6 +14,7 @@ pub use crate::broker::state::inventory::{
 pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{held_queues, register_group, retained};
 pub use crate::engine::recovery::redo::Redo;
+pub use crate::engine::recovery::substitute::substitute_for;
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};
@@ -66,6 +67,9 @@ pub fn bare_bytes(segment: &crate::index::Segment) -> u64 {
 pub fn estimate_sizes(index: &mut crate::index::Index, segment: crate::types::FileNumber) {
     index.set_unreadable(segment);
 }
+
+/// The `after_seq` of a file header that stands in for a lost one.
+pub const REPLACED_HEADER: crate::types::Seq = crate::log::walk::REPLACED_HEADER;
 
 /// Like `index_file::gather`, with placeholders for the messages that the frames lack: those of the spans, and others up to the total.
 pub fn gather_index(

@@ -23,6 +23,10 @@ use crate::types::{FileNumber, LogId, Seq};
 /// The default size of one read from the file.
 const WINDOW_BYTES: usize = 2 << 20;
 
+/// The `after_seq` of a header that `combctl salvage` shows in place of a lost one. The first frame is chained to the
+/// original, so a walk trusts its chain value. No file on disk has it.
+pub(crate) const REPLACED_HEADER: Seq = Seq(u64::MAX);
+
 /// A file with a read-ahead buffer, for sequential reads.
 #[derive(Debug)]
 pub struct Window<File> {
@@ -92,6 +96,7 @@ pub struct Walk<File> {
     window: Window<File>,
     log: LogId,
     header: FileHeader,
+    first_chain: u64,
     resume: Resume,
 }
 
@@ -147,7 +152,12 @@ impl<File: FsFile> Walk<File> {
             return Err(OpenError::Size { got: window.file_bytes(), want: header.file_bytes });
         }
         let resume = Resume { position: BLOCK_BYTES as u64, chain: 0, frames: 0, last_seq: Seq(0) };
-        let mut walk = Walk { window, log, header, resume };
+        let mut walk = Walk { window, log, header, first_chain: chain_after(&header.encode()), resume };
+        if header.after_seq == REPLACED_HEADER {
+            let first = walk.window.get(BLOCK_BYTES as u64, FRAME_HEADER_BYTES)?;
+            walk.first_chain =
+                first.and_then(|bytes| walk.header_in(&bytes)).map_or(walk.first_chain, |it| it.chain);
+        }
         walk.resume = walk.beginning();
         Ok(walk)
     }
@@ -164,13 +174,33 @@ impl<File: FsFile> Walk<File> {
 
     /// Returns the position of the first frame.
     pub fn beginning(&self) -> Resume {
-        let chain = chain_after(&self.header.encode());
-        Resume { position: BLOCK_BYTES as u64, chain, frames: 0, last_seq: Seq(0) }
+        Resume { position: BLOCK_BYTES as u64, chain: self.first_chain, frames: 0, last_seq: Seq(0) }
     }
 
     /// Moves the walk to a position that `resume` or `beginning` returned.
     pub fn rewind(&mut self, resume: Resume) {
         self.resume = resume;
+    }
+
+    /// The first valid frame header after the current position's block, with its position.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn next_header(&mut self) -> io::Result<Option<(u64, FrameHeader)>> {
+        let mut position = self.resume.position + BLOCK_BYTES as u64;
+        while let Some(bytes) = self.window.get(position, FRAME_HEADER_BYTES)? {
+            if let Some(header) = self.header_in(&bytes) {
+                return Ok(Some((position, header)));
+            }
+            position += BLOCK_BYTES as u64;
+        }
+        Ok(None)
+    }
+
+    /// Moves the walk past corrupt frames, and trusts the chain value of the frame at the new position.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn skip_to(&mut self, position: u64) -> io::Result<()> {
+        let header = self.window.get(position, FRAME_HEADER_BYTES)?.and_then(|bytes| self.header_in(&bytes));
+        self.resume = Resume { position, chain: header.map_or(0, |header| header.chain), ..self.resume };
+        Ok(())
     }
 
     /// The file's uncompressed content.

@@ -20,6 +20,8 @@ mod listed;
 pub mod marks;
 pub(crate) mod redo;
 mod repair;
+#[cfg(feature = "unstable")]
+pub(crate) mod substitute;
 
 use std::collections::VecDeque;
 use std::io;
@@ -536,10 +538,14 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
                     return Ok(());
                 }
                 None => {
-                    return Err(match walk.newer_frame()? {
-                        Some(error) => RecoveryError::Newer { path, error },
-                        None => Self::covered(path, resume, info),
-                    });
+                    if let Some(error) = walk.newer_frame()? {
+                        return Err(RecoveryError::Newer { path, error });
+                    }
+                    #[cfg(feature = "unstable")]
+                    if number == info.segment && self.index_substitute(info, resume.position)? {
+                        continue;
+                    }
+                    return Err(Self::covered(path, resume, info));
                 }
             }
         }
@@ -606,6 +612,10 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             let walk = open.walk(self.fs)?;
             let before = walk.resume();
             let Some(found) = walk.next_frame()? else {
+                #[cfg(feature = "unstable")]
+                if self.skip_covered_commits()? {
+                    continue;
+                }
                 self.cursor_end = Some((self.cursor_at, before));
                 if !self.continues_in_next_file()? {
                     return Ok(());

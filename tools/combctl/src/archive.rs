@@ -96,7 +96,8 @@ impl MessageSource {
             let is_renamed =
                 !directory.lost_rows.is_empty() && has_replacement(&directory.state, &selection.queue);
             // One partition that still has its name is complete.
-            Ok(command(directory)? && (!is_renamed || selection.partition.is_some()))
+            let is_whole = (!is_renamed || selection.partition.is_some()) && directory.raft_problem.is_none();
+            Ok(command(directory)? && is_whole)
         };
         let Some(remote) = self.source.open()? else {
             return command(&mut selection.loading().during(|| Directory::open_confirmed(data))?);

@@ -170,6 +170,7 @@ impl Completeness {
         self.has_loss |= problem.is_some();
         self.text.extend(problem.map(|problem| format!("{problem}\n")));
         add(document, "raftLogProblem", problem.into());
+        add(document, "lostMessagesIsMinimum", problem.is_some().into());
     }
 
     /// The first line of a report, without its end.

@@ -32,7 +32,7 @@ use comb::io::{
 };
 use comb::log::files::{fill, prepare};
 use comb::log::sealed::Sealed;
-use comb::log::walk::Walk;
+use comb::log::walk::{Found, Walk};
 use comb::replication::is_member;
 use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
@@ -188,10 +188,13 @@ fn report(
             target.display()
         )));
     }
-    let origin = match directory.raft_commits {
+    let mut origin = match directory.raft_commits {
         0 => String::new(),
         count => format!("the last {count} commits are from the member's Raft log\n"),
     };
+    if is_member(directory.layout.root()) && !directory.is_rewound {
+        origin += "other members can have later commits, if this one was behind or has lost the end of its Raft log\n";
+    }
     let mut document = output.about(&copy);
     let new_log = Some(copy.log()).filter(|log| *log != directory.log());
     drop(copy);
@@ -232,7 +235,10 @@ fn copy(
     to.create(&fs)?;
     // A daemon expects an index file for every segment that a table refers to, so the copy may need a new active segment.
     let last = directory.segment_end.0;
-    let end = match comb::unstable::tables::is_stored_in(&directory.state, last) {
+    // A corrupt segment cannot be the active one either.
+    let end = match comb::unstable::tables::is_stored_in(&directory.state, last)
+        || is_substituted(directory, last)
+    {
         true => (last.next(), BLOCK_BYTES as u64),
         false => directory.segment_end,
     };
@@ -264,6 +270,14 @@ fn copy(
     }
     superblock::create(&copy.fs, &copy.to, &block)?;
     Ok(damaged)
+}
+
+/// Whether recovery has passed corruption in this segment, which `mend_covered` allows.
+fn is_substituted(directory: &Directory, segment: FileNumber) -> bool {
+    directory
+        .view
+        .open(&comb::unstable::substitute_for(&directory.layout, FileKind::Segment, segment), OpenMode::Read)
+        .is_ok()
 }
 
 /// Makes the changed state of a cleanly stopped copy its only checkpoint.
@@ -366,6 +380,13 @@ impl Copy<'_> {
             })?;
             match copied {
                 _ if number == next_active => {}
+                damage if is_substituted(self.from, number) => {
+                    let path = self.from.layout.path(FileKind::Segment, number);
+                    self.index_from_state(number)?;
+                    // Frames that were replaced by zeros look like the end of the segment.
+                    let (from, to) = damage.unwrap_or((BLOCK_BYTES as u64, self.from.segment_end.1));
+                    damaged.push(Damaged { segment: number, path, from, to });
+                }
                 None => {
                     let rebuilt = index_file::rebuild(&self.fs, &self.to, self.log, number);
                     rebuilt.map_err(|error| Failure::Plain(error.to_string()))?;
@@ -414,6 +435,17 @@ impl Copy<'_> {
         Ok(comb::unstable::gather_index(&self.fs, &self.to, (self.log, segment), frames, (&spans, 0))?)
     }
 
+    /// Indexes the readable runs of a corrupt segment, with a placeholder for each other message that the state has there.
+    fn index_from_state(&self, segment: FileNumber) -> Result<(), Failure> {
+        let expected = comb::unstable::tables::expected_messages(&self.from.state, &[segment]);
+        let (spans, total) = expected.into_values().next().unwrap_or_default();
+        let file = self.from.view.open(&self.from.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let is_recovered =
+            |found: &io::Result<Found>| !found.as_ref().is_ok_and(|it| it.header.seq > self.from.last_seq);
+        let frames = headed(file, self.from.log(), segment)?.filter(is_recovered);
+        Ok(comb::unstable::gather_index(&self.fs, &self.to, (self.log, segment), frames, (&spans, total))?)
+    }
+
     /// Copies a segment: frames sealed for the new log, at the same places. The first damaged stretch, if any; what is there
     /// is copied as it is, because single messages in it may be readable.
     fn segment(&self, number: FileNumber) -> Result<Option<(u64, u64)>, Failure> {
@@ -422,7 +454,9 @@ impl Copy<'_> {
         let walk = Walk::open(file, self.from.log(), FileKind::Segment, number)
             .map_err(|error| Failure::file(&path, 0, error))?;
         let (active, end) = self.from.segment_end;
-        let header = FileHeader { log: self.log, ..*walk.header() };
+        // The header may stand in for a lost one.
+        let after_seq = walk.header().after_seq.min(self.from.last_seq);
+        let header = FileHeader { log: self.log, after_seq, ..*walk.header() };
         let file = self.fs.open(&self.to.path(FileKind::Segment, number), OpenMode::Create)?;
         if number == active {
             // The daemon goes on in it, and overwrites what was written before (`docs/adr/0003`).

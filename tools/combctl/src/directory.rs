@@ -132,14 +132,29 @@ impl Directory {
     pub(crate) fn open_whole(path: &Path) -> Result<Directory, Failure> {
         match comb::replication::is_member(path) {
             true => patiently(path, |_, _, _| member::extend(Directory::open(path)?, Until::End)),
-            false => Directory::open(path),
+            false => Directory::open(path).inspect(Directory::warn_of_cut),
         }
     }
 
     /// Like `open`, with the last confirmed commits of a member that was killed, which only its Raft log holds.
     pub(crate) fn open_confirmed(path: &Path) -> Result<Directory, Failure> {
         let directory = Directory::open(path)?;
+        directory.warn_of_cut();
         if directory.live.is_some() { Ok(directory) } else { member::extend(directory, Until::End) }
+    }
+
+    /// Names a last commit that a start would discard, because a copy has no trace of it. A member has it in its Raft log.
+    fn warn_of_cut(&self) {
+        if let Some(seq) = self
+            .report
+            .cut
+            .filter(|_| self.live.is_none() && !comb::replication::is_member(self.layout.root()))
+        {
+            warn(&format!(
+                "the commits from seq {seq} on are incomplete, and are left out. After a power cut they were not confirmed; \
+                 otherwise they may have been, so check the disk and run `combctl salvage`"
+            ));
+        }
     }
 
     /// Finds something out that takes a second look at the files. All of it is done anew where a daemon took one of them away

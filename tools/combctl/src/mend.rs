@@ -5,11 +5,13 @@
 //! reports corruption, so from then on the segment is like any corrupt one whose index has survived.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use comb::config::Config;
 use comb::engine::Layout;
+use comb::format::checkpoint::CheckpointInfo;
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::FrameKind;
 use comb::format::index::SpanRow;
@@ -18,7 +20,7 @@ use comb::io::{BLOCK_BYTES, DirectFile, Fs as _, FsFile as _, OpenMode, OsFs, Re
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, LogId, Seq};
 use comb::unstable::tables::{expected_messages, replay_unchecked};
-use comb::unstable::{Content, check_index, gather_index};
+use comb::unstable::{Content, REPLACED_HEADER, check_index, gather_index, substitute_for};
 use comb::wiring::broker_settings;
 
 use crate::directory::{checkpoint_info, freeze};
@@ -35,7 +37,8 @@ pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, 
         made_up: files.iter().map(|file| (file.path.clone(), file.header)).collect(),
         ..Horizon::default()
     };
-    let cursors = files(layout, block, FileKind::Cursor, &[], None)?;
+    let first = newest_checkpoint(layout, block).map_or(1, |(info, _)| info.cursor_file);
+    let cursors = files(layout, block, FileKind::Cursor, &[], Some(FileNumber(first)))?;
     let last = last_segment(&View::new(horizon(&cursors)), layout, block.log)?;
     let mut mended = files(layout, block, FileKind::Segment, &segments, last)?;
     mended.extend(cursors);
@@ -43,36 +46,84 @@ pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, 
     plain.patches = patches(&View::new(plain.clone()), layout, block.log)?;
     let view = View::new(plain.clone());
     segments.retain(|segment| needs_index(&view, layout, block.log, *segment));
-    if segments.is_empty() {
-        return Ok((mended, plain));
+    let paths: Vec<_> = segments.iter().map(|segment| (*segment, layout.index(*segment))).collect();
+    Ok((mended, with_indexes(layout, block, &plain, &paths)?.unwrap_or(plain)))
+}
+
+/// Like the horizon of `mend`, but recovery can also pass corruption in those parts of the checkpoint's own segment and
+/// cursor file that the checkpoint covers.
+pub(crate) fn mend_covered(
+    layout: &Layout,
+    block: &Superblock,
+    known: &Horizon,
+) -> Result<Option<Horizon>, Failure> {
+    let Some((info, _)) = newest_checkpoint(layout, block) else { return Ok(None) };
+    let (view, mut covered, cursors) =
+        (View::new(known.clone()), known.clone(), FileNumber(info.cursor_file));
+    if let Ok(file) =
+        Content::open(&OsFs::buffered(), &layout.path(FileKind::Cursor, cursors), OpenMode::Read)
+    {
+        covered.held.insert(substitute_for(layout, FileKind::Cursor, cursors), Arc::new(file));
     }
-    let mut indexed = plain.clone();
-    for segment in &segments {
-        indexed
-            .held
-            .insert(layout.index(*segment), make_index(&view, layout, block.log, *segment, (&[], 0))?);
+    let file = view.open(&layout.path(FileKind::Segment, info.segment), OpenMode::Read).ok();
+    let Some(mut walk) = file.and_then(|it| Walk::open(it, block.log, FileKind::Segment, info.segment).ok())
+    else {
+        return Ok(None);
+    };
+    while walk.resume().position < info.segment_position && walk.next_frame()?.is_some() {}
+    if walk.resume().position >= info.segment_position {
+        return Ok(Some(covered));
+    }
+    // The other indexes are made again, because their placeholders need a state too.
+    let is_made = |segment: &FileNumber| {
+        known.held.contains_key(&layout.index(*segment)) || needs_index(&view, layout, block.log, *segment)
+    };
+    let sealed = sealed_segments(layout, block).into_iter().filter(is_made);
+    let mut paths: Vec<_> = sealed.map(|segment| (segment, layout.index(segment))).collect();
+    paths.push((info.segment, substitute_for(layout, FileKind::Segment, info.segment)));
+    with_indexes(layout, block, &covered, &paths)
+}
+
+/// Adds an index for each of these ascending segments, at its path. `None` if no state can be recovered with them.
+fn with_indexes(
+    layout: &Layout,
+    block: &Superblock,
+    plain: &Horizon,
+    paths: &[(FileNumber, PathBuf)],
+) -> Result<Option<Horizon>, Failure> {
+    if paths.is_empty() {
+        return Ok(None);
+    }
+    let (view, mut indexed) = (View::new(plain.clone()), plain.clone());
+    for (segment, path) in paths {
+        indexed.held.insert(path.clone(), make_index(&view, layout, block.log, *segment, (&[], 0))?);
     }
     let readable = View::new(indexed.clone());
     freeze(&readable, layout, block)?;
     // The caller's own recovery reports the cause.
     let Ok(state) = replay_unchecked(&readable, layout, &broker_settings(&Config::defaults()).engine) else {
-        return Ok((mended, plain));
+        return Ok(None);
     };
-    let expected = expected_messages(&state, &segments);
+    let expected = expected_messages(&state, &paths.iter().map(|(segment, _)| *segment).collect::<Vec<_>>());
     drop((state, readable));
-    for (segment, (spans, total)) in expected {
-        indexed
-            .held
-            .insert(layout.index(segment), make_index(&view, layout, block.log, segment, (&spans, total))?);
+    for ((segment, (spans, total)), (_, path)) in expected.into_iter().zip(paths) {
+        indexed.held.insert(path.clone(), make_index(&view, layout, block.log, segment, (&spans, total))?);
     }
-    Ok((mended, indexed))
+    Ok(Some(indexed))
+}
+
+/// The newest valid checkpoint, and the segments that it records as deleted.
+fn newest_checkpoint(
+    layout: &Layout,
+    block: &Superblock,
+) -> Option<(CheckpointInfo, Vec<RangeInclusive<u64>>)> {
+    let (view, kept) = (View::new(Horizon::default()), [block.checkpoint, block.previous_checkpoint]);
+    kept.into_iter().find_map(|seq| dropped_segments(&view, layout, block.log, seq).ok())
 }
 
 /// The segments that the newest valid checkpoint covers in full and still needs.
 fn sealed_segments(layout: &Layout, block: &Superblock) -> Vec<FileNumber> {
-    let (view, kept) = (View::new(Horizon::default()), [block.checkpoint, block.previous_checkpoint]);
-    let found = kept.into_iter().find_map(|seq| dropped_segments(&view, layout, block.log, seq).ok());
-    let Some((info, dropped)) = found else { return Vec::new() };
+    let Some((info, dropped)) = newest_checkpoint(layout, block) else { return Vec::new() };
     (1..info.segment.0)
         .filter(|number| !dropped.iter().any(|it| it.contains(number)))
         .map(FileNumber)
@@ -129,7 +180,7 @@ pub(crate) struct Mended {
 }
 
 /// Finds such files of one kind, and headers for them. Frames are looked for behind them as behind any damage.
-/// The `sealed` segments must exist, and `named` is the newest one that a commit refers to.
+/// The `sealed` segments must exist, and `named` is the newest file that a commit or the checkpoint refers to.
 fn files(
     layout: &Layout,
     block: &Superblock,
@@ -166,7 +217,8 @@ fn files(
     let missing = wanted.into_iter().filter(|number| numbers.binary_search(number).is_err());
     broken.extend(missing.map(|number| (number, None, 0, "the file is missing".to_owned())));
     for (number, own, bytes, why) in broken {
-        let Some(header) = own.or(template) else { continue };
+        let replacement = template.map(|header| FileHeader { after_seq: REPLACED_HEADER, ..header });
+        let Some(header) = own.or(replacement) else { continue };
         let header = FileHeader { number, ..header };
         let lost = match bytes < header.file_bytes {
             true => (bytes, header.file_bytes),

@@ -40,7 +40,7 @@ use crate::losses;
 use crate::lost_timers::LostTimers;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member::{self, Until};
-use crate::mend::{Mended, mend};
+use crate::mend::{Mended, mend, mend_covered};
 use crate::messages::Messages;
 use crate::output::{Output, relative, warn};
 use crate::partitions::Loading;
@@ -71,8 +71,17 @@ pub(crate) fn run(path: &Path, target: &Path, keys: &KeySource, output: &Output)
         Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
     };
     name_newest(&layout, &mut block);
-    let (mended, known) = mend(&layout, &block)?;
-    let data = newest(&layout, &block, &known)?;
+    let (mended, mut known) = mend(&layout, &block)?;
+    let mut data = newest(&layout, &block, &known)?;
+    // Corruption that the checkpoint covers has stopped recovery at the checkpoint, or before it.
+    let reached = data.as_ref().map_or(Some(Seq(0)), |it| it.is_rewound.then_some(it.last_seq));
+    if let Some(reached) = reached.filter(|reached| *reached <= block.checkpoint)
+        && let Some(covered) = mend_covered(&layout, &block, &known)?
+        && let Ok(directory) = newest(&layout, &block, &covered)?
+        && (directory.last_seq > reached || !directory.is_rewound)
+    {
+        (data, known) = (Ok(directory), covered);
+    }
     let raft_problem = data.as_ref().ok().and_then(|data| match member::tail(data) {
         Ok(tail) => tail?.problem,
         Err(error) => Some(error.to_string()),

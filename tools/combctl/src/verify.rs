@@ -309,9 +309,7 @@ impl Check {
     fn raft_log(&mut self) -> Result<(), Failure> {
         let tail = self.directory.as_ref().map(crate::member::tail).transpose()?.flatten();
         // A running member may be writing the end, and reports its loss itself.
-        if let Some(problem) =
-            tail.filter(|tail| tail.is_end_lost && !self.is_live).and_then(|tail| tail.problem)
-        {
+        if let Some(problem) = tail.filter(|_| !self.is_live).and_then(|tail| tail.problem) {
             let cost = "this member may lack confirmed commits; start it together with all other members, which supply them, or \
                         replace it if it has no Raft log";
             self.find(&self.layout.raft_dir(), 0, problem, cost);

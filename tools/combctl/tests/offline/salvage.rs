@@ -339,3 +339,51 @@ async fn without_any_checkpoint_the_messages_are_saved_with_the_names_that_are_l
     // The record that named the queue was in the checkpoints alone, that of the partition is still there.
     assert_eq!((&last["queue"], &last["partition"]), (&json!("salvaged-1"), &json!("new")));
 }
+
+#[tokio::test]
+async fn damage_that_the_checkpoint_covers_in_its_own_files_costs_no_later_commit() {
+    let daemon = Arc::new(Daemon::start(SHARED));
+    let lane = Lane::on(Arc::clone(&daemon), "covered");
+    for id in ["a", "b", "c"] {
+        // A smaller commit has a copy in the cursor file.
+        let item = json!({"queue": lane.queue, "partition": "large", "transactionId": id, "payload": "x".repeat(20_000)});
+        lane.api.push_items(json!([item])).await;
+    }
+    let acked = lane.partition("acked");
+    for id in ["done", "done too", "waiting"] {
+        // Both checkpoints then lie after the large messages.
+        daemon.terminate(Duration::from_secs(20));
+        daemon.restart();
+        acked.push(&[id]).await;
+    }
+    acked.complete(&acked.pop(2).await).await;
+    let (_home, backup) = crate::setups::target();
+    assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
+    daemon.kill();
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    let second = dump.iter().filter(|line| line["kind"] == "message").nth(1).unwrap();
+    let (segment, at) = (second["file"].as_str().unwrap(), second["position"].as_u64().unwrap());
+    let cursors = "cursors/0000000000000001.wal";
+    for (data, file, position, lost) in [
+        (daemon.data(), segment, at + 1000, 1),
+        (daemon.data(), segment, at - at % 4096, 1),
+        (backup.clone(), segment, at + 1000, 1),
+        (backup, segment, at - at % 4096, 1),
+        (daemon.data(), cursors, 2 * 4096, 0),
+        (daemon.data(), cursors, 8, 0),
+        (daemon.data(), segment, 8, 0),
+    ] {
+        let damaged = copy(&data);
+        write(damaged.path(), file, position, b"damage");
+        let (_home, target, said) = salvage(damaged.path());
+        // A file header is listed as lost too.
+        assert_eq!(
+            (said.status, &said.json()["groupsBehind"]),
+            (lost.max(i32::from(position == 8)), &json!(0)),
+            "{file} {position}: {said:?}"
+        );
+        assert_eq!(said.json()["unreadable"].as_array().unwrap().len(), lost as usize, "{said:?}");
+        let saved = lane_on(Daemon::start_on(&target, SHARED), &lane);
+        assert_eq!(saved.partition("acked").ids().await, ["waiting"]);
+    }
+}
