@@ -170,7 +170,7 @@ impl Exporter<'_> {
     ) -> Result<(), Failure> {
         let Selection { queue, before, .. } = self.selection;
         let (mut bytes, mut repeats) = (RESPONSE_BYTES, Repeats::default());
-        let (is_single, mut last) = (partition.next + 1 == partition.end, None);
+        let is_single = partition.next + 1 == partition.end;
         while partition.next.max(first) < partition.end {
             let entry =
                 match known.take().map_or_else(|| self.read(&partition, bytes), |entry| Ok(Some(entry))) {
@@ -195,9 +195,7 @@ impl Exporter<'_> {
                 self.removed += 1;
                 return Ok(());
             }
-            if let [name] = fetch::recreated(self.client, queue, last.as_slice())?[..] {
-                return Err(fetch::recreated_failure(name));
-            }
+            entry.as_ref().map_or(Ok(()), |entry| partition.check_identity(entry))?;
             let Some(entry) =
                 entry.filter(|it| !is_gone(it) && (!it.records.is_empty() || it.error.is_some()))
             else {
@@ -219,7 +217,6 @@ impl Exporter<'_> {
                     self.printer.put(&head.line(record.payload.get()))?;
                 }
             }
-            last = entry.last_read();
             partition.next = match entry.error {
                 // An unreadable message before the selection is not an error of this export.
                 Some(_) if partition.next < first => entry.log_start_offset.max(partition.next + 1),

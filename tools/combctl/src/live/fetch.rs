@@ -110,40 +110,6 @@ pub(crate) fn one_each(
     Ok(found)
 }
 
-/// The last message that a reader got from a partition.
-pub(super) struct LastRead {
-    pub(super) partition: String,
-    offset: u64,
-    time: String,
-}
-
-impl Entry {
-    pub(super) fn last_read(&self) -> Option<LastRead> {
-        let last = self.records.last()?;
-        Some(LastRead { partition: self.partition.clone(), offset: last.offset, time: last.ts.clone() })
-    }
-}
-
-/// The partitions in which these messages have changed their time. Such a partition has been created again, so its offsets
-/// belong to other messages. Call it after the read that continued them.
-pub(super) fn recreated<'a>(
-    client: &Client,
-    queue: &str,
-    last: &'a [LastRead],
-) -> Result<Vec<&'a str>, Failure> {
-    let places: Vec<_> = last.iter().map(|it| (queue, &*it.partition, it.offset)).collect();
-    let found = one_each(client, &places)?.into_iter().zip(last);
-    let changed = found.filter(|(now, before)| now.as_ref().is_some_and(|now| now.ts != before.time));
-    Ok(changed.map(|(_, before)| &*before.partition).collect())
-}
-
-pub(super) fn recreated_failure(partition: &str) -> Failure {
-    Failure::Plain(format!(
-        "partition {partition:?} was removed and created again while it was read, so the output is incomplete; discard it, \
-         and repeat the command"
-    ))
-}
-
 /// A message that was found by its transaction id.
 #[derive(Deserialize)]
 pub(crate) struct Message {

@@ -9,7 +9,7 @@ use comb::telemetry::escape;
 use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::fetch::{self, Entry, LastRead, RESPONSE_BYTES, Record};
+use super::fetch::{self, Entry, RESPONSE_BYTES, Record};
 use super::input::{name, time};
 use super::partitions::{Partition, Partitions, Position};
 use super::{Client, Session, groups, print};
@@ -72,6 +72,7 @@ struct Reader<'a> {
     /// Messages fetched, including those beyond the limit.
     fetched: u64,
     has_skipped: bool,
+    follows: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -83,36 +84,36 @@ impl<'a> Reader<'a> {
             limit: selection.limit.map_or(default_limit, NonZeroU64::get),
             fetched: 0,
             has_skipped: false,
+            follows: false,
         }
     }
 
-    /// Prints messages and advances the partitions, until they are at their end or the limit is reached. It stops early
-    /// if one of them has been created again, and returns its name.
-    fn drain(&mut self, client: &Client, page: &mut [Partition]) -> Result<Option<String>, Failure> {
-        let (queue, mut last) = (self.queue, Vec::<LastRead>::new());
+    /// Prints messages and advances the partitions, until they are at their end or the limit is reached. A reader that
+    /// follows the queue passes over a partition that has been created again, because its next listing has the new one.
+    fn drain(&mut self, client: &Client, page: &mut [Partition]) -> Result<(), Failure> {
+        let queue = self.queue;
         loop {
             let unread: Vec<_> = page.iter_mut().filter(|partition| partition.next < partition.end).collect();
             if unread.is_empty() || self.fetched >= self.limit {
-                return Ok(None);
+                return Ok(());
             }
-            let entries =
+            let mut entries =
                 fetch::read(client, unread.iter().map(|at| (queue, &*at.name, at.next)), RESPONSE_BYTES)?;
-            let is_continued = |last: &mut LastRead| {
-                entries.iter().any(|it| it.partition == last.partition && !it.records.is_empty())
-            };
-            let continued: Vec<_> = last.extract_if(.., is_continued).collect();
-            if let [name, ..] = fetch::recreated(client, queue, &continued)?[..] {
-                return Ok(Some(name.to_owned()));
-            }
             let mut has_advanced = false;
-            for (partition, entry) in unread.into_iter().zip(&entries) {
-                let next = next_offset(partition, entry, &mut self.has_skipped)?;
+            for (partition, entry) in unread.into_iter().zip(&mut entries) {
+                let next = match partition.check_identity(entry) {
+                    Ok(()) => next_offset(partition, entry, &mut self.has_skipped)?,
+                    Err(failure) if !self.follows => return Err(failure),
+                    Err(_) => {
+                        entry.records.clear();
+                        partition.end
+                    }
+                };
                 has_advanced |= std::mem::replace(&mut partition.next, next) != next;
-                last.extend((next < partition.end).then(|| entry.last_read()).flatten());
             }
             self.print(&entries)?;
             if !has_advanced {
-                return Ok(None);
+                return Ok(());
             }
         }
     }
@@ -166,8 +167,13 @@ pub(super) fn next_offset(
             entry.log_start_offset
         }
         (_, None) => *next,
-        // The queue was deleted after the listing.
-        (_, Some("UNKNOWN_TOPIC_OR_PARTITION" | "OFFSET_OUT_OF_RANGE")) => *end,
+        (_, Some("UNKNOWN_TOPIC_OR_PARTITION" | "OFFSET_OUT_OF_RANGE")) => {
+            warn(&format!(
+                "partition {name:?} was removed before offsets {next} to {} were read",
+                end.saturating_sub(1)
+            ));
+            *end
+        }
         (_, Some("CORRUPT_MESSAGE")) => {
             warn(&format!("offset {next} of partition {name:?} is unreadable; run `combctl verify`"));
             *has_skipped = true;
@@ -190,9 +196,7 @@ pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Resul
             (selection.partitions(client), selection.start(client)?.unwrap_or(Position::Start));
         partitions.pages(None, |mut page| {
             partitions.locate(&mut page, &start)?;
-            if let Some(name) = reader.drain(client, &mut page)? {
-                return Err(fetch::recreated_failure(&name));
-            }
+            reader.drain(client, &mut page)?;
             let has_unread = page.iter().any(|partition| partition.next < partition.end);
             has_more |= reader.fetched + u64::from(has_unread) > reader.limit;
             Ok(!has_more)
@@ -207,7 +211,7 @@ pub(super) fn peek(session: &Session, selection: &Selection, all: bool) -> Resul
 }
 
 pub(super) fn tail(session: &Session, selection: &Selection) -> Result<bool, Failure> {
-    let mut reader = Reader::new(session, selection, u64::MAX);
+    let mut reader = Reader { follows: true, ..Reader::new(session, selection, u64::MAX) };
     // Keyed by id, because a recreated partition has the same name and starts at offset 0 again.
     let mut offsets = HashMap::new();
     for client in &selection.partitions(&session.client).shards()? {
@@ -231,10 +235,7 @@ pub(super) fn tail(session: &Session, selection: &Selection) -> Result<bool, Fai
                 }
                 let drained = reader.drain(client, &mut page);
                 offsets.extend(page.into_iter().map(|partition| (partition.id, partition.next)));
-                // The next round lists the same partitions again, and finds the new one under its own id.
-                let recreated =
-                    |name| Failure::NotFound(format!("partition {name:?} was removed and created again"));
-                drained?.map_or(Ok(reader.fetched < reader.limit), |name| Err(recreated(name)))
+                drained.map(|()| reader.fetched < reader.limit)
             });
             match round {
                 Ok(safe_time) => (*since, *is_retrying) = (Some(safe_time), false),

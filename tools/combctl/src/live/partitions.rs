@@ -2,11 +2,14 @@
 
 use std::collections::HashMap;
 
+use comb::types::WallTime;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::fetch::Entry;
 use super::print::{number, rows, text};
 use super::{Client, Route, deployment, queues};
+use crate::export::parse_time;
 use crate::failure::Failure;
 
 /// The offsets `next..end` of a partition. A listing returns all that are retained.
@@ -16,6 +19,25 @@ pub(super) struct Partition {
     pub(super) name: String,
     pub(super) next: u64,
     pub(super) end: u64,
+    /// When the message before `end` was stored.
+    pub(super) written: Option<WallTime>,
+}
+
+impl Partition {
+    /// Fails if the partition has been created again since the listing, so that its offsets belong to other messages.
+    /// Those are newer than the listed ones.
+    pub(super) fn check_identity(&self, entry: &Entry) -> Result<(), Failure> {
+        let first = entry.records.first().filter(|record| record.offset < self.end);
+        // The listing has whole milliseconds.
+        match first.and_then(|record| parse_time(&record.ts)).zip(self.written) {
+            Some((stored, listed)) if stored.0 / 1000 > listed.0 / 1000 => Err(Failure::Plain(format!(
+                "partition {:?} was removed and created again while it was read, so the output is incomplete; discard it, and \
+                 repeat the command",
+                self.name
+            ))),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// A position in each partition.
@@ -77,6 +99,7 @@ impl Partitions<'_> {
                     name: text(&row["name"]).to_owned(),
                     next: number(&row["logStart"]),
                     end: row["lastOffset"].as_u64().map_or(0, |last| last + 1),
+                    written: row["lastWriteAt"].as_str().and_then(parse_time),
                 })
                 .collect();
             if !page.is_empty() && (!each(page)? || self.only.is_some()) {
