@@ -219,7 +219,8 @@ impl Conflicts {
             warn(&format!(
                 "messages that were deleted or have expired, and whose ids are still deduplicated: {gone}. They may have been \
                  processed. To store them again, use --into with another queue, wait for the queue's dedupWindowSeconds to \
-                 pass, or set that to 0 while you repeat this and no producer runs"
+                 pass, or set that to 0 while you repeat this and no producer runs. That also repeats the messages that the \
+                 queue still has, so select only the deleted ones, with the --partition or --offsets of `export` or `replay`"
             ));
         }
         let count = all().count() - gone;

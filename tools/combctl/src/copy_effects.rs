@@ -1,8 +1,10 @@
 //! Names the ways in which a moved queue behaves differently although its messages, timers and groups were copied.
 
+use std::cmp::Ordering;
+
 use comb::broker::state::State;
 use comb::types::{QueueId, QueueOptions, WallTime};
-use comb::unstable::{QueuePart, has_auto_partitions, other_shards};
+use comb::unstable::{has_auto_partitions, other_shards};
 use serde_json::Value;
 
 use crate::export::{Selection, parse_time};
@@ -76,19 +78,48 @@ impl CopyEffects {
         }
     }
 
-    /// Returns false if the new groups lack messages that an earlier run had copied, or if they get work from such a run
-    /// that the source has finished or cancelled since. `may_be_repeat`: there are signs of an earlier run.
+    /// Compares the number of messages of a move, after they are stored and before its timers are. `due` of those may
+    /// have fired after an earlier run. Call it only if there are signs of such a run.
+    pub(crate) fn compare(&self, state: &mut State, due: u64) -> Ordering {
+        // The target rightly has more than one shard.
+        let moved = self.moved.as_ref().filter(|(queue, _)| other_shards(state, queue).is_empty());
+        let counts = moved.and_then(|(queue, client)| {
+            let retained = retained(state, state.queue_named(queue)?.id).ok()?;
+            Some((stored_messages(client, queue).ok()?, retained))
+        });
+        match counts {
+            Some((stored, retained)) if stored > retained + due => {
+                warn(&format!(
+                    "the target has at least {} message(s) that the source lacks; if an earlier run copied them, the source has \
+                     finished or deleted them since",
+                    stored - retained - due
+                ));
+                Ordering::Greater
+            }
+            Some((stored, retained)) if self.is_resumed && stored < retained => {
+                warn(&format!(
+                    "the target lacks at least {} of the source's messages; unless it has finished them, repeat this without \
+                     --after, and with a new --progress-file",
+                    retained - stored
+                ));
+                Ordering::Less
+            }
+            _ => Ordering::Equal,
+        }
+    }
+
+    /// Names the differences, and returns whether the target has timers that the source lacks. `is_in_source` tells that by
+    /// the transaction id.
     pub(crate) fn report(
         &self,
-        state: &mut State,
+        state: &State,
         view: &TargetView,
-        has_new_groups: bool,
-        may_be_repeat: bool,
+        is_in_source: impl Fn(&str) -> bool,
     ) -> bool {
         for AgeLimit { effect, older, .. } in self.limits.iter().filter(|limit| limit.older > 0) {
             warn(&format!("copies get a new time, so {older} message(s) {effect}"));
         }
-        let Some((queue, client)) = &self.moved else { return true };
+        let Some((queue, _)) = &self.moved else { return false };
         let source = state.queue_named(queue);
         if source.is_none() {
             warn(&format!(
@@ -103,42 +134,17 @@ impl CopyEffects {
                 "only the source has autoPartitions, so the target stores a resent message again if it names no partition",
             );
         }
-        // The target rightly has more than one shard.
-        if !other_shards(state, queue).is_empty() {
-            return true;
-        }
-        let id = source.map(|it| it.id).filter(|_| has_new_groups || self.is_resumed);
-        let retained = id.and_then(|id| retained(state, id).ok());
-        let (stored, retained) = retained
-            .and_then(|retained| Some((stored_messages(client, queue).ok()?, retained)))
-            .unwrap_or_default();
-        let has_more = has_new_groups && stored > retained;
-        if has_more {
+        let timers = other_shards(state, queue).is_empty().then(|| view.timers(queue).ok()).flatten();
+        let others: Vec<_> = timers.into_iter().flatten().filter(|timer| !is_in_source(&timer.txn)).collect();
+        if let Some(first) = others.first() {
             warn(&format!(
-                "the target has at least {} message(s) that the source lacks, and the new groups get them too; if an \
-                 earlier run copied them and the source has removed them since, they may have been finished, so delete the \
-                 queue there and repeat this",
-                stored - retained
+                "the target has at least {} timer(s) that the source lacks, such as {:?}; if an earlier run copied them and they \
+                 were cancelled since, cancel them there too",
+                others.len(),
+                first.txn
             ));
         }
-        let has_fewer = self.is_resumed && stored < retained;
-        if has_fewer {
-            warn(&format!(
-                "the target lacks at least {} of the source's messages; unless it has finished them, repeat this without \
-                 --after, and with a new --progress-file",
-                retained - stored
-            ));
-        }
-        let timers = count(client, &Route::api(&["timers", queue]).with("mode", "count"), "/count");
-        let more_timers =
-            timers.unwrap_or(0).saturating_sub(QueuePart::Timers.count(state, queue).unwrap_or(0));
-        if more_timers > 0 {
-            warn(&format!(
-                "the target has at least {more_timers} timer(s) that the source lacks; if an earlier run copied them and they \
-                 were cancelled since, cancel them there too"
-            ));
-        }
-        !(has_new_groups && (has_fewer || (may_be_repeat && (has_more || more_timers > 0))))
+        !others.is_empty()
     }
 }
 
@@ -150,6 +156,11 @@ fn count(client: &Client, route: &Route, pointer: &str) -> Result<u64, Failure> 
 /// The number of a queue's messages in a running daemon.
 pub(crate) fn stored_messages(client: &Client, queue: &str) -> Result<u64, Failure> {
     count(client, &Route::api(&["resources", "queues", queue]), "/totals/total")
+}
+
+/// The number of messages that a group has yet to finish in a running daemon.
+pub(crate) fn pending_messages(client: &Client, queue: &str, group: &str) -> Result<u64, Failure> {
+    count(client, &Route::api(&["resources", "queues", queue, "depth"]).with("group", group), "/pending")
 }
 
 /// The number of a queue's messages.

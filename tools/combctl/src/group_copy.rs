@@ -5,6 +5,8 @@
 //! repeating finished messages meanwhile, a new group is paused until it has its cursors. Only a replay of a whole queue under its own name is a move, in which a new group also passes
 //! the messages that it had finished; any other replay is meant to deliver its messages again.
 //!
+//! If a move cannot give a group its progress, that pause stays, and the command fails until an operator resumes the group.
+//!
 //! A cursor is set only if the target's partition begins with the copies. If this run has stored all of them, it is
 //! enough that the first and the last finished message are at the offsets that they would have in an empty partition.
 //! Otherwise every finished message is compared, because the target may have received the same ids in another order.
@@ -20,21 +22,21 @@ use comb::unstable::{groups_of, has_retries};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::copy_effects::stored_messages;
+use crate::copy_effects::{pending_messages, stored_messages};
 use crate::destination::{Destination, patiently};
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::live::deployment::spread;
-use crate::live::{Client, Route, fetch};
+use crate::live::{Client, Route, contracts, fetch};
 use crate::messages::Messages;
 use crate::output::warn;
 use crate::partitions::{BATCH, PartitionWalk};
 use crate::pending_timers::now;
 use crate::target_view::TargetView;
 
-/// The reason of the pause during which a new group gets its cursors.
-const INCOMPLETE: &str = "combctl replay is setting its cursors; if it was interrupted, repeat it";
+/// The reason of the pause during which a group lacks its progress.
+const INCOMPLETE: &str = "combctl replay has not given it the progress of its source; repeat that command";
 
 struct Group {
     name: Arc<str>,
@@ -45,7 +47,12 @@ struct Group {
     is_conflating: bool,
     /// A cursor is not all of its progress: a contract can have parked messages, and a stream has state.
     has_other_state: bool,
+    /// It has a contract in the source or in the target.
     has_contract: bool,
+    /// It has operations that are not settled, whose effects may have happened.
+    has_open_operations: bool,
+    /// A replay has paused it in the target before the first message of this run was sent.
+    is_marked: bool,
     finished: u64,
     unfinished: u64,
     /// The partitions in which it has failures or waits for a retry.
@@ -98,8 +105,10 @@ pub(crate) struct GroupCopy<'a> {
     removes_completed: bool,
     /// The target had some of the messages before this run.
     had_copies: bool,
-    /// The target was a running daemon without a message of this queue, so it has no evidence of their effects.
-    was_empty: bool,
+    /// The target has more messages than the source, and an earlier run may have copied those.
+    has_more: bool,
+    /// The target was restored, so it holds the copies under a contract until they are looked up or released.
+    is_held: bool,
     began: WallTime,
     groups: Vec<Group>,
 }
@@ -215,7 +224,13 @@ fn begins_with(
 
 impl<'a> GroupCopy<'a> {
     /// Call it before the first message is sent.
-    pub(crate) fn new(state: &State, selection: &'a Selection, queue: &'a str, target: &Destination) -> Self {
+    pub(crate) fn new(
+        state: &State,
+        selection: &'a Selection,
+        queue: &'a str,
+        target: &Destination,
+        is_held: bool,
+    ) -> Self {
         let (is_whole, is_renamed) = (selection.is_whole_queue(), queue != selection.queue);
         // A part of a queue that goes to another one is read by other workers.
         let source = state.queue_named(&selection.queue).filter(|_| is_whole || !is_renamed);
@@ -234,6 +249,8 @@ impl<'a> GroupCopy<'a> {
                 is_conflating: id.and_then(|id| state.groups.get(&id)).is_some_and(|it| it.conflating),
                 has_other_state: has_contract || name.starts_with("streams."),
                 has_contract,
+                has_open_operations: id.is_some_and(|id| state.ledger.open(id) > 0),
+                is_marked: false,
                 finished: 0,
                 unfinished: 0,
                 retrying: 0,
@@ -249,10 +266,42 @@ impl<'a> GroupCopy<'a> {
         let is_move = is_whole && !is_renamed;
         let removes_completed =
             is_move && source.is_some_and(|it| it.options.completed_retention_seconds > 0);
-        let is_empty = |client| matches!(stored_messages(client, queue), Ok(0) | Err(Failure::NotFound(_)));
-        let was_empty = groups.iter().any(|it| it.has_contract) && target.client().is_some_and(is_empty);
-        let (had_copies, began) = (false, now());
-        GroupCopy { selection, queue, is_move, removes_completed, had_copies, was_empty, began, groups }
+        let (had_copies, has_more, began) = (false, false, now());
+        GroupCopy {
+            selection,
+            queue,
+            is_move,
+            removes_completed,
+            had_copies,
+            has_more,
+            is_held,
+            began,
+            groups,
+        }
+    }
+
+    /// Pauses the groups with a contract that an empty target has, because it has no evidence of their effects. Once it
+    /// has messages, only this pause shows a repeated run that it was empty.
+    pub(crate) fn begin(&mut self, target: &Destination) -> Result<(), Failure> {
+        let Some(client) = target.client().filter(|_| self.is_move && !self.groups.is_empty()) else {
+            return Ok(());
+        };
+        // A token may lack the right to read this, and `finish` reports an outage.
+        let Ok(shards) = shards(client, self.queue) else { return Ok(()) };
+        let contracts = contracts::matching(client, Some(self.queue), None).unwrap_or_default();
+        let is_empty = !contracts.is_empty() && matches!(stored_messages(client, self.queue), Ok(0));
+        for group in &mut self.groups {
+            let is_contracted =
+                contracts.iter().any(|it| it.get("group").is_some_and(|name| name == &*group.name));
+            group.has_contract |= is_contracted;
+            for own in shards.iter().map(|shard| client.shard(*shard)) {
+                if is_contracted && is_empty {
+                    pause(&own, self.queue, &group.name)?;
+                }
+                group.is_marked |= is_incomplete(&own, self.queue, &group.name);
+            }
+        }
+        Ok(())
     }
 
     /// Creates the groups, and names what differs. Returns false if one would skip messages, or could not be created.
@@ -261,9 +310,9 @@ impl<'a> GroupCopy<'a> {
         directory: &mut Directory,
         target: &Destination,
         view: &TargetView,
-        had_copies: bool,
+        (had_copies, has_more): (bool, bool),
     ) -> Result<bool, Failure> {
-        self.had_copies = had_copies;
+        (self.had_copies, self.has_more) = (had_copies, has_more);
         if self.groups.is_empty() {
             return Ok(true);
         }
@@ -283,11 +332,12 @@ impl<'a> GroupCopy<'a> {
         }
         match target {
             Destination::Running(client) => {
-                for shard in shards(client, self.queue)? {
+                let shards = shards(client, self.queue)?;
+                for &shard in &shards {
                     let tasks = self.register_all(client, shard);
                     self.run_tasks((client, shard), &tasks, &mut messages, state)?;
-                    self.resume_all(&client.shard(shard))?;
                 }
+                shards.iter().try_for_each(|shard| self.end_pauses(&client.shard(*shard)))?;
             }
             Destination::Offline(inside) => {
                 for group in &mut self.groups {
@@ -303,28 +353,64 @@ impl<'a> GroupCopy<'a> {
         Ok(self.groups.iter().filter(|group| !group.report(self.queue, self.has_cursors())).count() == 0)
     }
 
-    /// Says so if a move to a running daemon would repeat work that the source has finished, and returns whether it
-    /// would. `is_held`: the target holds the copies under a contract, until they are looked up or released.
-    pub(crate) fn report_repeated_work(&self, is_held: bool) -> bool {
-        let repeats = |group: &&Group| match (&group.outcome, group.has_contract) {
-            _ if !self.is_move || group.finished <= group.passed => false,
-            (Outcome::Existed, true) => self.was_empty && !is_held,
-            (Outcome::Created | Outcome::Omitted, true) => !is_held,
-            // A replay is meant to deliver its messages again to a group that the target already has.
-            (outcome, _) => matches!(outcome, Outcome::Created),
+    /// Whether a group that this move has set up would handle work again that it has done in the source.
+    fn lacks_progress(&self, group: &Group) -> bool {
+        let is_own = match group.outcome {
+            Outcome::Created => true,
+            Outcome::Existed => group.is_marked,
+            // Its workers will create it with the contract.
+            Outcome::Omitted => group.has_contract,
+            _ => false,
         };
-        let report = |Group { name, has_contract, .. }: &Group| {
-            let remedy = match has_contract {
-                true => {
-                    "run `combctl contracts declare-restore` there, or move the data with `combctl backup` instead"
-                }
-                false => "skip them with `combctl groups seek`, or delete the queue there and repeat this",
+        let has_worked = group.finished > group.passed || group.has_open_operations || self.has_more;
+        self.is_move && is_own && has_worked && !(group.has_contract && self.is_held)
+    }
+
+    /// Whether the source has groups, and none of them has popped in the target. It is then being filled for a move.
+    pub(crate) fn is_target_unused(&self, client: &Client) -> bool {
+        let is_unused = |group: &Group| {
+            let route = Route::api(&["consumer-groups", &group.name, "queues", self.queue, "limits"]);
+            client.get::<Value>(&route).is_ok_and(|status| status.get("lastPopAt").is_none_or(Value::is_null))
+        };
+        !self.groups.is_empty() && self.groups.iter().all(is_unused)
+    }
+
+    /// Names the groups for which a move would repeat work, and returns whether there are any. `due` is the number of the
+    /// source's timers that may have fired in the target.
+    pub(crate) fn report_repeated_work(&self, client: &Client, due: u64) -> bool {
+        // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
+        let is_second_pass =
+            self.is_move && (self.had_copies || self.has_more) && self.is_target_unused(client);
+        let mut repeats = false;
+        for group in &self.groups {
+            let Group { name, has_contract, unfinished, .. } = group;
+            let text = if self.lacks_progress(group) {
+                let remedy = match has_contract {
+                    true => {
+                        "To have its workers look up each effect first, run `combctl contracts declare-restore` there and repeat this. Or move the data with `combctl backup`"
+                    }
+                    false => {
+                        "If the queue has no messages of its own there, delete it, apply its configuration again and start over. To accept the repeats, run `combctl groups resume`"
+                    }
+                };
+                format!("would handle finished messages again, so it is paused in the target. {remedy}")
+            } else if is_second_pass
+                && matches!(group.outcome, Outcome::Existed)
+                && !(*has_contract && self.is_held)
+                && let Ok(pending) = pending_messages(client, self.queue, name)
+                && pending > unfinished + due
+            {
+                format!(
+                    "has {pending} message(s) to handle in the target, but only {unfinished} in the source, so it would handle \
+                     finished messages again. Compare them with `combctl peek --group`, and skip them with `combctl groups seek`"
+                )
+            } else {
+                continue;
             };
-            warn(&format!(
-                "group {name:?} would handle finished messages again; before you start its workers, {remedy}"
-            ));
-        };
-        self.groups.iter().filter(repeats).map(report).count() > 0
+            warn(&format!("group {name:?} {text}"));
+            repeats = true;
+        }
+        repeats
     }
 
     /// How many of the groups are in the target as they were in the source.
@@ -379,7 +465,13 @@ impl<'a> GroupCopy<'a> {
                     group.passed = if is_early { group.finished } else { group.passed };
                     let start = since.map_or("all".to_owned(), comb::http::wire_time);
                     let stored = spread::configure(client, queue, true)
-                        .and_then(|()| if needs_cursors { pause(&own, queue, &group.name) } else { Ok(()) })
+                        .and_then(|()| {
+                            if needs_cursors || self.has_more {
+                                pause(&own, queue, &group.name)
+                            } else {
+                                Ok(())
+                            }
+                        })
                         .and_then(|()| register(&own, queue, &group.name, Some(&start)));
                     stored.map(|stored| {
                         if since.is_none() && stored.as_deref() != Some("all") {
@@ -400,11 +492,13 @@ impl<'a> GroupCopy<'a> {
         tasks
     }
 
-    /// Ends the pauses of the groups that have their cursors.
-    fn resume_all(&self, client: &Client) -> Result<(), Failure> {
+    /// Resumes the groups that have their progress, and keeps or begins the pause of the others.
+    fn end_pauses(&self, client: &Client) -> Result<(), Failure> {
         let paused = self.groups.iter().filter(|_| self.is_move);
-        for Group { name, .. } in paused.filter(|it| !matches!(it.outcome, Outcome::Incomplete(_))) {
-            if is_incomplete(client, self.queue, name) {
+        for group @ Group { name, .. } in paused.filter(|it| !matches!(it.outcome, Outcome::Incomplete(_))) {
+            if self.lacks_progress(group) {
+                pause(client, self.queue, name)?;
+            } else if is_incomplete(client, self.queue, name) {
                 let route = Route::api(&["consumer-groups", name, "queues", self.queue, "resume"]);
                 patiently(|| client.query::<Value>(&route, &json!({})))?;
             }

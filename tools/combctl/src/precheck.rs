@@ -19,6 +19,9 @@ use crate::target_view::{TargetQueue, TargetTimer, TargetView};
 /// A copy that leaves the window sooner than this is not left to the target's deduplication.
 const MARGIN_SECONDS: u64 = 120;
 
+/// The number of partitions whose first message is looked for in the target, to notice that it is the source.
+const ORIGINALS_MAX: u32 = 32;
+
 pub(crate) enum Decision {
     Send,
     AlreadyCopied,
@@ -63,6 +66,8 @@ pub(crate) struct Precheck {
     /// The partition of the last message that was looked up, and whether it had a copy.
     previous: (String, bool),
     copies: u64,
+    /// The last partition that was searched for an original, and how many searches remain.
+    originals: (String, u32),
     has_failed: bool,
 }
 
@@ -73,6 +78,7 @@ impl Precheck {
             queues: BTreeMap::new(),
             previous: (String::new(), false),
             copies: 0,
+            originals: (String::new(), ORIGINALS_MAX),
             has_failed: false,
         }
     }
@@ -134,6 +140,19 @@ impl Precheck {
             if self.previous.1 {
                 self.copies += 1;
                 return Decision::AlreadyCopied;
+            }
+        }
+        let is_unprotected = item.created.is_some_and(|created| known.window_end(created) < now().0);
+        if known.queue.exists && is_unprotected && self.originals.1 > 0 && self.originals.0 != item.partition
+        {
+            self.originals = (item.partition.clone(), self.originals.1 - 1);
+            if self.view.has_original(item) {
+                self.originals.1 = 0;
+                warn(&format!(
+                    "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so \
+                     they are stored and delivered again",
+                    item.transaction_id, item.partition
+                ));
             }
         }
         // A later message with the same payload is the timer's own, or has replaced it in the source too.

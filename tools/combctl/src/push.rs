@@ -8,6 +8,7 @@
 //!
 //! Must not: know how a message is stored.
 
+use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,6 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::types::DEFAULT_PARTITION;
 use serde_json::json;
@@ -596,7 +598,9 @@ pub(crate) fn replay(
         pusher.progress_file = Some(file);
     }
     let into = target.into.as_ref().unwrap_or(&selection.queue);
-    let mut groups = GroupCopy::new(&directory.state, &selection, into, &pusher.destination);
+    let mut groups =
+        GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
+    groups.begin(&pusher.destination)?;
     let mut effects = CopyEffects::new(&directory.state, &selection, into, pusher.destination.client());
     let timers = pending_timers::selected(&directory.state, &selection).flatten();
     pusher
@@ -617,12 +621,24 @@ pub(crate) fn replay(
             pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
         }),
     };
-    let mut may_be_repeat = false;
+    let due = |state: &State| {
+        pending_timers::selected(state, &selection).flatten().filter(|it| it.1.is_due()).count() as u64
+    };
     let pushed = pushed.and_then(|lost| {
         pusher.send()?;
         let had_copies = pusher.duplicates > 0 || selection.after.is_some() || !pusher.ahead.is_empty();
-        may_be_repeat = had_copies || pusher.stored == 0;
-        let has_groups = groups.finish(directory, &pusher.destination, &pusher.precheck.view, had_copies)?;
+        let due = due(&directory.state);
+        let size = if had_copies || pusher.stored == 0 {
+            effects.compare(&mut directory.state, due)
+        } else {
+            Ordering::Equal
+        };
+        let has_groups = groups.finish(
+            directory,
+            &pusher.destination,
+            &pusher.precheck.view,
+            (had_copies, size.is_gt()),
+        )? && !(size.is_lt() && groups.has_created());
         Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
             && has_groups
             && lost == 0)
@@ -633,9 +649,13 @@ pub(crate) fn replay(
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
     let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
     drop(progress);
-    let is_alike =
-        effects.report(&mut directory.state, &pusher.precheck.view, groups.has_created(), may_be_repeat);
+    let has_other_timers =
+        effects.report(&directory.state, &pusher.precheck.view, |id| pusher.timer_ids.contains_key(id));
     left_behind::report(&directory.state, &selection, Some(groups.copied()));
-    let repeats_work = target.is_daemon() && groups.report_repeated_work(pusher.guard.holds_imports());
-    Ok(pusher.end(output)? && is_whole && is_alike && !repeats_work)
+    let repeats_work = pusher.destination.client().is_some_and(|client| {
+        let may_be_repeat = pusher.duplicates > 0 || pusher.stored == 0;
+        groups.report_repeated_work(client, due(&directory.state))
+            || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
+    });
+    Ok(pusher.end(output)? && is_whole && !repeats_work)
 }

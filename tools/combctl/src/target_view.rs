@@ -182,6 +182,21 @@ impl TargetView {
         }
     }
 
+    /// Whether a running target has the exported message itself, so that it is the source.
+    pub(crate) fn has_original(&self, item: &Item) -> bool {
+        let (TargetView::Running(client), Some(created)) = (self, item.created) else { return false };
+        let shard = client
+            .map()
+            .map_or(0, |map| map.owner_of_message(&item.queue, &item.partition, &item.transaction_id));
+        let found =
+            fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), &item.transaction_id);
+        found
+            .into_iter()
+            .flatten()
+            .filter_map(|it| parse_time(&it.created_at))
+            .any(|stored| stored.0 / 1000 == created.0 / 1000)
+    }
+
     /// Whether an offline target has this group.
     pub(crate) fn has_offline_group(&self, queue: &str, group: &str) -> bool {
         let TargetView::Offline(view) = self else { return false };

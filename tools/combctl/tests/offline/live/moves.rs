@@ -70,7 +70,7 @@ async fn a_repeated_replay_sets_the_cursors_that_an_interrupted_one_has_left_out
     reader.settle(&reader.pop(1).await, &[("a1", "failed")]).await;
     // The state after a kill between the registration and the cursors.
     cli.feed("import -", Cli::of(&source).text("export q"), 0);
-    let reason = "combctl replay is setting its cursors; if it was interrupted, repeat it";
+    let reason = "combctl replay has not given it the progress of its source; repeat that command";
     for (action, body) in [("pause", json!({"reason": reason})), ("register", json!({"start": "all"}))] {
         let path = format!("/api/v1/consumer-groups/billing/queues/q/{action}");
         assert_eq!(moved.api.post(&path, &body).await.status, 200);
@@ -108,6 +108,8 @@ async fn a_replay_moves_no_existing_group_and_passes_no_other_message() {
         "{error}"
     );
     assert_eq!(popped(&copy, "late").await, ["a0", "a1", "a2", "b0", "own"]);
+    assert!(popped(&copy, "billing").await.is_empty());
+    cli.text("groups resume billing --queue q");
     assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "own"]);
 }
 
@@ -172,7 +174,8 @@ async fn a_copy_is_not_repeated_in_a_queue_that_does_not_deduplicate() {
     let offline = format!("import - --json --to-data {}", copy.api.daemon.data().display());
     assert_eq!(cli.feed(&offline, &lines, 0).json(), none);
     // The messages themselves are no copies.
-    assert_eq!(replay(&source, &from, " --json --partition a", 0).json()["stored"], 2);
+    let said = replay(&source, &from, " --json --partition a", 0);
+    assert!(said.json()["stored"] == 2 && said.error.contains("stored and delivered again"), "{said:?}");
 }
 
 /// The URL of a proxy that loses the response to the first push.
@@ -302,6 +305,8 @@ async fn no_cursor_passes_an_unfinished_message_that_the_target_has_in_another_o
     let lines: Vec<_> = exported.lines().collect();
     cli.feed("import -", [0, 3, 2, 1].map(|at| lines[at]).join("\n"), 0);
     assert!(replay(&source, &cli, "", 1).error.contains("had finished (up to 3)"));
+    replay(&source, &cli, "", 1);
+    cli.text("groups resume billing --queue q");
     assert_eq!(popped(&copy, "billing").await, ["a0", "a1", "a2", "a3"]);
 }
 
@@ -401,7 +406,13 @@ async fn a_move_fails_if_it_would_repeat_effects_under_a_contract() {
         if has_contract {
             cli.feed("config apply - --yes", &settings, 0);
         }
-        assert!(cli.feed(&line, "", 1).error.contains("would handle finished messages again"));
+        for _ in 0..2 {
+            assert!(cli.feed(&line, "", 1).error.contains("so it is paused in the target"));
+        }
+        assert!(cli.text("groups controls").contains("combctl replay"));
+        cli.text("contracts declare-restore --reason moved --yes");
+        cli.feed(&line, "", 0);
+        assert!(!cli.text("groups controls").contains("combctl replay"));
     }
     let (_moved, cli) = fresh();
     cli.text("contracts declare-restore --reason moved --yes");
@@ -417,4 +428,25 @@ async fn a_move_names_the_copies_whose_age_starts_again() {
         replay(&source, &cli, "", 0).error.contains("1 message(s) had left the deduplication window")
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_second_pass_fails_if_the_source_has_finished_or_cancelled_work_since() {
+    for is_cancelled in [false, true] {
+        let (source, (_moved, cli)) = (half_consumed().await, fresh());
+        Cli::of(&source).text("push q 1 --id reminder --delay 1h");
+        for _ in 0..2 {
+            replay(&source, &cli, "", 0);
+        }
+        let reader = source.partition("a").group("billing");
+        let expected = if is_cancelled {
+            Cli::of(&source).text("timers cancel q --id reminder --yes");
+            "such as \"reminder\""
+        } else {
+            reader.complete(&reader.pop(1).await).await;
+            "2 message(s) to handle in the target, but only 1"
+        };
+        let error = replay(&source, &cli, "", 1).error;
+        assert!(error.contains(expected), "{error}");
+    }
 }
