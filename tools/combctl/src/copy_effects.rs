@@ -28,6 +28,8 @@ pub(crate) struct CopyEffects {
     moved: Option<(String, Client)>,
     /// It continues an earlier run. A position that was typed by hand can leave messages out on purpose.
     is_resumed: bool,
+    /// Retention can have removed all messages that an earlier run had copied, so that none is found as a duplicate.
+    pub(crate) source_removes: bool,
     limits: Vec<AgeLimit>,
     now: WallTime,
 }
@@ -62,6 +64,7 @@ impl CopyEffects {
         let source = state.queue_named(&selection.queue).filter(|_| is_move);
         CopyEffects {
             moved: target.filter(|_| is_move).map(|client| (into.to_owned(), client.clone())),
+            source_removes: source.is_some_and(|it| it.options.retention_enabled),
             limits: source.map_or_else(Vec::new, |queue| age_limits(&queue.options)),
             is_resumed: selection.after.is_some() && !selection.is_unchecked(),
             now: now(),
@@ -79,7 +82,7 @@ impl CopyEffects {
     }
 
     /// Compares the number of messages of a move, after they are stored and before its timers are. `due` of those may
-    /// have fired after an earlier run. Call it only if there are signs of such a run.
+    /// have fired after an earlier run. Call it only if there may have been such a run.
     pub(crate) fn compare(&self, state: &mut State, due: u64) -> Ordering {
         // The target rightly has more than one shard.
         let moved = self.moved.as_ref().filter(|(queue, _)| other_shards(state, queue).is_empty());

@@ -35,6 +35,8 @@ pub(crate) struct Item {
     pub(crate) is_ambiguous: bool,
     /// When its source stored it, if it is from an export.
     pub(crate) created: Option<WallTime>,
+    /// Its message id there.
+    pub(crate) source_id: Option<String>,
     /// Its line number, or its partition and offset.
     pub(crate) place: String,
     /// The value of `--skip` or `--after` that resumes after this item.

@@ -398,11 +398,11 @@ impl<'a> GroupCopy<'a> {
                 && matches!(group.outcome, Outcome::Existed)
                 && !(*has_contract && self.is_held)
                 && let Ok(pending) = pending_messages(client, self.queue, name)
-                && pending > unfinished + due
+                && !(*unfinished..=unfinished + due).contains(&pending)
             {
                 format!(
-                    "has {pending} message(s) to handle in the target, but only {unfinished} in the source, so it would handle \
-                     finished messages again. Compare them with `combctl peek --group`, and skip them with `combctl groups seek`"
+                    "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
+                     work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
                 )
             } else {
                 continue;

@@ -206,6 +206,7 @@ impl<'a> Pusher<'a> {
             repeat_id: keeps_id.then(|| line.identity()),
             is_ambiguous: is_repeat && !keeps_id,
             created: line.created_at.as_deref().and_then(parse_time),
+            source_id: line.message_id.clone(),
             resume: place.clone(),
             place,
             delay: None,
@@ -628,7 +629,7 @@ pub(crate) fn replay(
         pusher.send()?;
         let had_copies = pusher.duplicates > 0 || selection.after.is_some() || !pusher.ahead.is_empty();
         let due = due(&directory.state);
-        let size = if had_copies || pusher.stored == 0 {
+        let size = if had_copies || pusher.stored == 0 || effects.source_removes {
             effects.compare(&mut directory.state, due)
         } else {
             Ordering::Equal

@@ -694,7 +694,7 @@ impl<'a> Rest<'a> {
         }
         if self.deletions > 0 {
             text += &format!(
-                "later removals of queues and partitions that are undone: {}; repeat your deletions after the import\n",
+                "later removals of queues and partitions that are undone: {}. Repeat them after the import, but check the file first: a deletion also removes the messages that were pushed after the original one\n",
                 self.deletions
             );
         }

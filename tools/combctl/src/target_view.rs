@@ -139,9 +139,10 @@ impl TargetView {
     pub(crate) fn copy_of(&mut self, item: &Item, is_routed: bool) -> Result<Option<WallTime>, Failure> {
         let Some(created) = item.created else { return Ok(None) };
         // A line has whole milliseconds, and the message itself is no copy. If its timer was copied, that may have fired
-        // slightly earlier in the target.
+        // slightly earlier in the target, or in the same millisecond.
         let is_copy = |id: Option<&str>, stored: WallTime| {
-            stored.0 / 1000 != created.0 / 1000
+            let has_other_id = id.zip(item.source_id.as_deref()).is_some_and(|(id, own)| id != own);
+            (stored.0 / 1000 != created.0 / 1000 || has_other_id)
                 && stored.0 + SAME_TIME_US > created.0
                 && item.repeat_id.as_deref().is_none_or(|own| id == Some(own))
         };

@@ -444,7 +444,7 @@ async fn a_second_pass_fails_if_the_source_has_finished_or_cancelled_work_since(
             "such as \"reminder\""
         } else {
             reader.complete(&reader.pop(1).await).await;
-            "2 message(s) to handle in the target, but only 1"
+            "2 message(s) to handle in the target, but 1 in"
         };
         let error = replay(&source, &cli, "", 1).error;
         assert!(error.contains(expected), "{error}");
