@@ -30,6 +30,8 @@ pub(crate) struct Completeness {
     pub(crate) text: String,
     /// The unreadable messages in offloaded segments.
     pub(crate) lost_remotely: u64,
+    /// Those in local segments.
+    pub(crate) lost_locally: u64,
     has_loss: bool,
     outage: Option<String>,
     /// The segments that have lost messages, each with the check of its copy if it is offloaded.
@@ -59,6 +61,7 @@ impl Completeness {
             result.text += "it is self-contained\n";
         }
         let (count, ranges) = result.name_messages(target, output)?;
+        result.lost_locally = count.saturating_sub(result.lost_remotely);
         result.outage = remote::check_reachable().err().map(|error| error.to_string());
         add(document, "selfContained", rows.is_empty().into());
         add(document, "remote", rows.into());

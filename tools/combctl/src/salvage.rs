@@ -657,6 +657,10 @@ impl<'a> Rest<'a> {
             )
         };
         let checked = restored.map(check).transpose()?.unwrap_or_default();
+        if loss.is_minimum {
+            // The source may lack the commits that name them.
+            loss.messages = loss.messages.max(checked.lost_locally);
+        }
         loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
         if output.is_json {
@@ -719,7 +723,7 @@ impl<'a> Rest<'a> {
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
         } else if loss.is_minimum {
-            text += "confirmed messages may have been lost with those commits; their number is unknown\n";
+            text += "confirmed messages may have been lost too; their number is unknown\n";
         }
         output.text(&(text + &self.in_doubt.text()))?;
         Ok(checked.verdict()? && is_whole)

@@ -341,7 +341,7 @@ async fn without_any_checkpoint_the_messages_are_saved_with_the_names_that_are_l
 }
 
 #[tokio::test]
-async fn damage_that_the_checkpoint_covers_in_its_own_files_costs_no_later_commit() {
+async fn damage_in_the_open_segment_or_a_file_header_costs_no_later_commit() {
     let daemon = Arc::new(Daemon::start(SHARED));
     let lane = Lane::on(Arc::clone(&daemon), "covered");
     for id in ["a", "b", "c"] {
@@ -350,12 +350,9 @@ async fn damage_that_the_checkpoint_covers_in_its_own_files_costs_no_later_commi
         lane.api.push_items(json!([item])).await;
     }
     let acked = lane.partition("acked");
-    for id in ["done", "done too", "waiting"] {
-        // Both checkpoints then lie after the large messages.
-        daemon.terminate(Duration::from_secs(20));
-        daemon.restart();
-        acked.push(&[id]).await;
-    }
+    // This writes two checkpoints.
+    crate::live::Cli::of(&lane).text("compact --erase --yes");
+    acked.push(&["done", "done too", "waiting"]).await;
     acked.complete(&acked.pop(2).await).await;
     let (_home, backup) = crate::setups::target();
     assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
@@ -363,13 +360,17 @@ async fn damage_that_the_checkpoint_covers_in_its_own_files_costs_no_later_commi
     let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
     let second = dump.iter().filter(|line| line["kind"] == "message").nth(1).unwrap();
     let (segment, at) = (second["file"].as_str().unwrap(), second["position"].as_u64().unwrap());
-    let cursors = "cursors/0000000000000001.wal";
+    let cursors = dump
+        .iter()
+        .filter_map(|line| line["file"].as_str())
+        .filter(|it| it.starts_with("cursors"))
+        .max()
+        .unwrap();
     for (data, file, position, lost) in [
         (daemon.data(), segment, at + 1000, 1),
         (daemon.data(), segment, at - at % 4096, 1),
         (backup.clone(), segment, at + 1000, 1),
         (backup, segment, at - at % 4096, 1),
-        (daemon.data(), cursors, 2 * 4096, 0),
         (daemon.data(), cursors, 8, 0),
         (daemon.data(), segment, 8, 0),
     ] {
@@ -386,4 +387,18 @@ async fn damage_that_the_checkpoint_covers_in_its_own_files_costs_no_later_commi
         let saved = lane_on(Daemon::start_on(&target, SHARED), &lane);
         assert_eq!(saved.partition("acked").ids().await, ["waiting"]);
     }
+}
+
+#[tokio::test]
+async fn a_damaged_commit_before_the_checkpoint_costs_nothing() {
+    let (daemon, lane) = small("superseded");
+    fill(&lane).await;
+    lane.partition("later").push(&["a"]).await;
+    daemon.terminate(Duration::from_secs(20));
+    let damaged = copy(&daemon.data());
+    write(damaged.path(), "cursors/0000000000000001.wal", 2 * 4096, b"damage");
+    assert_eq!(ctl(damaged.path(), &["export", &lane.queue]).status, 2);
+    let (_home, target, said) = salvage(damaged.path());
+    assert_eq!(said.status, 0, "{said:?}");
+    assert_eq!(messages(&target, &lane.queue), messages(&daemon.data(), &lane.queue));
 }

@@ -410,12 +410,12 @@ async fn a_move_fails_if_it_would_repeat_effects_under_a_contract() {
             assert!(cli.feed(&line, "", 1).error.contains("so it is paused in the target"));
         }
         assert!(cli.text("groups controls").contains("combctl replay"));
-        cli.text("contracts declare-restore --reason moved --yes");
+        cli.text("contracts declare-restore --reason moved --by on-call --yes");
         cli.feed(&line, "", 0);
         assert!(!cli.text("groups controls").contains("combctl replay"));
     }
     let (_moved, cli) = fresh();
-    cli.text("contracts declare-restore --reason moved --yes");
+    cli.text("contracts declare-restore --reason moved --by on-call --yes");
     cli.feed(&line, "", 0);
 }
 
