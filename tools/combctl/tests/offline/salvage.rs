@@ -346,7 +346,7 @@ async fn damage_in_the_open_segment_or_a_file_header_costs_no_later_commit() {
     let lane = Lane::on(Arc::clone(&daemon), "covered");
     for id in ["a", "b", "c"] {
         // A smaller commit has a copy in the cursor file.
-        let item = json!({"queue": lane.queue, "partition": "large", "transactionId": id, "payload": "x".repeat(20_000)});
+        let item = json!({"queue": lane.queue, "partition": "large", "transactionId": id, "payload": id.repeat(20_000)});
         lane.api.push_items(json!([item])).await;
     }
     let acked = lane.partition("acked");
@@ -358,8 +358,10 @@ async fn damage_in_the_open_segment_or_a_file_header_costs_no_later_commit() {
     assert_eq!(ctl(&daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
     daemon.kill();
     let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
-    let second = dump.iter().filter(|line| line["kind"] == "message").nth(1).unwrap();
-    let (segment, at) = (second["file"].as_str().unwrap(), second["position"].as_u64().unwrap());
+    let segment = FIRST_SEGMENT;
+    let at =
+        fs::read(daemon.data().join(segment)).unwrap().windows(100).position(|it| it == [b'b'; 100]).unwrap()
+            as u64;
     let cursors = dump
         .iter()
         .filter_map(|line| line["file"].as_str())
