@@ -187,7 +187,7 @@ fn has_succeeded(result: &Value) -> bool {
 impl Pop {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (group, began) = (self.group.as_deref().unwrap_or(QUEUE_MODE), Instant::now());
-        let mut start = self.start;
+        let (mut start, mut is_queue_new) = (self.start, false);
         // A long poll could create the queue or the group again after a deletion, so each round checks them.
         loop {
             let responding = session.client.skipping();
@@ -196,6 +196,9 @@ impl Pop {
             if !left().is_zero()
                 && matches!(queues::require(&responding, &self.queue), Err(Failure::NotFound(_)))
             {
+                if !std::mem::replace(&mut is_queue_new, true) {
+                    warn(&format!("waiting for queue {:?}, which does not exist yet", self.queue));
+                }
                 std::thread::sleep(left().min(POLL_INTERVAL));
                 continue;
             }
@@ -203,13 +206,16 @@ impl Pop {
                 Some(missing) => missing.note(format!("on the other shards, {failure}")),
                 None => failure,
             })?;
+            self.spread_start(&responding, group)?;
+            // All messages of a queue that was created during the wait are new.
+            let mode = if self.start == Some(Start::New) && !is_queue_new { "new" } else { "all" };
             let mut shards = session.client.shards(Some(&self.queue), self.partition.as_deref())?;
             // No shard may always come first, and one that is down must not hide the messages of the others.
             let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
             shards.rotate_left(first);
             let mut outcome = Ok(());
             for client in &shards {
-                match self.pop(client) {
+                match self.pop(client, mode) {
                     Ok(Some(message)) => {
                         responding.skipped().inspect(|missing| warn(&missing.to_string()));
                         return self.deliver(session, client.number(), group, message.get());
@@ -262,7 +268,24 @@ impl Pop {
         }
     }
 
-    fn pop(&self, client: &Client) -> Result<Option<Box<RawValue>>, Failure> {
+    /// Gives a group that only some shards have the same start on the others, where a pop would choose another.
+    fn spread_start(&self, client: &Client, group: &str) -> Result<(), Failure> {
+        let shards = client.shards(Some(&self.queue), None)?;
+        if shards.len() < 2 || self.group.is_none() {
+            return Ok(());
+        }
+        let route = Route::api(&["consumer-groups", group, "queues", &self.queue, "register"]);
+        // The pop itself reports a shard that does not respond.
+        let start_on =
+            |shard: &Client| shard.query::<Value>(&route, &json!({})).ok().map(|mut it| it["start"].take());
+        let starts: Vec<_> = shards.iter().map(start_on).collect();
+        let Some(start) = starts.iter().flatten().find(|start| !start.is_null()) else { return Ok(()) };
+        let mut lacking =
+            shards.iter().zip(&starts).filter(|(_, own)| own.as_ref().is_some_and(Value::is_null));
+        lacking.try_for_each(|(shard, _)| shard.query::<Value>(&route, &json!({"start": start})).map(drop))
+    }
+
+    fn pop(&self, client: &Client, mode: &str) -> Result<Option<Box<RawValue>>, Failure> {
         #[derive(Deserialize)]
         struct Popped {
             messages: Vec<Box<RawValue>>,
@@ -273,7 +296,7 @@ impl Pop {
         };
         let route = route
             .optional("consumerGroup", &self.group)
-            .with("subscriptionMode", if self.start == Some(Start::New) { "new" } else { "all" })
+            .with("subscriptionMode", mode)
             .with("batch", 1)
             .optional("leaseSeconds", &self.lease.map(|lease| lease.as_millis().div_ceil(1000).max(1)));
         let response = client.send(&Method::GET, &route, Bytes::new())?;
@@ -345,7 +368,7 @@ impl Ack {
         let error = match (status, input.error.or_else(|| self.error.clone())) {
             (Status::Completed, Some(_)) => {
                 return Err(Failure::Plain(
-                    "--error describes a failure; add --status failed, retry or dlq".into(),
+                    "an error describes a failure; add --status failed, retry or dlq".into(),
                 ));
             }
             (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`".into()),
@@ -366,9 +389,17 @@ impl Ack {
             warn("there is nothing to acknowledge; pass a receipt from `combctl pop`");
             return Ok(false);
         }
-        let (mut results, mut lines) = (Vec::new(), String::new());
+        let (mut results, mut lines, mut outcome_of_all) = (Vec::new(), String::new(), Ok(()));
         for (receipt, status, error) in &acks {
-            let result = receipt.send(client, *status, error.as_deref())?;
+            // One shard that is down must not cost the leases on the others.
+            let result = match receipt.send(client, *status, error.as_deref()) {
+                Ok(result) => result,
+                Err(failure) => {
+                    lines += &format!("{}: no result\n", escape::text(&receipt.transaction_id));
+                    outcome_of_all = outcome_of_all.and(Err(failure));
+                    continue;
+                }
+            };
             let outcome = match status {
                 _ if !has_succeeded(&result) => "rejected",
                 _ if result["dlq"] == true => "dead letter",
@@ -383,6 +414,6 @@ impl Ack {
         let is_done = results.iter().all(has_succeeded);
         // A closed output must not turn a rejection into a success.
         let _ = if output.is_json { output.json(&results.into()) } else { output.text(&lines) };
-        Ok(is_done)
+        outcome_of_all.map(|()| is_done)
     }
 }

@@ -80,3 +80,18 @@ async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
     assert!(cli.feed("ack", with(r#""status":"dlq","error":"declined""#), 0).out.contains("dead letter"));
     assert!(cli.text("dlq list Q").contains("declined"));
 }
+
+#[tokio::test]
+async fn a_new_group_that_waits_for_its_queue_gets_the_first_message() {
+    let (_daemon, lane) = small("awaited");
+    let cli = Cli::of(&lane);
+    let mut pop = cli.command("pop Q --group g --start new --wait 1m --ack --raw");
+    let pop = pop.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn();
+    let mut pop = pop.unwrap();
+    let mut first = String::new();
+    std::io::BufRead::read_line(&mut std::io::BufReader::new(pop.stderr.as_mut().unwrap()), &mut first)
+        .unwrap();
+    assert!(first.contains("waiting for"), "{first}");
+    cli.text("push Q 2");
+    assert_eq!(pop.wait_with_output().unwrap().stdout, b"2\n");
+}
