@@ -81,12 +81,14 @@ enum Status {
 #[derive(Debug, Args)]
 pub(crate) struct Ack {
     /// Receipts from `combctl pop`. Without one, or with -, the output of `combctl pop --json` is read from standard input.
+    ///
+    /// A message there can have the fields status, error and retryAfterMs, as in an ack over HTTP.
     receipts: Vec<String>,
     /// The outcome [default: the `status` that you have added to the message, or completed].
     #[arg(long, value_enum, ignore_case = true)]
     status: Option<Status>,
     /// The cause of a failure, which a dead letter keeps.
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     error: Option<String>,
 }
 
@@ -125,7 +127,11 @@ impl Receipt {
     }
 
     /// Sends the ack, and reports a rejection. Returns its result.
-    fn send(&self, client: &Client, status: Status, error: Option<&str>) -> Result<Value, Failure> {
+    fn send(
+        &self,
+        client: &Client,
+        Outcome { status, error, retry_after_ms }: &Outcome,
+    ) -> Result<Value, Failure> {
         let Receipt { shard, group, partition_id, lease_id, transaction_id } = self;
         let shards = client.shards(None, None)?;
         let only = shards.first().filter(|_| shards.len() == 1);
@@ -136,9 +142,11 @@ impl Receipt {
         })?;
         let body = json!({
             "consumerGroup": group, "transactionId": transaction_id, "partitionId": partition_id, "leaseId": lease_id,
-            "status": status, "error": error,
+            "status": status, "error": error, "retryAfterMs": retry_after_ms,
         });
-        let result = client.change(Method::POST, &Route::api(&["ack"]), body)?[0].take();
+        let result = client.change(Method::POST, &Route::api(&["ack"]), body)?.get_mut(0).map(Value::take);
+        let result =
+            result.ok_or_else(|| Failure::Unavailable("the response to the ack has no result".into()))?;
         result["warning"].as_str().into_iter().for_each(warn);
         if !has_succeeded(&result) {
             warn(&format!("the ack of {transaction_id:?} was rejected: {}", text(&result["error"])));
@@ -147,12 +155,26 @@ impl Receipt {
     }
 }
 
+/// What an ack says about its message.
+struct Outcome {
+    status: Status,
+    error: Option<String>,
+    retry_after_ms: Value,
+}
+
+impl Outcome {
+    const COMPLETED: Outcome =
+        Outcome { status: Status::Completed, error: None, retry_after_ms: Value::Null };
+}
+
 /// A receipt, with the fields that a script can add to a message, as for an ack over HTTP.
 #[derive(Default, Deserialize)]
 struct Input {
     receipt: String,
     status: Option<String>,
     error: Option<String>,
+    #[serde(default, rename = "retryAfterMs")]
+    retry_after_ms: Value,
 }
 
 impl Input {
@@ -329,12 +351,14 @@ impl Pop {
         let mut lines = Lines::new();
         // Other commands succeed if nothing reads their output, but a pop has then delivered nothing.
         if let Err(error) = lines.put(&escape::text(&line)).and_then(|()| lines.end()) {
-            receipt.send(client, Status::Retry, None)?;
+            // With a delay, the return does not count towards maxDeliveries.
+            receipt
+                .send(client, &Outcome { status: Status::Retry, error: None, retry_after_ms: 1.into() })?;
             return Err(Failure::Plain(format!(
                 "cannot print the message: {error}; it will be delivered again"
             )));
         }
-        if self.ack && !has_succeeded(&receipt.send(client, Status::Completed, None)?) {
+        if self.ack && !has_succeeded(&receipt.send(client, &Outcome::COMPLETED)?) {
             return Err(Failure::Plain(
                 "the message was printed but not completed, so it will be delivered again".into(),
             ));
@@ -351,7 +375,7 @@ impl Pop {
 
 impl Ack {
     /// Combines the options with a message's own fields.
-    fn resolve(&self, input: Input) -> Result<(Receipt, Status, Option<String>), Failure> {
+    fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
         let own = input.status.map(|text| {
             Status::from_str(&text, true).map_err(|_| {
                 Failure::Plain(format!("{text:?} is not a status; use completed, failed, retry or dlq"))
@@ -365,7 +389,7 @@ impl Ack {
             }
             (option, own) => option.or(own).unwrap_or(Status::Completed),
         };
-        let error = match (status, input.error.or_else(|| self.error.clone())) {
+        let error = match (status, input.error.or_else(|| self.error.clone()).filter(|it| !it.is_empty())) {
             (Status::Completed, Some(_)) => {
                 return Err(Failure::Plain(
                     "an error describes a failure; add --status failed, retry or dlq".into(),
@@ -374,7 +398,10 @@ impl Ack {
             (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`".into()),
             (_, error) => error,
         };
-        Ok((Receipt::decode(&input.receipt)?, status, error))
+        Ok((
+            Receipt::decode(&input.receipt)?,
+            Outcome { status, error, retry_after_ms: input.retry_after_ms },
+        ))
     }
 
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
@@ -389,18 +416,18 @@ impl Ack {
             warn("there is nothing to acknowledge; pass a receipt from `combctl pop`");
             return Ok(false);
         }
-        let (mut results, mut lines, mut outcome_of_all) = (Vec::new(), String::new(), Ok(()));
-        for (receipt, status, error) in &acks {
+        let (mut results, mut lines, mut sent) = (Vec::new(), String::new(), Ok(()));
+        for (receipt, outcome) in &acks {
             // One shard that is down must not cost the leases on the others.
-            let result = match receipt.send(client, *status, error.as_deref()) {
+            let result = match receipt.send(client, outcome) {
                 Ok(result) => result,
                 Err(failure) => {
                     lines += &format!("{}: no result\n", escape::text(&receipt.transaction_id));
-                    outcome_of_all = outcome_of_all.and(Err(failure));
+                    sent = sent.and(Err(failure));
                     continue;
                 }
             };
-            let outcome = match status {
+            let outcome = match outcome.status {
                 _ if !has_succeeded(&result) => "rejected",
                 _ if result["dlq"] == true => "dead letter",
                 _ if result["noop"] == true => "unchanged",
@@ -414,6 +441,6 @@ impl Ack {
         let is_done = results.iter().all(has_succeeded);
         // A closed output must not turn a rejection into a success.
         let _ = if output.is_json { output.json(&results.into()) } else { output.text(&lines) };
-        outcome_of_all.map(|()| is_done)
+        sent.map(|()| is_done)
     }
 }

@@ -28,7 +28,7 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     assert!(odd.contains("1e400") && cli.feed("ack", &odd, 0).out.ends_with(": completed\n"));
     let (_, closed) = std::io::pipe().unwrap();
     assert_eq!(cli.command("pop Q --ack").stdout(closed).output().unwrap().status.code(), Some(2));
-    assert_eq!(cli.text("pop Q --ack --raw"), "4\n");
+    assert_eq!(cli.text("pop Q --ack --raw --wait 1m"), "4\n");
     cli.fails("pop Q --wait 10ms", 1, "no message");
     cli.fails("ack order-1", 2, "not a receipt");
     cli.fails("ack", 1, "nothing to acknowledge");
@@ -94,4 +94,21 @@ async fn a_new_group_that_waits_for_its_queue_gets_the_first_message() {
     assert!(first.contains("waiting for"), "{first}");
     cli.text("push Q 2");
     assert_eq!(pop.wait_with_output().unwrap().stdout, b"2\n");
+}
+
+#[tokio::test]
+async fn neither_a_postponed_nor_an_unprinted_message_uses_up_its_deliveries() {
+    let (_daemon, lane) = small("returned");
+    let cli = Cli::of(&lane);
+    cli.text("queues configure Q maxDeliveries=2");
+    cli.text("push Q 1");
+    for _ in 0..3 {
+        let (_, closed) = std::io::pipe().unwrap();
+        assert_eq!(cli.command("pop Q --wait 1m").stdout(closed).output().unwrap().status.code(), Some(2));
+    }
+    let postponed =
+        cli.text("pop Q --json --wait 1m").replacen('{', r#"{"status":"retry","retryAfterMs":3600000,"#, 1);
+    cli.feed("ack", postponed, 0);
+    cli.fails("pop Q", 1, "no message");
+    assert!(cli.rows("dlq list Q").is_empty());
 }
