@@ -30,8 +30,6 @@ pub struct RaftTail {
     pub last_seq: Seq,
     /// Why later commits that the member had may be missing.
     pub problem: Option<String>,
-    /// Whether the end of the log is lost or unreadable.
-    pub is_end_lost: bool,
     /// Each with its term.
     commits: Vec<(u64, Commit)>,
     geometry: Option<Geometry>,
@@ -63,7 +61,7 @@ impl RaftTail {
         let mut tail = RaftTail { last_seq: seq, ..RaftTail::default() };
         let Some(log) = scanned.map_err(io::Error::other)? else {
             let problem = Some("no file of the Raft log is readable".to_owned());
-            return Ok(RaftTail { problem, is_end_lost: true, ..tail });
+            return Ok(RaftTail { problem, ..tail });
         };
         (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
         found.retain(|found| found.entry.index > log.base.index);
@@ -83,7 +81,6 @@ impl RaftTail {
         } else if last < seq {
             tail.problem = Some(format!("the Raft log ends at seq {last}, before the data at seq {seq}"));
         }
-        tail.is_end_lost = log.ends_corrupt || last < seq;
         Ok(tail)
     }
 
