@@ -59,6 +59,7 @@ pub mod auth;
 #[doc(hidden)]
 pub mod broker;
 mod cache;
+mod chunked;
 mod cluster;
 #[doc(hidden)]
 pub mod config;

@@ -1,7 +1,5 @@
 //! Estimates the memory that the index uses, for the memory budget.
 
-use std::sync::Arc;
-
 use super::{Index, Segment};
 use crate::types::FileNumber;
 
@@ -48,14 +46,6 @@ impl Segment {
 impl Index {
     pub(crate) fn segment(&self, number: FileNumber) -> Option<&Segment> {
         self.segments.get(&number)
-    }
-
-    /// Reserves capacity for more ids in the active segment, because growing later would rehash a large table in one
-    /// step.
-    pub(crate) fn reserve_ids(&mut self, number: FileNumber, ids: usize) {
-        if let Some(rows) = self.segments.get_mut(&number).and_then(|it| Arc::get_mut(it.rows.as_mut()?)) {
-            rows.reserve(ids);
-        }
     }
 
     pub(crate) fn memory(&self) -> IndexMemory {

@@ -310,10 +310,8 @@ pub struct Index {
     unknown_logged: LogTime,
     /// The cache of runs that were recently read from index files.
     pub cold: ColdRows,
-    /// The number of ids in the newest segment. The rows of the next segment start with this capacity.
+    /// The number of ids in the newest segment. The hash table of the next segment starts with this capacity.
     expected_ids: usize,
-    /// The number of runs in the newest segment, which is used like `expected_ids`.
-    expected_runs: usize,
     resident_bytes: u64,
     /// A counter that increases whenever a segment may have become eligible for eviction, compaction or removal.
     changes: u64,
@@ -343,14 +341,11 @@ impl Index {
         place: Place,
         readable: bool,
     ) {
-        let (runs, expected) = (self.expected_runs, self.expected_ids);
+        let expected = self.expected_ids;
         let with_rows = &mut self.with_rows;
         let segment = self.segments.entry(place.segment).or_insert_with(|| {
             with_rows.insert(place.segment);
-            Segment {
-                rows: Some(Arc::new(SegmentRows::with_capacity(expected).with_runs(runs))),
-                ..Segment::default()
-            }
+            Segment { rows: Some(Arc::new(SegmentRows::with_capacity(expected))), ..Segment::default() }
         });
         segment.last_logged = segment.last_logged.max(run.logged);
         let Some(rows) = segment.rows.as_mut().and_then(Arc::get_mut) else {
@@ -360,7 +355,7 @@ impl Index {
         let before = rows.bytes();
         let row = rows.push(run, ids, place.position);
         self.resident_bytes += rows.bytes() - before;
-        (self.expected_runs, self.expected_ids) = (row as usize + 1, rows.ids());
+        self.expected_ids = rows.ids();
         if run.form == RunForm::Bare {
             segment.bare += u64::from(run.count);
             return;

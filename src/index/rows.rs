@@ -3,11 +3,16 @@
 //! A hash table maps a partition and transaction id hash to the newest message with that id. Each message links to the
 //! previous one with the same id, which forms a *chain*, and names its run, which gives its offset.
 //!
+//! No append copies or rehashes all rows, which would block the storage thread for tens of milliseconds. The rows are
+//! stored in chunks. A full hash table is kept beside its larger successor, and each later append enters a few of the
+//! old messages in the successor, from the newest to the oldest. Until that has finished, a search tries both tables.
+//!
 //! The rows must not change once the segment is sealed, because the maintenance thread then reads them to write the
 //! index file.
 
 use std::collections::BTreeMap;
 
+use hashbrown::hash_table::Entry;
 use hashbrown::{HashMap, HashTable};
 use smallvec::SmallVec;
 
@@ -15,6 +20,7 @@ use super::row_lists::RowLists;
 use super::runs::{Place, Run};
 use super::search::IdQuery;
 use super::{IdHit, Ids};
+use crate::chunked::Chunked;
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
@@ -65,9 +71,19 @@ fn fingerprint(partition: PartitionId, hash: [u64; 2]) -> u64 {
     low ^ partition.0.wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-fn fingerprint_of(runs: &[ResidentRun], ids: &[ResidentId], row: u32) -> u64 {
-    ids.get(row as usize).map_or(0, |id| {
-        fingerprint(runs.get(id.run as usize).map_or(PartitionId(0), |run| run.partition), id.hash)
+/// The partition and the transaction id hash of a message.
+type Key = (PartitionId, [u64; 2]);
+
+fn key_of(runs: &Chunked<ResidentRun>, ids: &Chunked<ResidentId>, row: u32) -> Option<Key> {
+    let id = ids.get(row as usize)?;
+    Some((runs.get(id.run as usize)?.partition, id.hash))
+}
+
+/// Whether the message in this row has the key. The hashes are compared first, which usually saves reading the run.
+#[inline]
+fn has_key(runs: &Chunked<ResidentRun>, ids: &Chunked<ResidentId>, row: u32, (partition, hash): Key) -> bool {
+    ids.get(row as usize).is_some_and(|id| {
+        id.hash == hash && runs.get(id.run as usize).is_some_and(|run| run.partition == partition)
     })
 }
 
@@ -79,10 +95,14 @@ fn number(index: usize) -> u32 {
 /// The index rows of one segment, searchable by transaction id.
 #[derive(Debug, Default)]
 pub struct SegmentRows {
-    runs: Vec<ResidentRun>,
-    ids: Vec<ResidentId>,
+    runs: Chunked<ResidentRun>,
+    ids: Chunked<ResidentId>,
     /// For each partition and transaction id hash, the index in `ids` of the newest message.
     table: HashTable<u32>,
+    /// The previous `table`, until its ids have moved.
+    outgrown: HashTable<u32>,
+    /// The messages before this index in `ids` may be missing from `table`.
+    unmoved: usize,
     /// For each frequently repeated id, the indexes in `ids` of its messages, by offset.
     repeated: HashMap<(PartitionId, IdHash), BTreeMap<Offset, u32>>,
     repeated_rows: usize,
@@ -94,25 +114,51 @@ pub struct SegmentRows {
 }
 
 impl SegmentRows {
-    /// Creates empty rows with capacity for `ids` messages, so that appends seldom have to wait for a reallocation.
+    /// Creates empty rows whose hash table has capacity for `ids` messages.
     #[must_use]
     pub fn with_capacity(ids: usize) -> SegmentRows {
-        SegmentRows {
-            ids: Vec::with_capacity(ids),
-            table: HashTable::with_capacity(ids),
-            ..SegmentRows::default()
+        SegmentRows { table: HashTable::with_capacity(ids), ..SegmentRows::default() }
+    }
+
+    /// Replaces the hash table with an empty one. At least a third of that remains for new messages, and each of them
+    /// moves two old ones, so the move ends before the table is full again.
+    #[cold]
+    fn grow(&mut self, coming: usize) {
+        self.move_ids(self.unmoved);
+        let larger = HashTable::with_capacity((self.ids.len() + coming).div_ceil(2) * 3);
+        (self.outgrown, self.unmoved) = (std::mem::replace(&mut self.table, larger), self.ids.len());
+    }
+
+    /// Enters the last `count` unmoved messages in the table, unless it has a later message with the same key.
+    fn move_ids(&mut self, count: usize) {
+        let rows = self.unmoved.saturating_sub(count)..self.unmoved;
+        self.unmoved = rows.start;
+        for row in rows.rev().map(number) {
+            if let Some(key) = key_of(&self.runs, &self.ids, row) {
+                self.entry(key).or_insert(row);
+            }
+        }
+        if self.unmoved == 0 {
+            self.outgrown = HashTable::new();
         }
     }
 
-    /// Reserves capacity for slightly more than `runs` runs.
-    pub(super) fn with_runs(mut self, runs: usize) -> SegmentRows {
-        self.runs.reserve_exact(runs + runs / 16);
-        self
+    #[inline]
+    fn entry(&mut self, key: Key) -> Entry<'_, u32> {
+        let (runs, ids) = (&self.runs, &self.ids);
+        let rehash =
+            |row: &u32| key_of(runs, ids, *row).map_or(0, |(partition, hash)| fingerprint(partition, hash));
+        self.table.entry(fingerprint(key.0, key.1), |row| has_key(runs, ids, *row, key), rehash)
     }
 
-    pub(super) fn reserve(&mut self, ids: usize) {
-        self.ids.reserve(ids);
-        self.table.reserve(ids, |row| fingerprint_of(&self.runs, &self.ids, *row));
+    #[inline]
+    fn find_in(&self, table: &HashTable<u32>, key: Key) -> Option<u32> {
+        table.find(fingerprint(key.0, key.1), |row| has_key(&self.runs, &self.ids, *row, key)).copied()
+    }
+
+    #[inline]
+    fn find_unmoved(&self, key: Key) -> Option<u32> {
+        if self.unmoved == 0 { None } else { self.find_in(&self.outgrown, key) }
     }
 
     /// Adds a run and the ids of its messages. Returns the run's row number.
@@ -131,31 +177,26 @@ impl SegmentRows {
             bare: run.form == RunForm::Bare,
             packing: run.packing,
         });
+        if self.table.len() + self.unmoved + ids.len() > self.table.capacity() {
+            self.grow(ids.len());
+        }
         for (hash, id) in ids {
-            let hash = halves(hash.0);
-            let at = number(self.ids.len());
-            self.ids.push(ResidentId { hash, id: halves(id.0), run: row, previous: 0 });
-            let print = fingerprint(run.partition, hash);
-            let (rows, messages) = (&self.runs, &self.ids);
-            let same = |other: &u32| {
-                messages.get(*other as usize).is_some_and(|other| {
-                    other.hash == hash
-                        && rows.get(other.run as usize).is_some_and(|row| row.partition == run.partition)
-                })
-            };
-            let previous = match self.table.find_mut(print, same) {
-                Some(newest) => std::mem::replace(newest, at) + 1,
-                None => {
-                    self.table.insert_unique(print, at, |other| fingerprint_of(rows, messages, *other));
-                    0
+            let (key, at) = ((run.partition, halves(hash.0)), number(self.ids.len()));
+            let previous = match self.entry(key) {
+                Entry::Occupied(mut newest) => Some(std::mem::replace(newest.get_mut(), at)),
+                Entry::Vacant(place) => {
+                    place.insert(at);
+                    self.find_unmoved(key)
                 }
             };
-            if let Some(id) = self.ids.last_mut() {
-                id.previous = previous;
+            let link = previous.map_or(0, |previous| previous + 1);
+            self.ids.push(ResidentId { hash: key.1, id: halves(id.0), run: row, previous: link });
+            if previous.is_some() {
+                self.index_repeat((run.partition, *hash), at);
             }
-            if previous != 0 {
-                self.index_repeat((run.partition, IdHash(whole(hash))), at);
-            }
+        }
+        if self.unmoved > 0 {
+            self.move_ids(2 * ids.len());
         }
         row
     }
@@ -185,13 +226,9 @@ impl SegmentRows {
     /// Returns whether a message of the partition may have this id, with one memory access. It compares only the hash
     /// table's seven-bit tags, so `false` is certain, and about one absent id in ten returns `true`.
     pub(super) fn may_have(&self, partition: PartitionId, hash: IdHash) -> bool {
-        let mut is_like_one = false;
-        let like_one = |_: &u32| {
-            is_like_one = true;
-            false
-        };
-        self.table.find(fingerprint(partition, halves(hash.0)), like_one);
-        is_like_one
+        let has_like =
+            |table: &HashTable<u32>| table.iter_hash(fingerprint(partition, halves(hash.0))).next().is_some();
+        has_like(&self.table) || (self.unmoved > 0 && has_like(&self.outgrown))
     }
 
     /// Whether a message of a partition has this id.
@@ -201,14 +238,8 @@ impl SegmentRows {
 
     /// Returns the index in `ids` of the newest message with this partition and hash.
     fn newest(&self, partition: PartitionId, hash: IdHash) -> Option<u32> {
-        let hash = halves(hash.0);
-        let is_it = |row: &u32| {
-            self.ids.get(*row as usize).is_some_and(|id| {
-                id.hash == hash
-                    && self.runs.get(id.run as usize).is_some_and(|run| run.partition == partition)
-            })
-        };
-        self.table.find(fingerprint(partition, hash), is_it).copied()
+        let key = (partition, halves(hash.0));
+        self.find_in(&self.table, key).or_else(|| self.find_unmoved(key))
     }
 
     /// Iterates over the messages of a partition that have this id, starting with the last one committed.
@@ -305,9 +336,59 @@ impl SegmentRows {
             let Some(run) = self.run(number(index), segment) else { continue };
             let from = row.first_id as usize;
             let to = self.runs.get(index + 1).map_or(self.ids.len(), |next| next.first_id as usize);
-            let ids = self.ids.get(from..to).unwrap_or_default();
-            let mut ids = ids.iter().map(|id| (IdHash(whole(id.hash)), MessageId(whole(id.id))));
+            let ids = (from..to).filter_map(|row| self.ids.get(row));
+            let mut ids = ids.map(|id| (IdHash(whole(id.hash)), MessageId(whole(id.id))));
             take(row.partition, run, row.bare, &mut ids);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(base: u64, count: u32) -> RunHeader {
+        RunHeader {
+            partition: PartitionId(1 + base % 3),
+            base: Offset(base),
+            count,
+            bytes: 0,
+            created: WallTime(0),
+            logged: LogTime(0),
+            form: RunForm::Bare,
+            packing: Packing::default(),
+        }
+    }
+
+    #[test]
+    fn the_table_grows_a_little_with_each_append_and_finds_every_id_meanwhile() {
+        let (mut rows, mut model) = (SegmentRows::default(), HashMap::<_, Vec<u64>>::new());
+        let (mut base, mut searched_while_moving) = (0, 0);
+        for count in [1, 7, 2, 30].repeat(400) {
+            // A quarter of the ids repeat earlier ones.
+            let hash = |offset: u64| {
+                let name = if offset.is_multiple_of(4) { offset / 8 } else { offset };
+                IdHash(xxhash_rust::xxh3::xxh3_128(&name.to_le_bytes()))
+            };
+            let (run, offsets) = (run(base, count), base..base + u64::from(count));
+            let ids: Vec<_> = offsets.clone().map(|offset| (hash(offset), MessageId(0))).collect();
+            let (entered, capacity) = (rows.table.len(), rows.table.capacity());
+            rows.push(&run, &ids, 0);
+            let entered_before = if rows.table.capacity() == capacity { entered } else { 0 };
+            assert!(rows.table.len() - entered_before <= 3 * ids.len(), "at offset {base}");
+            offsets
+                .for_each(|offset| model.entry((run.partition, hash(offset))).or_default().insert(0, offset));
+            base += u64::from(count);
+
+            searched_while_moving += usize::from(rows.unmoved > 0);
+            for earlier in (0..base).rev().step_by(1 + base as usize / 40) {
+                for key in (1..=3).map(|partition| (PartitionId(partition), hash(earlier))) {
+                    let found: Vec<_> = rows.find(key.0, key.1).map(|hit| hit.offset.0).collect();
+                    assert_eq!(found, model.get(&key).cloned().unwrap_or_default());
+                    assert!(found.is_empty() || rows.may_have(key.0, key.1));
+                }
+            }
+        }
+        assert!(searched_while_moving > 100, "{searched_while_moving}");
     }
 }

@@ -9,6 +9,7 @@ use crate::workspace::{Source, daemon, report};
 const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("cache", &[]),
+    ("chunked", &[]),
     ("sorted", &[]),
     ("sync", &[]),
     ("tasks", &[]),
@@ -112,8 +113,9 @@ fn layers_use_only_what_is_below_them() {
         for (number, line) in source.code() {
             for used in used_layers(line) {
                 let is_module = known.contains(used.as_str());
-                // Every layer can report a problem, read the shard map, and use a sorted map, a mutex or a task.
-                let is_common = ["problems", "shards", "sorted", "sync", "tasks"].contains(&used.as_str());
+                // Every layer can report a problem, read the shard map, and use a collection, a mutex or a task.
+                let is_common =
+                    ["chunked", "problems", "shards", "sorted", "sync", "tasks"].contains(&used.as_str());
                 if is_module && used != layer && !is_common && !below.contains(&used.as_str()) {
                     faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
                 }

@@ -21,9 +21,7 @@ use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
 use crate::format::entry;
 use crate::format::index::RunRow;
-use crate::format::run::{
-    BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare,
-};
+use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
 use crate::io::Unavailable;
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
 
@@ -87,8 +85,6 @@ pub(super) struct Compaction {
     is_appending: bool,
     /// The last commit that took runs, and their bytes.
     appended: (Seq, u64),
-    /// The segment whose index has capacity for the buffered ids.
-    reserved: FileNumber,
     due: Option<LogTime>,
     /// The expired messages at the start of a live run are left out.
     is_erasing: bool,
@@ -106,7 +102,6 @@ impl Compaction {
             buffered_bytes: 0,
             is_appending: false,
             appended: (Seq(0), 0),
-            reserved: FileNumber(0),
             due: Some(LogTime(0)),
             is_erasing,
         })
@@ -282,13 +277,6 @@ impl Compaction {
             }
             source.pending_runs -= 1;
             let bytes = RUN_HEADER_BYTES + item.entries.len();
-            let active = cx.journal.engine().active_segment();
-            if self.pass == Kept::Ids && std::mem::replace(&mut self.reserved, active) != active {
-                let coming = self.buffered_bytes.min(cx.journal.engine().segment_room());
-                cx.state
-                    .index
-                    .reserve_ids(active, coming as usize / (bytes / ids.len().max(1)).max(BARE_BYTES));
-            }
             self.buffered_bytes -= bytes as u64;
             runs.advance(bytes);
         }

@@ -57,7 +57,6 @@ segment_store! {
         fn open_runs() -> (Seq, u64);
         fn renewal_needs_commit() -> bool;
         fn segment_bytes() -> u64;
-        fn segment_room() -> u64;
         fn spare_bytes() -> u64;
         fn staged() -> Seq;
         fn tier() -> &Arc<Tier>;

@@ -8,13 +8,12 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
-mod chunked;
 pub(in crate::broker) mod sharded;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::chunked::Chunked;
 use self::sharded::ShardedTable;
+use crate::chunked::Chunked;
 use crate::format::delta::{CursorState, Lease};
 use crate::types::{GroupId, LogTime, Offset, PartitionId};
 

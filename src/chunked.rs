@@ -3,7 +3,7 @@
 const CHUNK: usize = 1024;
 
 #[derive(Debug)]
-pub(super) struct Chunked<T> {
+pub(crate) struct Chunked<T> {
     /// All chunks before the one that holds the last entry are full. At most one empty chunk follows.
     chunks: Vec<Vec<T>>,
     len: usize,
@@ -16,28 +16,40 @@ impl<T> Default for Chunked<T> {
 }
 
 impl<T> Chunked<T> {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn get(&self, position: usize) -> Option<&T> {
+    pub(crate) fn get(&self, position: usize) -> Option<&T> {
         self.chunks.get(position / CHUNK)?.get(position % CHUNK)
     }
 
-    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, position: usize) -> Option<&mut T> {
         self.chunks.get_mut(position / CHUNK)?.get_mut(position % CHUNK)
     }
 
-    pub(super) fn push(&mut self, value: T) {
+    pub(crate) fn push(&mut self, value: T) {
         match self.chunks.get_mut(self.len / CHUNK) {
             Some(chunk) => chunk.push(value),
-            None => self.chunks.push(vec![value]),
+            None => self.add_chunk(value),
         }
         self.len += 1;
     }
 
+    /// Only the first chunk starts small.
+    #[cold]
+    fn add_chunk(&mut self, first: T) {
+        let mut chunk = Vec::with_capacity(if self.chunks.is_empty() { 1 } else { CHUNK });
+        chunk.push(first);
+        self.chunks.push(chunk);
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.chunks.iter().flatten()
+    }
+
     /// Removes an entry; the last one takes its position.
-    pub(super) fn swap_remove(&mut self, position: usize) -> Option<T> {
+    pub(crate) fn swap_remove(&mut self, position: usize) -> Option<T> {
         self.get(position)?;
         self.len -= 1;
         let last = self.chunks.get_mut(self.len / CHUNK)?.pop()?;
