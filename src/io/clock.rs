@@ -111,6 +111,11 @@ impl ManualClock {
     }
 }
 
+/// The CPU time that the calling thread has used, in microseconds. It is for diagnostics, and is not simulated.
+pub(crate) fn thread_cpu_us() -> u64 {
+    read_us(ClockId::ThreadCPUTime)
+}
+
 fn read_us(id: ClockId) -> u64 {
     let now = clock_gettime(id);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);

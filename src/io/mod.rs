@@ -55,6 +55,7 @@ use bytes::Bytes;
 
 pub use backend::{AnyRing, Backend, SyncMode, UnknownBackend, open_ring};
 pub use buffer::{AlignedBuf, shared_bytes};
+pub(crate) use clock::thread_cpu_us;
 pub use clock::{Clock, IdSource, ManualClock};
 pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};

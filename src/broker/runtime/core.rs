@@ -11,6 +11,7 @@ use hashbrown::HashMap;
 use super::compat::command::Reply;
 use super::compat::work::Work;
 use super::features::Features;
+use super::step_timer::StepTimer;
 use crate::broker::evidence::catalog;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::settings::{CoreSettings, QueueDefaults};
@@ -123,7 +124,11 @@ impl<J: Journal> Core<J> {
 
     /// Runs one slice of each feature's timed work, such as retention.
     pub fn sweep(&mut self) {
-        self.sweep_stalled = self.with(|cx, features| features.maintain(cx)).is_err();
+        self.sweep_timed(&mut StepTimer::default());
+    }
+
+    pub(super) fn sweep_timed(&mut self, timer: &mut StepTimer) {
+        self.sweep_stalled = self.with(|cx, features| features.maintain(cx, timer)).is_err();
     }
 
     /// Ends all long polls, for shutdown.

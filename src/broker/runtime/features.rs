@@ -3,6 +3,7 @@
 use std::any::Any;
 
 use super::clock_watch::ClockWatch;
+use super::step_timer::StepTimer;
 use super::traces::TraceExpiry;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
@@ -56,10 +57,12 @@ macro_rules! features {
                 first
             }
 
-            pub(super) fn maintain(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
+            pub(super) fn maintain(&mut self, cx: &mut Staging<'_>, timer: &mut StepTimer) -> Result<(), NoRoom> {
                 $(
                     let (feature, uses) = Uses::take(&mut self.slots());
-                    <$feature as Feature>::maintain(feature, cx, uses)?;
+                    let result = <$feature as Feature>::maintain(feature, cx, uses);
+                    timer.end_part(|| stringify!($name));
+                    result?;
                 )*
                 Ok(())
             }

@@ -44,6 +44,7 @@ pub mod sim;
 pub(crate) mod start;
 pub(crate) mod start_memory;
 pub(crate) mod status;
+mod step_timer;
 pub(crate) mod storage;
 mod task_queue;
 mod timeline;

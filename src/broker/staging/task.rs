@@ -184,6 +184,10 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
     fn wake(&mut self, wakeup: Wakeup) -> Progress;
     /// Replaces the result, if there is one.
     fn fail(&mut self, error: RequestError) -> Progress;
+    /// The name for the log.
+    fn name(&self) -> &'static str {
+        "command"
+    }
     fn is_read_only(&self) -> bool;
     fn is_quick(&self) -> bool {
         false
@@ -220,6 +224,10 @@ impl<T: Task> ErasedCall for Call<T> {
 
     fn fail(&mut self, error: RequestError) -> Progress {
         Progress::of(Err(Interrupt::Failed(error)), self.caller.is_some(), T::release, &mut self.result)
+    }
+
+    fn name(&self) -> &'static str {
+        std::any::type_name::<T>()
     }
 
     fn is_read_only(&self) -> bool {

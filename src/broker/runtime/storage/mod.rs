@@ -35,6 +35,7 @@ use super::pending::{
 use super::reads::LeaderConfirmations;
 use super::remote::{AwaitingFetch, obstacle};
 use super::status::{Phase, Status};
+use super::step_timer::StepTimer;
 use super::task_queue::{QueuedTask, TaskReceivers};
 use super::timeline::TimelineRecorder;
 use super::turns::{BulkWork, RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns};
@@ -119,6 +120,7 @@ pub struct Storage<R: Ring> {
     last_step_us: u64,
     hold: CommitHold,
     turns: Turns,
+    timer: StepTimer,
     pub(super) timeline: TimelineRecorder,
 }
 
@@ -166,6 +168,7 @@ impl<R: Ring> Storage<R> {
             last_step_us: 0,
             hold: CommitHold::default(),
             turns: Turns::new(),
+            timer: StepTimer::default(),
             timeline: TimelineRecorder::default(),
         }
     }
@@ -218,14 +221,18 @@ impl<R: Ring> Storage<R> {
         if stopping {
             self.core.release_all_parked();
         }
+        self.timer.end_part(|| "completed I/O");
         upkeep::tend_index(&mut self.core.state, &mut self.core.journal);
         upkeep::tend_reasons(&mut self.core.state, &mut self.core.journal);
+        self.timer.end_part(|| "index");
         self.account();
+        self.timer.end_part(|| "memory accounting");
         self.finish_loads();
         self.finish_lookups();
         if self.has_turn(BulkWork::Loads) {
             self.finish_partition_loads();
         }
+        self.timer.end_part(|| "completed reads");
         self.retry_remote();
         self.retry_blocked();
         self.start_spawned();
@@ -241,7 +248,7 @@ impl<R: Ring> Storage<R> {
         }
         if !stopping {
             let before = self.core.state.swept_entries();
-            self.core.sweep();
+            self.core.sweep_timed(&mut self.timer);
             if self.core.state.swept_entries() < before {
                 self.shrinking.note(self.core.now);
             }
@@ -249,15 +256,18 @@ impl<R: Ring> Storage<R> {
         self.core.tick();
         self.handle_signals();
         self.look_up_for_polls();
+        self.timer.end_part(|| "leases and long polls");
         self.core.with_engine(|cx, features| {
             self.space.tend_space(cx, &mut features.rounds);
             self.timeline.record(cx);
         });
         self.handle_signals();
+        self.timer.end_part(|| "compaction");
         if !stopping {
             self.stage_for_tables();
         }
         let has_new_capacity = self.hold.remaining(self.core.now).is_none() && self.core.journal.submit();
+        self.timer.end_part(|| "commit");
         if was_quiet && has_new_capacity && drained && !stopping && self.try_end_after_submit() {
             return None;
         }
@@ -265,12 +275,14 @@ impl<R: Ring> Storage<R> {
         // A checkpoint needs an empty open commit. Under steady load, that occurs only directly after `submit`.
         if self.has_turn(BulkWork::Tables) {
             self.checkpoint_and_page();
+            self.timer.end_part(|| "checkpoint and tables");
         }
         let pressure =
             self.debts.pressure(&self.core.state, &self.core.journal, self.space.debt(), self.core.now);
         self.pacer.set_pressure(if stopping { 0 } else { pressure });
         self.core.state.free_some(FREED_PER_STEP);
         self.give_back();
+        self.timer.end_part(|| "freeing memory");
         self.release_durable();
         self.send_results();
         self.finish_step();
@@ -294,6 +306,7 @@ impl<R: Ring> Storage<R> {
         self.accountant.note_step(self.core.journal.staged(), self.core.shared.memory.has_rejections());
         self.last_step_us = self.step_us();
         self.status.meters().steps.duration_us.note(self.last_step_us);
+        self.timer.end_step();
     }
 
     /// Microseconds since the start of this step.
@@ -461,12 +474,15 @@ impl<R: Ring> Storage<R> {
     /// the next task of its sequence starts at once.
     pub(super) fn run_task(&mut self, mut active: ActiveTask) {
         (self.core.shared.caller, self.core.shared.identity) = (active.caller, active.entry.identity.take());
+        self.timer.end_part(|| "scheduling");
         let progress = self.core.step_task(&mut active.entry.task);
+        self.timer.end_part(|| active.entry.task.name());
         active.entry.identity = self.core.shared.identity.take();
         let next = active.entry.next.take_if(|_| matches!(progress, Progress::Done(_) | Progress::Parked));
         self.schedule(active, progress);
         self.core.settle();
         self.handle_signals();
+        self.timer.end_part(|| "ready lists");
         if let Some(next) = next {
             self.start(*next);
         }
