@@ -233,6 +233,7 @@ impl From<RequestError> for Error {
             RequestError::LimitReached(_) => (ErrorKind::Overloaded, "limit_reached", Some(5)),
             RequestError::UpgradePending(_) => (ErrorKind::Conflict, "cluster_upgrade_pending", None),
             RequestError::MissedLoad(_) => (ErrorKind::Internal, "internal", None),
+            RequestError::InvalidStart(text) => return Error::bad_request(text),
             RequestError::Ambiguous(_) => (ErrorKind::InvalidInput, "ambiguous", None),
             RequestError::PayloadDiffers(_) => (ErrorKind::Conflict, "payload_differs", None),
             RequestError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),

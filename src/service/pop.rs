@@ -21,7 +21,7 @@ use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::LeaseHolder;
-use crate::broker::delivery::tasks::{ExtendLease, IsRegistered, ReturnLease};
+use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
 use crate::broker::protocol::pop::{Claim, Open, Pop};
 use crate::broker::protocol::{BrokerError, ExtendReply, Reference};
 use crate::broker::runtime::handle::{Delivery, DeliveryGuard, Handle};
@@ -64,7 +64,7 @@ pub(crate) struct PopRequest {
     pub(crate) lease_seconds: Option<u32>,
     pub(crate) start: StartRequest,
     /// Why the requested start is invalid. That matters only if this pop could register the group.
-    pub(crate) start_error: Option<String>,
+    pub(crate) start_error: Option<Arc<str>>,
     /// Take ownership of the messages' operations.
     reserve: bool,
     /// The worker's address, which is shown as the holder of its lease.
@@ -103,8 +103,8 @@ impl PopRequest {
             Err(error) if matches!(target, PopTarget::Discovery { .. }) => {
                 return Err(Error::bad_request(error));
             }
-            // If the group is deleted during this pop, it starts again without skipping a message.
-            Err(error) => (StartRequest::All, Some(error)),
+            // If the group is deleted during a long poll, it starts again without skipping a message.
+            Err(error) => (StartRequest::All, Some(error.into())),
         };
         let max_partitions =
             if matches!(target, PopTarget::Partition { .. }) { 1 } else { limits.pop_partitions_max };
@@ -138,8 +138,11 @@ impl PopRequest {
     }
 
     pub(super) fn command(&self, handle: &Handle, pool: &Arc<Pool>) -> Pop {
-        let (ticket, presence) =
-            handle.pop_identity_within(Some(Arc::<Pool>::clone(pool)), self.hints.clone());
+        let (ticket, presence) = handle.pop_identity_within(
+            Some(Arc::<Pool>::clone(pool)),
+            self.hints.clone(),
+            self.start_error.clone(),
+        );
         let PopRequest {
             batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
         } = *self;
@@ -240,12 +243,6 @@ impl Service {
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<Popped<T>, Error> {
         let handle = self.handle()?;
-        if let Some(error) = &request.start_error {
-            let task = IsRegistered { queue: request.queue().to_owned(), group: request.group.clone() };
-            if !Box::pin(self.within(Duration::ZERO, handle.run(task))).await? {
-                return Err(Error::bad_request(error));
-            }
-        }
         self.finish_pop(request, pin!(handle.claim(request.command(handle, &self.inflight))), render).await
     }
 

@@ -326,7 +326,7 @@ mod tests {
     /// Starts a worker after some seconds, which finishes the available messages.
     fn deploy(bench: &mut Bench, seconds: u64, group: &str, start: StartRequest) {
         let hints = Arc::new(Hints { starting: true.into(), ..Hints::default() });
-        let presence = Arc::new(Presence::new(None, None, Some(hints)));
+        let presence = Arc::new(Presence::new(None, None, Some(hints), None));
         bench.pass_ms(seconds * 1000);
         bench.pop(Pop { start, auto_ack: true, presence, ..named(group, pop("q")) });
     }

@@ -27,12 +27,6 @@ pub(crate) struct CancelPoll(pub(crate) PopTicket);
 /// Ends all long polls before a planned change of leader.
 pub(crate) struct EndPolls;
 
-/// Checks whether a consumer group is registered in a queue.
-pub(crate) struct IsRegistered {
-    pub(crate) queue: String,
-    pub(crate) group: String,
-}
-
 tasks! {
     impl Task for AckWork => Vec<AckVerdict> {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.ack(cx, keeper, work);
@@ -65,10 +59,6 @@ tasks! {
             dispatcher.release_all_parked(cx, fetches);
             Ok(())
         };
-    }
-    impl Task for IsRegistered => bool {
-        |task, cx| Ok(cx.state.queue_named(&task.queue).is_some_and(|queue| queue.groups.contains_key(&*task.group)));
-        const READ_ONLY: bool = true;
     }
     impl Task for FetchWork => Vec<Fetched> {
         |work, cx, dispatcher: Dispatcher, fetches: Waiting, keeper: EvidenceKeeper, retention: Retention|

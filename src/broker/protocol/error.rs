@@ -33,6 +33,8 @@ pub(crate) enum RequestError {
     GroupRenamed(String),
     /// The request must name one thing, and matches several.
     #[error("{0}")]
+    InvalidStart(String),
+    #[error("{0}")]
     Ambiguous(&'static str),
     /// Under a contract, a delayed push repeats this transaction id with other data.
     #[error(
@@ -113,6 +115,7 @@ impl RequestError {
             RequestError::MemoryFull { .. } => "memory",
             RequestError::LimitReached(_) => "capacity",
             RequestError::UpgradePending(_) => "the cluster upgrade",
+            RequestError::InvalidStart(_) => "a valid start position",
             RequestError::Ambiguous(_) | RequestError::PayloadDiffers(_) => "a request that is not ambiguous",
             RequestError::WrongShard(_)
             | RequestError::CrossShard(_)

@@ -103,6 +103,8 @@ pub struct Presence {
     /// Bounds the claims when they are made, which for a long poll is long after the request.
     memory: Option<Arc<dyn ResponseMemory>>,
     pub(in crate::broker) hints: Option<Arc<Hints>>,
+    /// Why the pop's start position is invalid. Such a pop is rejected unless its group is registered.
+    pub(in crate::broker) start_error: Option<Arc<str>>,
 }
 
 /// What a worker library adds to a pop and learns from it. `Pop` and `PopReply` are released and cannot gain fields.
@@ -141,8 +143,9 @@ impl Presence {
         scope: Option<QueueScope>,
         memory: Option<Arc<dyn ResponseMemory>>,
         hints: Option<Arc<Hints>>,
+        start_error: Option<Arc<str>>,
     ) -> Presence {
-        Presence { scope, memory, hints, ..Presence::default() }
+        Presence { scope, memory, hints, start_error, ..Presence::default() }
     }
 
     /// Lowers the messages and bytes of a pop to what its response has memory for.

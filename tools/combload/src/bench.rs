@@ -174,6 +174,9 @@ async fn measure<'a>(
         }
         loads.push(throughput);
     }
+    if loads.iter().all(|load| load.verified == 0) {
+        runner.failures.push("no push was confirmed, so nothing was verified; raise --seconds".to_owned());
+    }
     host.backend = runner.backend;
     Ok(Results { options, host, disk, loads, curves, warnings, failures: runner.failures })
 }

@@ -149,7 +149,7 @@ impl Handle {
     /// connected.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
-        self.pop_identity_within(None, None)
+        self.pop_identity_within(None, None, None)
     }
 
     /// Like `pop_identity`, for a pop that claims only what fits in `memory`.
@@ -157,10 +157,11 @@ impl Handle {
         &self,
         memory: Option<Arc<dyn ResponseMemory>>,
         hints: Option<Arc<Hints>>,
+        start_error: Option<Arc<str>>,
     ) -> (PopTicket, Arc<Presence>) {
         (
             PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)),
-            Arc::new(Presence::new(self.scope().cloned(), memory, hints)),
+            Arc::new(Presence::new(self.scope().cloned(), memory, hints, start_error)),
         )
     }
 

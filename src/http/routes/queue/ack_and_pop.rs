@@ -109,7 +109,7 @@ fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
         .map(|id| uuid(id).ok_or_else(|| ApiError::bad_request("pollId must be a UUID")))
         .transpose()?;
     match &asked.pop.start_error {
-        Some(error) => Err(ApiError::bad_request(error)),
+        Some(error) => Err(ApiError::bad_request(&**error)),
         None => Ok((asked, retry_per_message)),
     }
 }

@@ -23,6 +23,9 @@ use crate::output::{Lines, warn};
 
 const QUEUE_MODE: &str = "__QUEUE_MODE__";
 
+/// The daemon rejects a `subscriptionMode` that it does not know, unless the group exists. Such a pop never creates one.
+const EXISTING_GROUP: &str = "existing";
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -228,9 +231,15 @@ impl Pop {
                 Some(missing) => missing.note(format!("on the other shards, {failure}")),
                 None => failure,
             })?;
-            self.spread_start(&responding, group)?;
-            // All messages of a queue that was created during the wait are new.
-            let mode = if self.start == Some(Start::New) && !is_queue_new { "new" } else { "all" };
+            if start.is_some() {
+                self.spread_start(&responding, group)?;
+            }
+            let mode = match start {
+                None => EXISTING_GROUP,
+                // All messages of a queue that was created during the wait are new.
+                Some(Start::New) if !is_queue_new => "new",
+                Some(_) => "all",
+            };
             let mut shards = session.client.shards(Some(&self.queue), self.partition.as_deref())?;
             // No shard may always come first, and one that is down must not hide the messages of the others.
             let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
@@ -280,9 +289,7 @@ impl Pop {
                 Ok(())
             }
             _ if start.is_some() => Ok(()),
-            _ if self.group.is_some() => Err(Failure::NotFound(format!(
-                "queue {queue:?} has no consumer group {group:?}; to create it, add --start all or --start new"
-            ))),
+            _ if self.group.is_some() => Err(self.missing_group(group)),
             Some(example) => Err(Failure::Plain(format!(
                 "queue {queue:?} is read by consumer groups, such as {example:?}; name one with --group, or only look with `combctl peek`"
             ))),
@@ -290,10 +297,17 @@ impl Pop {
         }
     }
 
+    fn missing_group(&self, group: &str) -> Failure {
+        Failure::NotFound(format!(
+            "queue {:?} has no consumer group {group:?}; to create it, add --start all or --start new",
+            self.queue
+        ))
+    }
+
     /// Gives a group that only some shards have the same start on the others, where a pop would choose another.
     fn spread_start(&self, client: &Client, group: &str) -> Result<(), Failure> {
         let shards = client.shards(Some(&self.queue), None)?;
-        if shards.len() < 2 || self.group.is_none() {
+        if shards.len() < 2 {
             return Ok(());
         }
         let route = Route::api(&["consumer-groups", group, "queues", &self.queue, "register"]);
@@ -324,6 +338,11 @@ impl Pop {
         let response = client.send(&Method::GET, &route, Bytes::new())?;
         if response.status() == StatusCode::NO_CONTENT {
             return Ok(None);
+        }
+        if let Some(group) = self.group.as_ref().filter(|_| response.status() == StatusCode::BAD_REQUEST)
+            && String::from_utf8_lossy(response.body()).contains("subscriptionMode is")
+        {
+            return Err(self.missing_group(group));
         }
         let popped = serde_json::from_slice::<Popped>(response.body()).ok();
         let popped = popped.filter(|_| response.status().is_success());

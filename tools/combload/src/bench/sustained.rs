@@ -77,6 +77,7 @@ impl Run<'_> {
         let mut failures = violations(&report);
         failures.extend(resent.errors);
         failures.push(("pushes failed while the daemon was up".to_owned(), rejected));
+        failures.push(("run confirmed no push, so nothing was verified".to_owned(), u64::from(stored == 0)));
         failures.retain(|(_, count)| *count > 0);
         if failures.is_empty() {
             println!(

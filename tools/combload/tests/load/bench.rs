@@ -109,6 +109,11 @@ fn a_daemon_that_loses_its_data_fails_the_benchmark() {
 }
 
 #[test]
+fn a_benchmark_that_pushes_nothing_verifies_nothing() {
+    Host::new("").fails("--seconds=0.000000001 --loads=push-1x1", 1, "nothing was verified");
+}
+
+#[test]
 fn no_signal_leaves_a_daemon_or_files_behind() {
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         // Without its log, the benchmark keeps waiting for the running daemon.

@@ -1,8 +1,12 @@
 //! `combctl pop` and `ack`.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
 use serde_json::json;
 
 use super::Cli;
+use super::migrate::intercept;
 use crate::setups::small;
 
 #[tokio::test]
@@ -111,4 +115,21 @@ async fn neither_a_postponed_nor_an_unprinted_message_uses_up_its_deliveries() {
     cli.feed("ack", postponed, 0);
     cli.fails("pop Q", 1, "no message");
     assert!(cli.rows("dlq list Q").is_empty());
+}
+
+#[tokio::test]
+async fn a_pop_that_a_deletion_overtakes_does_not_create_its_group_again() {
+    let (_daemon, lane) = small("overtaken");
+    let (cli, address) = (Cli::of(&lane), lane.api.daemon.address());
+    cli.text("push Q 1");
+    cli.text("pop Q --group G --start all --ack");
+    let (proxy, intercepted) = intercept(address, &["/pop/"], 0);
+    cli.command(&format!("--url http://{proxy} pop Q --group G")).output().unwrap();
+    cli.text("groups delete G --yes");
+
+    let (mut connection, mut status) = (TcpStream::connect(address).unwrap(), String::new());
+    connection.write_all(&intercepted.try_recv().unwrap()).unwrap();
+    BufReader::new(connection).read_line(&mut status).unwrap();
+    assert!(status.contains(" 400 "), "{status}");
+    cli.fails("pop Q --group G", 3, "add --start");
 }

@@ -83,6 +83,15 @@ impl Source {
 /// A proxy that closes the connection instead of responding to the nth write. Returns its address, and a receiver of
 /// that request, which it does not forward.
 fn interrupt(daemon: SocketAddr, nth: usize) -> (String, std::sync::mpsc::Receiver<Vec<u8>>) {
+    intercept(daemon, &["/transaction ", "/import ", "/seek "], nth)
+}
+
+/// Like `interrupt`, for the nth request to one of these routes.
+pub(super) fn intercept(
+    daemon: SocketAddr,
+    routes: &'static [&str],
+    nth: usize,
+) -> (String, std::sync::mpsc::Receiver<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -101,7 +110,7 @@ fn interrupt(daemon: SocketAddr, nth: usize) -> (String, std::sync::mpsc::Receiv
             let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             let mut request = head.clone().into_bytes();
             requests.by_ref().take(length.unwrap_or(0)).read_to_end(&mut request)?;
-            let is_write = ["/transaction ", "/import ", "/seek "].iter().any(|route| head.contains(route));
+            let is_write = routes.iter().any(|route| head.contains(route));
             if is_write && writes.fetch_add(1, Ordering::Relaxed) == nth {
                 sender.send(request).unwrap();
                 return client.shutdown(Shutdown::Both);

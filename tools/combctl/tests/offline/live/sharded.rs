@@ -383,7 +383,8 @@ async fn a_pop_gives_a_group_of_one_shard_the_same_start_on_the_other() {
     let (cli, _lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
     cli.fails("pop orders --group late --start new --shard 0", 1, "no message");
-    cli.fails("pop orders --group late", 1, "no message");
+    cli.fails("pop orders --group late", 3, "add --start");
+    cli.fails("pop orders --group late --start all", 1, "no message");
     cli.text("pop orders --group early --start all --ack --shard 0");
     let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group early --start new --ack --raw"));
     assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS - 1);
