@@ -5,6 +5,7 @@ use std::io;
 use smallvec::SmallVec;
 
 use super::BATCH;
+use crate::broker::state::slack::Slack;
 use crate::broker::state::{Partition, State};
 use crate::engine::machine::Impossible;
 use crate::format::delta::Delta;
@@ -219,12 +220,19 @@ impl State {
             has_progressed = true;
         }
         self.store.left_resident = self.resident_count();
-        // Deleted partitions leave their entries behind.
-        if self.store.cached.len() > 2 * self.resident_count() + BATCH {
-            self.store.cached.retain(|id| self.sharded.get(&self.partitions, *id).is_some());
-            self.store.cached.shrink_to_fit();
+        self.forget_deleted_candidates() || has_progressed
+    }
+
+    /// Deleted partitions stay among the candidates for eviction. While they are the majority, this checks a bounded
+    /// number of candidates, and moves those that still exist to the back. Returns whether it removed any.
+    fn forget_deleted_candidates(&mut self) -> bool {
+        let before = self.store.cached.len();
+        for _ in 0..before.saturating_sub(2 * self.resident_count() + BATCH).min(BATCH) {
+            let existing = self.store.cached.pop_front().filter(|id| self.resident(*id).is_some());
+            self.store.cached.extend(existing);
         }
-        has_progressed
+        self.store.cached.give_back();
+        self.store.cached.len() < before
     }
 
     fn evict(&mut self, queue: QueueId, id: PartitionId) {
@@ -240,5 +248,28 @@ impl State {
         let groups: SmallVec<[GroupId; 8]> = queue.groups.values().copied().collect();
         groups.into_iter().for_each(|group| self.set_cursor(id, group, None));
         self.attributes.release_partition(id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::tests::bench::Bench;
+
+    #[test]
+    fn deleted_candidates_for_eviction_are_forgotten_a_batch_at_a_time() {
+        let mut bench = Bench::new();
+        bench.push("q", "kept", 1);
+        let state = &mut bench.core.state;
+        let kept: Vec<_> = state.residents().map(|partition| partition.id).collect();
+        state.store.cached.extend(&kept);
+        state.store.cached.extend((100..100 + 20 * BATCH as u64).map(PartitionId));
+        let mut before = state.store.cached.len();
+        while state.evict_partitions(|_, _| true) {
+            assert!(before - state.store.cached.len() <= BATCH);
+            before = state.store.cached.len();
+        }
+        assert!(before <= BATCH + 2 && state.store.cached.capacity() <= 4 * before + 4);
+        assert!(kept.iter().all(|id| state.store.cached.contains(id)));
     }
 }
