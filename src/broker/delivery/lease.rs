@@ -26,7 +26,7 @@ pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCurso
     // A lease is changed as a whole, so the caller's token must allow all of its queues that still exist.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups.contains_key(&key.1);
-    let Some(holders) = cx.state.leases.get(&lease).filter(|keys| keys.iter().all(is_allowed)) else {
+    let Some(holders) = cx.state.leased_cursors(lease).filter(|keys| keys.iter().all(is_allowed)) else {
         return SmallVec::new();
     };
     let held = holders.iter().filter_map(|key| {

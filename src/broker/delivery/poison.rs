@@ -205,7 +205,7 @@ pub(super) fn note_single_delivery(
     if piece.first != piece.last || !cx.state.has_policies() {
         return None;
     }
-    let key = *cx.state.leases.get(&lease?)?.first()?;
+    let key = *cx.state.leased_cursors(lease?)?.first()?;
     let is_isolated = cx.state.attributes.get::<Isolation>(cursor_owner(key)).is_some();
     if cx.state.max_deliveries(cx.state.groups.get(&key.1)?)? == 1 && !is_isolated {
         let head = piece.first;

@@ -29,7 +29,7 @@ impl Task for ShortenLease {
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), Interrupt> {
         while let Some(&(partition, end)) = self.last.last() {
             cx.room(DELTA_BYTES)?;
-            let mut holders = cx.state.leases.get(&self.lease).into_iter().flatten();
+            let mut holders = cx.state.leased_cursors(self.lease).into_iter().flatten();
             if let Some(&(_, group)) =
                 holders.find(|key| key.0 == partition && cx.state.groups.contains_key(&key.1))
                 && let Some(mut state) = cx.state.resident_cursor((partition, group))

@@ -428,7 +428,7 @@ pub(super) fn check_unlisted(cx: &Staging<'_>, operation: &mut Arc<Operation>, m
 
 /// The group that holds a partition under a live lease.
 fn holder(cx: &Staging<'_>, lease: LeaseId, partition: PartitionId) -> Option<GroupId> {
-    let holders = cx.state.leases.get(&lease)?;
+    let holders = cx.state.leased_cursors(lease)?;
     let (_, group) = *holders.iter().find(|(held, _)| *held == partition)?;
     holds(cx, lease, (partition, group)).then_some(group)
 }

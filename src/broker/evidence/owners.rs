@@ -27,7 +27,7 @@ pub(super) fn owner_lives(cx: &Staging<'_>, operation: &Operation) -> bool {
 pub(super) fn is_delivered_under(cx: &Staging<'_>, operation: &Operation, lease: LeaseId) -> bool {
     if is_wide(operation) {
         // The lease covers fewer messages than the operation lists.
-        let (ledger, mut held) = (&cx.state.ledger, cx.state.leases.get(&lease).into_iter().flatten());
+        let (ledger, mut held) = (&cx.state.ledger, cx.state.leased_cursors(lease).into_iter().flatten());
         return held.any(|&(partition, group)| {
             holds(cx, lease, (partition, group))
                 && ledger.within(group, partition, Offset(0)..Offset(u64::MAX)).any(|(offset, known)| {

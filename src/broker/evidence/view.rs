@@ -73,7 +73,7 @@ pub(in crate::broker) fn view_of(cx: &Staging<'_>, operation: &Arc<Operation>) -
     let owner = operation.owner;
     let lease = owner.and_then(|owner| owner.lease);
     let lease_ends = lease.and_then(|id| {
-        let holders = cx.state.leases.get(&id)?;
+        let holders = cx.state.leased_cursors(id)?;
         let held = holders.iter().filter(|key| key.1 == operation.group && holds(cx, id, **key));
         held.filter_map(|key| Some(cx.state.cursor(*key)?.lease?.expires)).max()
     });

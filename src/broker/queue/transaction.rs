@@ -470,7 +470,7 @@ fn check_required(cx: &Staging<'_>, required: &[Reference<LeaseId>]) -> Result<(
 
 /// Whether a lease holds any partition now.
 fn lease_is_live(cx: &Staging<'_>, lease: LeaseId) -> bool {
-    cx.state.leases.get(&lease).is_some_and(|holders| {
+    cx.state.leased_cursors(lease).is_some_and(|holders| {
         holders.iter().any(|holder| {
             if !cx.state.groups.contains_key(&holder.1) {
                 // The group was deleted with its queue, although its cursor may not have been removed yet.

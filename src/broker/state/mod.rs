@@ -19,6 +19,7 @@ mod groups;
 pub(crate) mod inventory;
 pub(crate) mod journal;
 pub(super) mod key_ranges;
+mod leases;
 pub(crate) mod ledger;
 pub(crate) mod letters;
 mod machine;
@@ -289,8 +290,9 @@ pub struct State {
     pub retired: Table<GroupId, Group>,
     /// Cursors; for a while also those of deleted queues, whose groups are in no table any more.
     pub cursors: Cursors,
-    /// Which cursors carry a lease, live or expired.
+    /// Which cursors carry a lease, live or expired. A daemon that has many leases keeps only some of them here.
     pub leases: HashMap<LeaseId, SmallVec<[(PartitionId, GroupId); 1]>>,
+    overflow_leases: leases::OverflowLeases,
     /// Where messages are, and which transaction ids were seen.
     pub index: Index,
     /// A cache of the offsets at which groups with a start time begin. Each can be looked up again.
@@ -358,6 +360,7 @@ impl Default for State {
             retired: Table::default(),
             cursors: Cursors::default(),
             leases: HashMap::new(),
+            overflow_leases: leases::OverflowLeases::default(),
             index: Index::default(),
             seeds: HashMap::new(),
             dropped: BTreeMap::new(),
@@ -648,23 +651,8 @@ impl State {
         if old_lease == new_lease {
             return;
         }
-        let mut holds_less = false;
-        if let Some(id) = old_lease
-            && let Some(holders) = self.leases.get_mut(&id)
-        {
-            holders.retain(|holder| *holder != key);
-            holds_less = holders.iter().all(|(_, other)| *other != group);
-            if holders.is_empty() {
-                self.leases.remove(&id);
-                self.ledger.uses.remove(&id);
-            }
-        }
-        let mut holds_more = false;
-        if let Some(id) = new_lease {
-            let holders = self.leases.entry(id).or_default();
-            holds_more = holders.iter().all(|(_, other)| *other != group);
-            holders.push(key);
-        }
+        let holds_less = old_lease.is_some_and(|id| self.remove_from_lease(id, key));
+        let holds_more = new_lease.is_some_and(|id| self.add_to_lease(id, key));
         if let Some(group) = self.group_mut(group) {
             group.holders = (group.holders + u32::from(holds_more)).saturating_sub(u32::from(holds_less));
         }

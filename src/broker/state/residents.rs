@@ -9,7 +9,7 @@ use super::cursors::{CursorKey, Row, Rows};
 use super::{Partition, State, Table};
 use crate::types::{GroupId, PartitionId};
 
-/// Maximum partitions in a daemon's public table, which is full at this size.
+/// Maximum entries in a daemon's public table of partitions or leases, which is full at this size.
 const PLAIN_MAX: usize = 14_336;
 
 type Plain = Table<PartitionId, Partition>;
@@ -68,10 +68,14 @@ impl State {
         (0..self.resident_count()).filter_map(|position| self.resident_at(position))
     }
 
+    /// A low `memory.partitions` lowers the limit, so that the simulator uses the sharded tables too.
+    pub(super) fn is_plain_table_full(&self, entries: usize) -> bool {
+        self.sharded.is_allowed && entries >= PLAIN_MAX.min(self.store.limits.resident)
+    }
+
     pub(super) fn add_partition(&mut self, partition: Partition) {
-        let Sharded { rows, is_allowed } = &mut self.sharded;
-        // A low `memory.partitions` moves them earlier, so the simulator uses both tables.
-        if *is_allowed && self.partitions.len() >= PLAIN_MAX.min(self.store.limits.resident) {
+        let (is_full, rows) = (self.is_plain_table_full(self.partitions.len()), &mut self.sharded.rows);
+        if is_full {
             std::mem::take(&mut self.partitions).into_values().for_each(|moved| drop(rows.insert(moved)));
             self.partitions_peak = 0;
         }

@@ -48,7 +48,7 @@ impl Throttle {
         if controls.limits.concurrency.is_none() {
             (self.leases, self.lease_ends) = Default::default();
         } else if before.concurrency.is_none() && group.holders > 0 {
-            for (partition, _) in cx.state.leases.values().flatten().filter(|key| key.1 == group.id) {
+            for (partition, _) in cx.state.all_leased_cursors().filter(|key| key.1 == group.id) {
                 self.follow(cx.state, *partition, group.id);
             }
         }

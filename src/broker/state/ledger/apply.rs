@@ -49,7 +49,7 @@ impl State {
             LedgerDelta::ContractDeleted(group) => {
                 self.ledger.end_contract(*group);
             }
-            LedgerDelta::LeaseUse(lease_use) if self.leases.contains_key(&lease_use.lease) => {
+            LedgerDelta::LeaseUse(lease_use) if self.leased_cursors(lease_use.lease).is_some() => {
                 self.ledger.uses.insert(lease_use.lease, *lease_use);
             }
             LedgerDelta::LeaseUse(_) => {} // of a lease that is over

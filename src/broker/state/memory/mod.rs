@@ -169,7 +169,7 @@ impl Meter {
                     PARTITION_ENTRY_BYTES + 16,
                 ),
             ),
-            (Part::Cursors, state.cursors.memory_bytes() + count(state.leases.len(), LEASE_BYTES)),
+            (Part::Cursors, state.cursors.memory_bytes() + count(state.lease_count(), LEASE_BYTES)),
             (Part::Cursors, state.seeds.allocation_size() as u64),
             (Part::Queues, queues.bytes + groups + count(state.retired.len(), GROUP_BYTES)),
             (Part::DeadLetters, state.letter_bytes() + state.store.letters.memory_bytes()),
