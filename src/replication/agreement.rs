@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes};
-use sha2::{Digest as _, Sha256};
 
+use crate::format::sha256;
 use crate::sorted::SharedSort as _;
 
 /// Maximum fingerprints per setting.
@@ -173,8 +173,7 @@ pub fn compare_settings(own: &str, established: &str) -> Option<(Vec<String>, Ve
 
 /// Long enough to detect a mistake, and too short to identify a random key.
 fn fingerprint(value: &[u8]) -> u32 {
-    let digest: [u8; 32] = Sha256::new_with_prefix(b"comb setting 1").chain_update(value).finalize().into();
-    let [a, b, c, d, ..] = digest;
+    let [a, b, c, d, ..] = sha256(&[b"comb setting 1", value]);
     u32::from_le_bytes([a, b, c, d])
 }
 

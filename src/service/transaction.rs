@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use hashbrown::HashSet;
 use serde_json::value::RawValue;
-use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use super::ack::AckSource;
@@ -27,6 +26,7 @@ use crate::broker::delivery::positions::CursorPosition;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{Reference, RequestError, RollbackReason, TransactionAck};
 use crate::broker::riders::{RiderReply, RiderTransaction};
+use crate::format::sha256;
 use crate::sync::Mutex;
 use crate::types::{DEFAULT_PARTITION, LeaseId, Offset, QUEUE_MODE_GROUP};
 
@@ -261,11 +261,7 @@ fn result_bytes(results: usize, riders: &Riders) -> usize {
 }
 
 fn digest(scope: Option<&QueueScope>, body: &[u8]) -> [u8; 32] {
-    Sha256::new()
-        .chain_update(format!("{:?}", scope.map(QueueScope::patterns)))
-        .chain_update(body)
-        .finalize()
-        .into()
+    sha256(&[format!("{:?}", scope.map(QueueScope::patterns)).as_bytes(), body])
 }
 
 impl TimedOutTransactions {

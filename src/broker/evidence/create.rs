@@ -1,10 +1,9 @@
 //! Creates the operation that a message asks for.
 
-use sha2::{Digest as _, Sha256};
-
 use crate::broker::protocol::evidence::Intent;
 use crate::broker::staging::Staging;
 use crate::format::ledger::{Operation, Times};
+use crate::format::sha256;
 use crate::types::{GroupId, OperationId, QueueId};
 
 /// What an operation is about before anybody did anything.
@@ -38,8 +37,6 @@ pub(super) fn new_operation(cx: &Staging<'_>, asked: &Asked) -> Operation {
 
 /// The operation of an intent whose key means something else already.
 pub(super) fn another(intent: &Intent) -> OperationId {
-    let mut hash = Sha256::new_with_prefix(intent.operation.0.to_le_bytes());
-    hash.update(intent.fingerprint);
-    let hash: [u8; 32] = hash.finalize().into();
+    let hash = sha256(&[&intent.operation.0.to_le_bytes(), &intent.fingerprint]);
     OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }

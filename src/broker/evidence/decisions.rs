@@ -3,13 +3,12 @@
 //! A decision about one attempt must not apply to a later one. A request can name its attempt. In addition, a request that
 //! allowed another attempt is remembered by its digest and never applied twice.
 
-use sha2::{Digest, Sha256};
-
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::steps::{Step, StepKind};
 use crate::broker::protocol::evidence::OwnerProof;
 use crate::format::ledger::Operation;
 use crate::format::note;
+use crate::format::sha256;
 use crate::types::{OwnerToken, WallTime};
 
 /// Digests kept per operation. With this many, a request has to name its attempt.
@@ -19,12 +18,12 @@ const DIGESTS_MAX: usize = 32;
 const SUBJECT_TAG: u64 = u64::from_be_bytes(*b"subject\0");
 
 pub(super) fn digest(parts: &[&[u8]]) -> u64 {
-    let mut hash = Sha256::new();
+    let mut input = Vec::new();
     for part in parts {
-        hash.update((part.len() as u64).to_le_bytes());
-        hash.update(part);
+        input.extend_from_slice(&(part.len() as u64).to_le_bytes());
+        input.extend_from_slice(part);
     }
-    hash.finalize().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+    sha256(&[&input]).first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 /// The attempt and fence that a decision is about.

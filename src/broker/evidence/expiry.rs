@@ -5,8 +5,6 @@
 
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-
 use super::create::{Asked, new_operation};
 use super::horizon::first_unpassed;
 use super::keeper::EvidenceKeeper;
@@ -19,6 +17,7 @@ use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Group, Partition, Queue, State};
 use crate::format::contract::Contract;
 use crate::format::ledger::Operation;
+use crate::format::sha256;
 use crate::meters::evidence::EvidenceEvent;
 use crate::sorted::SharedSort as _;
 use crate::types::{GroupId, Offset, OperationId, PartitionId};
@@ -102,8 +101,7 @@ fn expired_range(
     end: Offset,
 ) -> Option<(Arc<Operation>, u64)> {
     let first = Some(first_undelivered(cx.state, partition, group)).filter(|first| *first < end)?;
-    let fingerprint: [u8; 32] =
-        Sha256::digest(format!("expired {} {} {first}", group.id, partition.id)).into();
+    let fingerprint = sha256(&[format!("expired {} {} {first}", group.id, partition.id).as_bytes()]);
     let id = OperationId(u128::from_be_bytes(*fingerprint.first_chunk()?));
     let mut range = new_operation(
         cx,

@@ -2,9 +2,8 @@
 
 use std::cell::{Cell, OnceCell};
 
-use sha2::{Digest, Sha256};
-
 use crate::broker::protocol::evidence::OwnerProof;
+use crate::format::sha256;
 use crate::types::{LogId, Offset, OperationId, OwnerToken, PartitionId};
 
 /// Tokens that are remembered, 48 bytes each.
@@ -16,7 +15,7 @@ pub(super) fn owner_token(log: LogId, operation: OperationId, fence: u64) -> Own
     input[..16].copy_from_slice(&log.0.to_le_bytes());
     input[16..32].copy_from_slice(&operation.0.to_le_bytes());
     input[32..].copy_from_slice(&fence.to_le_bytes());
-    let hash: [u8; 32] = Sha256::digest(input).into();
+    let hash = sha256(&[&input]);
     OwnerToken(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 

@@ -12,7 +12,6 @@
 use std::borrow::Cow;
 
 use serde_json::value::RawValue;
-use sha2::{Digest, Sha256};
 
 use super::canonical;
 use super::canonical::{Few, Place, Unclear};
@@ -21,6 +20,7 @@ use crate::broker::state::ledger::report::RetainedVersion;
 use crate::format::attribute::contract_options::IdOrigin;
 use crate::format::contract::Contract;
 use crate::format::entry::TransactionId;
+use crate::format::sha256;
 use crate::service::json::{put_number, put_text, put_transaction_id};
 use crate::types::{Offset, OperationId, PartitionId};
 
@@ -95,7 +95,7 @@ impl<'a> Asker<'a> {
             }
         }
         let (canonical, input) = text.split_at(end);
-        let (fingerprint, operation) = (Sha256::digest(canonical).into(), id_of(input));
+        let (fingerprint, operation) = (sha256(&[canonical]), id_of(input));
         self.scratch = (key, text);
         (Intent { operation, is_keyed, fingerprint }, fields)
     }
@@ -200,7 +200,7 @@ impl<'a> Asker<'a> {
 }
 
 fn id_of(input: &[u8]) -> OperationId {
-    let hash: [u8; 32] = Sha256::digest(input).into();
+    let hash = sha256(&[input]);
     OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 
