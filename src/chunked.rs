@@ -20,6 +20,7 @@ impl<T> Chunked<T> {
         self.len
     }
 
+    #[inline]
     pub(crate) fn get(&self, position: usize) -> Option<&T> {
         self.chunks.get(position / CHUNK)?.get(position % CHUNK)
     }
@@ -28,6 +29,7 @@ impl<T> Chunked<T> {
         self.chunks.get_mut(position / CHUNK)?.get_mut(position % CHUNK)
     }
 
+    #[inline]
     pub(crate) fn push(&mut self, value: T) {
         match self.chunks.get_mut(self.len / CHUNK) {
             Some(chunk) => chunk.push(value),

@@ -4,15 +4,14 @@
 //! previous one with the same id, which forms a *chain*, and names its run, which gives its offset.
 //!
 //! No append copies or rehashes all rows, which would block the storage thread for tens of milliseconds. The rows are
-//! stored in chunks. A full hash table is kept beside its larger successor, and each later append enters a few of the
-//! old messages in the successor, from the newest to the oldest. Until that has finished, a search tries both tables.
+//! stored in chunks. When a large hash table is full, it is kept beside its successor, and each later append enters a
+//! few of the old messages there, from the newest to the oldest. Until that has finished, a search tries both tables.
 //!
 //! The rows must not change once the segment is sealed, because the maintenance thread then reads them to write the
 //! index file.
 
 use std::collections::BTreeMap;
 
-use hashbrown::hash_table::Entry;
 use hashbrown::{HashMap, HashTable};
 use smallvec::SmallVec;
 
@@ -26,6 +25,9 @@ use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, 
 
 /// If an id has more messages than this in a segment, they are also indexed by offset in `SegmentRows::repeated`.
 const MAX_CHAIN: usize = 16;
+
+/// A hash table with fewer entries than this is rehashed at once when it grows, which takes about a millisecond.
+const REHASHED_MAX: usize = if cfg!(any(test, feature = "sim")) { 64 } else { 50_000 };
 
 /// The approximate memory of one entry in `SegmentRows::repeated`.
 const REPEATED_ROW_BYTES: usize = 28;
@@ -134,8 +136,10 @@ impl SegmentRows {
         let rows = self.unmoved.saturating_sub(count)..self.unmoved;
         self.unmoved = rows.start;
         for row in rows.rev().map(number) {
-            if let Some(key) = key_of(&self.runs, &self.ids, row) {
-                self.entry(key).or_insert(row);
+            if let Some(key) = key_of(&self.runs, &self.ids, row)
+                && self.find_in(&self.table, key).is_none()
+            {
+                self.insert(key, row);
             }
         }
         if self.unmoved == 0 {
@@ -143,12 +147,12 @@ impl SegmentRows {
         }
     }
 
-    #[inline]
-    fn entry(&mut self, key: Key) -> Entry<'_, u32> {
-        let (runs, ids) = (&self.runs, &self.ids);
+    /// Enters a message whose key the table does not have.
+    #[inline(always)]
+    fn insert(&mut self, (partition, hash): Key, row: u32) {
         let rehash =
-            |row: &u32| key_of(runs, ids, *row).map_or(0, |(partition, hash)| fingerprint(partition, hash));
-        self.table.entry(fingerprint(key.0, key.1), |row| has_key(runs, ids, *row, key), rehash)
+            |row: &u32| key_of(&self.runs, &self.ids, *row).map_or(0, |key| fingerprint(key.0, key.1));
+        self.table.insert_unique(fingerprint(partition, hash), row, rehash);
     }
 
     #[inline]
@@ -177,15 +181,16 @@ impl SegmentRows {
             bare: run.form == RunForm::Bare,
             packing: run.packing,
         });
-        if self.table.len() + self.unmoved + ids.len() > self.table.capacity() {
+        if self.table.len() + self.unmoved + ids.len() > self.table.capacity().max(REHASHED_MAX) {
             self.grow(ids.len());
         }
         for (hash, id) in ids {
             let (key, at) = ((run.partition, halves(hash.0)), number(self.ids.len()));
-            let previous = match self.entry(key) {
-                Entry::Occupied(mut newest) => Some(std::mem::replace(newest.get_mut(), at)),
-                Entry::Vacant(place) => {
-                    place.insert(at);
+            let is_same = |row: &u32| has_key(&self.runs, &self.ids, *row, key);
+            let previous = match self.table.find_mut(fingerprint(key.0, key.1), is_same) {
+                Some(newest) => Some(std::mem::replace(newest, at)),
+                None => {
+                    self.insert(key, at);
                     self.find_unmoved(key)
                 }
             };
@@ -226,9 +231,9 @@ impl SegmentRows {
     /// Returns whether a message of the partition may have this id, with one memory access. It compares only the hash
     /// table's seven-bit tags, so `false` is certain, and about one absent id in ten returns `true`.
     pub(super) fn may_have(&self, partition: PartitionId, hash: IdHash) -> bool {
-        let has_like =
-            |table: &HashTable<u32>| table.iter_hash(fingerprint(partition, halves(hash.0))).next().is_some();
-        has_like(&self.table) || (self.unmoved > 0 && has_like(&self.outgrown))
+        let print = fingerprint(partition, halves(hash.0));
+        self.table.find(print, |_| true).is_some()
+            || (self.unmoved > 0 && self.outgrown.find(print, |_| true).is_some())
     }
 
     /// Whether a message of a partition has this id.
@@ -374,8 +379,9 @@ mod tests {
             let ids: Vec<_> = offsets.clone().map(|offset| (hash(offset), MessageId(0))).collect();
             let (entered, capacity) = (rows.table.len(), rows.table.capacity());
             rows.push(&run, &ids, 0);
-            let entered_before = if rows.table.capacity() == capacity { entered } else { 0 };
-            assert!(rows.table.len() - entered_before <= 3 * ids.len(), "at offset {base}");
+            let newly_entered =
+                rows.table.len() - if rows.table.capacity() == capacity { entered } else { 0 };
+            assert!(newly_entered <= REHASHED_MAX + 3 * ids.len(), "at offset {base}");
             offsets
                 .for_each(|offset| model.entry((run.partition, hash(offset))).or_default().insert(0, offset));
             base += u64::from(count);
