@@ -124,7 +124,7 @@ pub(crate) async fn load(pieces: Vec<Piece>) -> Result<Vec<Loaded>, Error> {
     if let Some(loaded) = load_cached(&pieces) {
         return Ok(loaded);
     }
-    match tokio::task::spawn_blocking(move || load_now(pieces)).await {
+    match crate::tasks::spawn_blocking(move || load_now(pieces)).await {
         // No caller may skip a message because the archive is unavailable.
         Ok(loaded) => {
             match loaded.iter().find_map(|(_, bytes)| bytes.as_ref().err().filter(|it| it.is_remote())) {

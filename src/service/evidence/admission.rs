@@ -94,7 +94,7 @@ pub(crate) async fn admit(
         let (claims, loaded) = (reply.claims.clone(), loaded.to_vec());
         let encryption = Arc::clone(&service.status.encryption);
         let work =
-            tokio::task::spawn_blocking(move || admissions(encryption.keys(), &claims, &loaded, &versions));
+            crate::tasks::spawn_blocking(move || admissions(encryption.keys(), &claims, &loaded, &versions));
         work.await
             .map_err(|error| Error::internal(format!("the task that hashes messages failed: {error}")))??
     };
@@ -134,7 +134,7 @@ async fn charge_fingerprints(
         largest
     };
     let largest =
-        tokio::task::spawn_blocking(measure).await.map_err(|error| Error::internal(error.to_string()))?;
+        crate::tasks::spawn_blocking(measure).await.map_err(|error| Error::internal(error.to_string()))?;
     // Each definition of a fingerprint has a text of its own.
     let copies = |active: &Arc<ActiveVersion>| {
         active.contracts().map(|known| overlap(&known.fingerprint_fields)).sum()
