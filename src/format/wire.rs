@@ -217,7 +217,9 @@ impl<'a> FieldWriter<'a> {
 
 /// Returns the CRC-32 of `first` followed by `then`.
 pub(super) fn crc_of(first: &[u8], then: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
+    // A new hasher would query the processor's features again.
+    static EMPTY: std::sync::LazyLock<crc32fast::Hasher> = std::sync::LazyLock::new(crc32fast::Hasher::new);
+    let mut hasher = EMPTY.clone();
     hasher.update(first);
     hasher.update(then);
     hasher.finalize()

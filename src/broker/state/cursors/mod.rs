@@ -10,8 +10,6 @@
 
 pub(in crate::broker) mod sharded;
 
-use xxhash_rust::xxh3::xxh3_64;
-
 use self::sharded::ShardedTable;
 use crate::chunked::Chunked;
 use crate::format::delta::{CursorState, Lease};
@@ -135,12 +133,11 @@ fn state_of(&[.., c, d]: &Idle) -> CursorState {
     CursorState { next: Offset(whole(c, d)), ..CursorState::default() }
 }
 
+/// The daemon assigns both ids, so a client cannot choose keys that collide, and one multiplication mixes them enough.
 fn hash_of((partition, group): CursorKey) -> u64 {
-    let mut bytes = [0; 16];
-    let (left, right) = bytes.split_at_mut(8);
-    left.copy_from_slice(&partition.0.to_le_bytes());
-    right.copy_from_slice(&group.0.to_le_bytes());
-    xxh3_64(&bytes)
+    const GOLDEN_RATIO: u64 = 0x9E37_79B9_7F4A_7C15;
+    let product = u128::from(partition.0 ^ group.0.wrapping_mul(GOLDEN_RATIO)) * u128::from(GOLDEN_RATIO);
+    product as u64 ^ (product >> 64) as u64
 }
 
 /// A cursor's share of the index.
