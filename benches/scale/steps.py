@@ -1,0 +1,96 @@
+"""CPU time of the longest step of the storage thread, during which no other request is served.
+
+The daemon runs with the log filter `comb::steps=debug`, which logs each step of 2 ms or more with its longest part.
+Meanwhile another queue receives 1,000 single pushes per second, whose p99 is taken for every ten seconds.
+
+`sustained` pushes, pops and acks 50,000 messages per second for --seconds, with random ids and retention.
+`partitions` pushes one message to each of 4 million partitions, reads the status, drains them and deletes the queue.
+"""
+
+import json
+import statistics
+import time
+from collections.abc import Callable
+from functools import partial
+
+from harness import Benchmark, Daemon, Json, Options, running, scaled
+
+from scale.stalls import samples_through, start_probe, window
+
+RATE, BATCH = 50_000, 100
+WINDOW_SECONDS = 10
+RETENTION_SECONDS = 20
+SETTINGS = {"COMB_LOG_FILTER": "warn,comb::steps=debug", "COMB_LOG_JSON": "true"}
+REPORTS = ("/api/v1/status", "/api/v1/resources/queues", "/api/v1/consumer-groups", "/api/v1/resources/overview")
+
+
+def sustained(daemon: Daemon) -> None:
+    limits = {"retentionEnabled": True, "completedRetentionSeconds": RETENTION_SECONDS}
+    daemon.call("POST", "/api/v1/configure", {"queue": "load", "options": limits})
+    rate = scaled(daemon.options, RATE) / BATCH
+    shape = {"partitions": 64, "batch": BATCH, "pop_batch": 500, "ahead": round(10 * rate) + 1, "grace": 120}
+    daemon.load("pipeline", rate=rate, seconds=daemon.options.seconds, **shape)
+    if not daemon.metric("compaction_moved_ids_total"):
+        raise daemon.failure("nothing was compacted, so retention was not measured; raise --seconds")
+
+
+def many_partitions(daemon: Daemon) -> None:
+    partitions = scaled(daemon.options, 4_000_000)
+    stored = daemon.fill(partitions, partitions, payload=80, connections=8)
+    for path in REPORTS:
+        daemon.call("GET", path)
+    daemon.drain(["all"], stored, seconds=7200)
+    daemon.call("DELETE", "/api/v1/resources/queues/load")
+    daemon.settle(timeout=120)
+
+
+def longest_steps(daemon: Daemon) -> Json:
+    """For each part that has been the longest of a step: the CPU time of the longest such step, in milliseconds."""
+    longest: Json = {}
+    for line in (daemon.home / "log").read_text().splitlines():
+        if '"long storage step"' in line:
+            entry = json.loads(line)
+            step = entry.get("fields", entry)
+            part = step["part"].rpartition("::")[2]
+            longest[part] = max(longest.get(part, 0), step["cpu_us"] / 1000)
+    return dict(sorted(longest.items(), key=lambda item: -item[1]))
+
+
+def measure(options: Options, load: Callable[[Daemon], None]) -> Json:
+    with running(options) as daemon:
+        daemon.stop()
+        daemon.start(SETTINGS | {"COMB_LOG_RETENTION_SWEEP_MS": str(RETENTION_SECONDS * 1000)})
+        probe, path = start_probe(daemon)
+        start = time.time()
+        load(daemon)
+        end = time.time()
+        samples = samples_through(path, end)
+        probe.terminate()
+        probe.communicate()
+        starts = [start + WINDOW_SECONDS * number for number in range(max(1, int(end - start) // WINDOW_SECONDS))]
+        p99s = [window(samples, first, first + WINDOW_SECONDS)["p99_ms"] for first in starts]
+        return {"seconds": round(end - start), "steps_ms": longest_steps(daemon), "p99_ms": p99s}
+
+
+def cells(rounds: list[Json]) -> list[str]:
+    steps = [(ms, part) for each in rounds for part, ms in each["steps_ms"].items()]
+    p99s = [p99 for each in rounds for p99 in each["p99_ms"]]
+    longest = [f"{max(steps)[0]:.1f}", max(steps)[1]] if steps else ["under 2", "–"]
+    return [*longest, f"{statistics.median(p99s):.1f}", f"{max(p99s):.1f}"]
+
+
+SCENARIOS = {
+    "sustained": ("50,000 messages a second with retention", sustained),
+    "partitions": ("fill, drain and delete 4 million partitions", many_partitions),
+}
+BENCHMARK = Benchmark(
+    "steps",
+    {name: title for name, (title, _) in SCENARIOS.items()},
+    ("longest step, CPU ms", "its longest part", "median p99, ms", "worst p99, ms"),
+    cells,
+)
+
+if __name__ == "__main__":
+    arguments = BENCHMARK.parser(__doc__, seconds=1200.0, rounds=1).parse_args()
+    run = partial(measure, arguments)
+    BENCHMARK.run(arguments, lambda name: [run(SCENARIOS[name][1]) for _ in range(arguments.rounds)])
