@@ -3,7 +3,8 @@
 . "$(dirname "${BASH_SOURCE[0]}")/python-client/common.sh"
 
 cd "$root"
-with_python "ruff==0.17.8" "mypy==2.5.0" ./tools/sdk/python --requirement tools/sdk/tests/requirements.txt
+with_python "ruff==0.17.8" "mypy==2.5.0" ./tools/sdk/python --requirement tools/sdk/tests/requirements.txt \
+    --requirement benches/compare/workers/requirements.txt
 "$python" -m ruff check --no-cache
 sources="$("$python" -m ruff check --show-files | sed "s|^$root/||" | grep '\.py$' | grep -Ev '(^|/)(tests?/|test_|conftest\.py)')"
 # Each directory is checked separately, because scripts in different directories may have the same module name.

@@ -44,6 +44,7 @@ class Shape(NamedTuple):
 
 SHAPES = {
     "push-1x1": Shape("singles", "push", (1, 1), QUEUES),
+    "push-1x8": Shape("singles", "push", (8, 1), QUEUES),
     "push-1x64": Shape("singles", "push", (64, 1), QUEUES),
     "push-1x256": Shape("singles", "push", (256, 1), (Comb, Redis)),
     "push-shared": Shape("singles", "push_shared", (500,), QUEUES),

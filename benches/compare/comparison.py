@@ -21,6 +21,7 @@ QUEUES = (
 )
 TITLES = {
     "push-1x1": "single pushes, 1 connection",
+    "push-1x8": "single pushes, 8 connections",
     "push-1x64": "single pushes, 64 connections",
     "push-1x256": "single pushes, 256 connections",
     "push-shared": "single pushes, 500 tasks on one client",
