@@ -63,6 +63,9 @@ step_tables() {
 step python-lint main "" "ruff and mypy"
 step_python-lint() { tools/lint-python.sh; }
 
+step javascript-lint main "" "eslint and tsc on the benchmarks' JavaScript"
+step_javascript-lint() { cd benches/compare/workers && npm ci --silent && npm run --silent lint; }
+
 step crates main "" "licences, advisories and source archives"
 step_crates() {
     tools/packaging/deny.sh
@@ -142,6 +145,9 @@ step_faults() {
 
 step instructions main build "instructions per request, against the recorded counts"
 step_instructions() { benches/run.py instructions --check "$target/debug/combd"; }
+
+step training main build "the loads for profile-guided optimization, at a small scale"
+step_training() { benches/run.py training --bin "$target/debug" --scale 0.1; }
 
 step power main build "power cuts under load"
 step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }

@@ -17,12 +17,13 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from harness import RESULTS
+from harness import RESULTS, Json
 
 PAYLOAD = "x" * 254
 RECORD = RESULTS / "instructions.json"
 TOLERANCE = 0.05
-CHECKED = ("push 1", "pop and ack 1")
+EFFECTS = "push and effect with `confirmed`, 16 partitions"
+CHECKED = ("push 1", "pop and ack 1", EFFECTS)
 
 
 class Client:
@@ -32,9 +33,9 @@ class Client:
         """Prepare a connection to this loopback port."""
         self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=300)
 
-    def call(self, path: str, body: object = None) -> Any:
+    def call(self, path: str, body: object = None, method: str = "POST") -> Any:
         """Send a request, which must succeed."""
-        self.connection.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body))
+        self.connection.request("GET" if body is None else method, path, None if body is None else json.dumps(body))
         response = self.connection.getresponse()
         text = response.read()
         if response.status >= http.client.MULTIPLE_CHOICES:
@@ -55,11 +56,40 @@ class Client:
         """Pop and ack all messages, and return their number."""
         count = 0
         while popped := self.call(f"/api/v1/pop/queue/{queue}?batch={batch}&partitions={partitions}"):
-            keys = ("transactionId", "partitionId", "leaseId")
-            acks = [{key: message[key] for key in keys} | {"status": "completed"} for message in popped["messages"]]
+            acks = list(map(completion, popped["messages"]))
             self.call("/api/v1/ack/batch", {"acknowledgments": acks})
             count += len(acks)
         return count
+
+    def perform_effects(self, queue: str, messages: int, partitions: int) -> int:
+        """Push messages, and send the requests of a worker library for an effect that has a `confirmed` step."""
+        self.call(f"/api/v1/contracts/{queue}/g", {}, "PUT")
+        self.push(queue, messages, 100, lambda n: n % partitions)
+        path = f"/api/v1/ack-and-pop/queue/{queue}?consumerGroup=g&reserve=true&hints=true"
+        path += f"&batch={partitions}&partitions={partitions}"
+        report: Json = {"steps": [], "acknowledgments": []}
+        count = 0
+        while popped := (self.call(path, report)["pop"] or {}).get("messages"):
+            owners = [
+                {"operationId": each["id"], "ownerToken": each["ownerToken"], "fence": each["fence"]}
+                for each in (message["operation"] for message in popped)
+            ]
+            for step in ({"step": "attempt", "attemptId": "1"}, {"step": "confirm", "resultId": "result"}):
+                steps = [owner | step | {"requireLocalCommit": True} for owner in owners]
+                results = self.call("/api/v1/operations/batch", {"steps": steps})["results"]
+                if not all(result["success"] for result in results):
+                    raise ConnectionError(results)
+            commits = [{"operationId": owner["operationId"], "step": "commit"} for owner in owners]
+            report = {"steps": commits, "acknowledgments": list(map(completion, popped))}
+            count += len(popped)
+        if count != messages:
+            raise ConnectionError(f"{count} of {messages} effects were performed")
+        return count
+
+
+def completion(message: Json) -> Json:
+    """The ack that completes a message."""
+    return {key: message[key] for key in ("transactionId", "partitionId", "leaseId")} | {"status": "completed"}
 
 
 LOADS: dict[str, Callable[[Client], int]] = {
@@ -69,6 +99,7 @@ LOADS: dict[str, Callable[[Client], int]] = {
     "pop and ack 100": lambda client: client.drain("batch", 100, 1),
     "push 100, a new partition each": lambda client: client.push("orders", 20_000, 100, lambda n: n),
     "pop and ack 64 partitions": lambda client: client.drain("orders", 64, 64),
+    EFFECTS: lambda client: client.perform_effects("effects", 1600, 16),
 }
 
 

@@ -41,3 +41,14 @@ with_cargo_deny() {
     local version=0.19.0
     has_tool cargo-deny $version || conda_tool cargo-deny $version || compile_tool cargo-deny $version
 }
+
+# Profiles are readable only with the compiler's major version of LLVM. rustup's component has that version.
+with_llvm_profdata() {
+    local version
+    version="$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')"
+    PATH="$(dirname "$(rustc --print target-libdir)")/bin:$PATH"
+    [[ "$(llvm-profdata --version 2>/dev/null)" == *"version $version."* ]] || conda_tool llvm-tools "$version" || {
+        echo "llvm-profdata $version is missing; run: rustup component add llvm-tools" >&2
+        return 1
+    }
+}
