@@ -268,8 +268,15 @@ impl<J: Journal> Core<J> {
         result
     }
 
-    #[inline]
+    #[inline(always)]
     fn report_missed_load(&mut self) {
+        if self.state.store.missed_load.get().is_some() {
+            self.log_missed_load();
+        }
+    }
+
+    #[cold]
+    fn log_missed_load(&mut self) {
         if let Some(missed) = self.state.store.missed_load.take() {
             #[cfg(feature = "sim")]
             assert!(super::sim::RESIDENT.get().is_none(), "{missed}");

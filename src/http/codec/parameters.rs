@@ -99,7 +99,7 @@ impl<'a> Parameter<'a> for Verbatim<'a> {
 }
 
 impl Parameter<'_> for bool {
-    #[inline]
+    #[inline(always)]
     fn read(query: &Query<'_>, key: &str) -> Result<Self, Error> {
         query.flag(key).map_err(Error::bad_request)
     }
