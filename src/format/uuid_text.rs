@@ -1,20 +1,18 @@
 //! Formats a UUID as its canonical text. Delivering a message formats up to four UUIDs, so this uses SIMD.
 
-use wide::{u8x16, u16x8};
+use wide::u8x16;
 
 pub(crate) const BYTES: usize = uuid::fmt::Hyphenated::LENGTH;
 
 #[inline]
 pub(crate) fn write(id: u128, text: &mut [u8; BYTES]) {
-    let bytes = u8x16::from_array(id.to_be_bytes());
-    let nibbles = |bytes: u8x16| bytes & u8x16::splat(0xf);
-    let (high, low) =
-        (nibbles(wide::bytemuck::cast(wide::bytemuck::cast::<_, u16x8>(bytes) >> 4)), nibbles(bytes));
+    let nibbles = |number: u128| u8x16::new(number.to_be_bytes()) & u8x16::splat(0xf);
+    let (high, low) = (nibbles(id >> 4), nibbles(id));
     let digits = |values: u8x16| {
-        let is_letter = values.max(u8x16::splat(10)).simd_eq(values);
+        let is_letter = values.max(u8x16::splat(10)).cmp_eq(values);
         (values + u8x16::splat(b'0') + (is_letter & u8x16::splat(b'a' - b'9' - 1))).to_array()
     };
-    let (first, second) = (digits(high.interleave_low(low)), digits(high.interleave_high(low)));
+    let (first, second) = (digits(u8x16::unpack_low(high, low)), digits(u8x16::unpack_high(high, low)));
     text[..8].copy_from_slice(&first[..8]);
     text[9..13].copy_from_slice(&first[8..12]);
     text[14..18].copy_from_slice(&first[12..]);

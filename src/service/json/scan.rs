@@ -241,9 +241,9 @@ pub(crate) fn plain_bytes(bytes: &[u8]) -> usize {
 /// One bit for each quote, backslash or control character.
 #[inline]
 fn special_bits(chunk: [u8; 16]) -> u32 {
-    let chunk = u8x16::from_array(chunk);
-    let control = chunk.min(const { u8x16::from_array([b' ' - 1; 16]) }).simd_eq(chunk);
-    let quote = chunk.simd_eq(const { u8x16::from_array([b'"'; 16]) });
-    let backslash = chunk.simd_eq(const { u8x16::from_array([b'\\'; 16]) });
-    (control | quote | backslash).to_bitmask()
+    let chunk = u8x16::new(chunk);
+    let control = chunk.min(const { u8x16::new([b' ' - 1; 16]) }).cmp_eq(chunk);
+    let quote = chunk.cmp_eq(const { u8x16::new([b'"'; 16]) });
+    let backslash = chunk.cmp_eq(const { u8x16::new([b'\\'; 16]) });
+    (control | quote | backslash).move_mask().cast_unsigned()
 }
