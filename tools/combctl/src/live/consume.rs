@@ -2,6 +2,7 @@
 //!
 //! A pop takes one message. An ack completes all earlier messages of its partition, so a batch would let a script skip some.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comb::telemetry::escape;
 use hyper::{Method, StatusCode};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -178,9 +180,23 @@ struct Input {
     error: Option<String>,
     #[serde(default, rename = "retryAfterMs")]
     retry_after_ms: Value,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
 }
 
+/// Names by which a script may try to report a failure, in lower case and without separators.
+const OUTCOME_NAMES: &str = "status state outcome result success ok failed failure nack dlq deadletter retry error \
+    errormessage err reason retryafter retryafterms delay delayms";
+
 impl Input {
+    /// A field that is ignored although it seems to describe the outcome.
+    fn misspelled_field(&self) -> Option<&String> {
+        self.others.keys().find(|name| {
+            let plain = name.to_ascii_lowercase().replace(['_', '-'], "");
+            OUTCOME_NAMES.split_whitespace().any(|known| known == plain)
+        })
+    }
+
     /// Reads receipts, or the messages of `combctl pop --json` in any layout.
     fn all_in(input: &str) -> Result<Vec<Input>, Failure> {
         if !input.trim_start().starts_with('{') {
@@ -395,6 +411,13 @@ impl Pop {
 impl Ack {
     /// Combines the options with a message's own fields.
     fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
+        if let Some(name) =
+            input.misspelled_field().filter(|_| self.status.is_none() && input.status.is_none())
+        {
+            return Err(Failure::Plain(format!(
+                "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
+            )));
+        }
         let own = input.status.map(|text| {
             Status::from_str(&text, true).map_err(|_| {
                 Failure::Plain(format!("{text:?} is not a status; use completed, failed, retry or dlq"))
@@ -408,6 +431,9 @@ impl Ack {
             }
             (option, own) => option.or(own).unwrap_or(Status::Completed),
         };
+        if status == Status::Completed && !input.retry_after_ms.is_null() {
+            return Err(Failure::Plain("retryAfterMs delays a retry; add --status failed or retry".into()));
+        }
         let error = match (status, input.error.or_else(|| self.error.clone()).filter(|it| !it.is_empty())) {
             (Status::Completed, Some(_)) => {
                 return Err(Failure::Plain(

@@ -81,6 +81,11 @@ async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
     assert!(
         cli.feed("ack --status completed", with(r#""status":"failed""#), 2).error.contains("another status")
     );
+    for field in
+        [r#""retryAfterMs":1000"#, r#""Status":"failed""#, r#""success":false"#, r#""retry_after_ms":5"#]
+    {
+        assert!(cli.feed("ack", with(field), 2).error.contains("--status"), "{field}");
+    }
     assert!(cli.feed("ack", with(r#""status":"dlq","error":"declined""#), 0).out.contains("dead letter"));
     assert!(cli.text("dlq list Q").contains("declined"));
 }
