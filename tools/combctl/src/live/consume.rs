@@ -247,15 +247,17 @@ impl Pop {
                 Some(missing) => missing.note(format!("on the other shards, {failure}")),
                 None => failure,
             })?;
-            if start.is_some() {
-                self.spread_start(&responding, group)?;
-            }
             let mode = match start {
                 None => EXISTING_GROUP,
                 // All messages of a queue that was created during the wait are new.
                 Some(Start::New) if !is_queue_new => "new",
                 Some(_) => "all",
             };
+            match self.group {
+                None => self.register_on_all_shards(&responding, group, "all")?,
+                Some(_) if start.is_some() => self.register_on_all_shards(&responding, group, mode)?,
+                Some(_) => {}
+            }
             let mut shards = session.client.shards(Some(&self.queue), self.partition.as_deref())?;
             // No shard may always come first, and one that is down must not hide the messages of the others.
             let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
@@ -320,21 +322,34 @@ impl Pop {
         ))
     }
 
-    /// Gives a group that only some shards have the same start on the others, where a pop would choose another.
-    fn spread_start(&self, client: &Client, group: &str) -> Result<(), Failure> {
+    /// A pop creates a group only on its own shard, and the others would then skip or delete the group's messages. So the
+    /// group is created on all of them first, with the start that it has on any shard, or else with `mode`.
+    fn register_on_all_shards(&self, client: &Client, group: &str, mode: &str) -> Result<(), Failure> {
         let shards = client.shards(Some(&self.queue), None)?;
         if shards.len() < 2 {
             return Ok(());
         }
         let route = Route::api(&["consumer-groups", group, "queues", &self.queue, "register"]);
-        // The pop itself reports a shard that does not respond.
-        let start_on =
-            |shard: &Client| shard.query::<Value>(&route, &json!({})).ok().map(|mut it| it["start"].take());
-        let starts: Vec<_> = shards.iter().map(start_on).collect();
-        let Some(start) = starts.iter().flatten().find(|start| !start.is_null()) else { return Ok(()) };
-        let mut lacking =
-            shards.iter().zip(&starts).filter(|(_, own)| own.as_ref().is_some_and(Value::is_null));
-        lacking.try_for_each(|(shard, _)| shard.query::<Value>(&route, &json!({"start": start})).map(drop))
+        let register = |shard: &Client, start: &Value| {
+            let response = shard.query::<Value>(&route, &json!({"start": start}));
+            response.map(|mut it| it["start"].take()).map_err(|it| it.reword(|text| shard.label(text)))
+        };
+        let starts: Vec<_> = shards.iter().map(|shard| register(shard, &Value::Null)).collect();
+        let known = starts.iter().flatten().find(|start| !start.is_null()).cloned();
+        let (is_new, mut start) = (known.is_none(), known.unwrap_or_else(|| mode.into()));
+        let mut lacking = Vec::new();
+        for (shard, own) in shards.iter().zip(starts) {
+            match own {
+                Ok(Value::Null) => lacking.push(shard),
+                Err(failure) if is_new && self.group.is_some() => {
+                    return Err(failure.note("a new group needs all shards of its queue"));
+                }
+                // The pop itself reports a shard that does not respond. The default group has only one possible start.
+                _ => {}
+            }
+        }
+        // The first shard turns `new` into a time, which the others then use.
+        lacking.into_iter().try_for_each(|shard| register(shard, &start).map(|chosen| start = chosen))
     }
 
     fn pop(&self, client: &Client, mode: &str) -> Result<Option<Box<RawValue>>, Failure> {

@@ -389,3 +389,16 @@ async fn a_pop_gives_a_group_of_one_shard_the_same_start_on_the_other() {
     let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group early --start new --ack --raw"));
     assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS - 1);
 }
+
+#[tokio::test]
+async fn the_first_pop_creates_its_group_on_every_shard() {
+    let (cli, lanes) = deploy().await;
+    cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    cli.text("pop orders --ack");
+    cli.text("pop orders --group billing --start all --ack");
+    for shard in 0..lanes.len() {
+        assert_eq!(cli.rows(&format!("groups list --shard {shard}")).len(), 2, "shard {shard}");
+    }
+    let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group billing --ack --raw"));
+    assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS - 1);
+}
