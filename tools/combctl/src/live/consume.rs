@@ -180,8 +180,9 @@ struct Input {
     error: Option<String>,
     #[serde(default, rename = "retryAfterMs")]
     retry_after_ms: Value,
-    #[serde(flatten)]
-    others: BTreeMap<String, IgnoredAny>,
+    /// A field that is ignored although it seems to describe the outcome.
+    #[serde(skip)]
+    misspelled: Option<String>,
 }
 
 /// Names by which a script may try to report a failure, in lower case and without separators.
@@ -189,12 +190,15 @@ const OUTCOME_NAMES: &str = "status state outcome result success ok failed failu
     errormessage err reason retryafter retryafterms delay delayms";
 
 impl Input {
-    /// A field that is ignored although it seems to describe the outcome.
-    fn misspelled_field(&self) -> Option<&String> {
-        self.others.keys().find(|name| {
+    /// It reads the message twice, because `serde(flatten)` would reject a payload with very large numbers.
+    fn parse(message: &RawValue) -> serde_json::Result<Input> {
+        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(message.get())?;
+        let misspelled = fields.into_keys().find(|name| {
             let plain = name.to_ascii_lowercase().replace(['_', '-'], "");
-            OUTCOME_NAMES.split_whitespace().any(|known| known == plain)
-        })
+            !["status", "error", "retryAfterMs"].contains(&name.as_str())
+                && OUTCOME_NAMES.split_whitespace().any(|known| known == plain)
+        });
+        Ok(Input { misspelled, ..serde_json::from_str(message.get())? })
     }
 
     /// Reads receipts, or the messages of `combctl pop --json` in any layout.
@@ -205,8 +209,8 @@ impl Input {
                 .map(|word| Input { receipt: word.into(), ..Input::default() })
                 .collect());
         }
-        let messages = serde_json::Deserializer::from_str(input).into_iter();
-        messages.collect::<Result<_, _>>().map_err(|error| {
+        let messages = serde_json::Deserializer::from_str(input).into_iter::<&RawValue>();
+        messages.map(|message| Input::parse(message?)).collect::<Result<_, _>>().map_err(|error| {
             Failure::Plain(format!(
                 "the input is not a receipt from `combctl pop --json` ({error}); nothing was acknowledged"
             ))
@@ -427,7 +431,7 @@ impl Ack {
     /// Combines the options with a message's own fields.
     fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
         if let Some(name) =
-            input.misspelled_field().filter(|_| self.status.is_none() && input.status.is_none())
+            input.misspelled.as_ref().filter(|_| self.status.is_none() && input.status.is_none())
         {
             return Err(Failure::Plain(format!(
                 "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
