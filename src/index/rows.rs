@@ -3,7 +3,7 @@
 //! A hash table maps a partition and transaction id hash to the newest message with that id. Each message links to the
 //! previous one with the same id, which forms a *chain*, and names its run, which gives its offset.
 //!
-//! No append copies or rehashes all rows, which would block the storage thread for tens of milliseconds. The rows are
+//! Copying or rehashing all rows of a large segment would block the storage thread for too long. So the rows are
 //! stored in chunks. When a large hash table is full, it is kept beside its successor, and each later append enters a
 //! few of the old messages there, from the newest to the oldest. Until that has finished, a search tries both tables.
 //!
@@ -26,7 +26,7 @@ use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, 
 /// If an id has more messages than this in a segment, they are also indexed by offset in `SegmentRows::repeated`.
 const MAX_CHAIN: usize = 16;
 
-/// A hash table with fewer entries than this is rehashed at once when it grows, which takes about a millisecond.
+/// A hash table with fewer entries than this is rehashed at once when it grows, which takes fewer instructions.
 const REHASHED_MAX: usize = if cfg!(any(test, feature = "sim")) { 64 } else { 50_000 };
 
 /// The approximate memory of one entry in `SegmentRows::repeated`.
