@@ -2,7 +2,7 @@
 
 Each build gets the same requests in the same order from one client, with messages of 256 bytes. The storage thread is also counted alone.
 Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind.
-CI runs --check on target/debug/combd, which is only partly optimized, so the recorded counts exceed the published ones.
+CI runs --check on target/debug/combd, which is only partly optimized, and pauses between requests, so the recorded counts exceed the published ones.
 """
 
 import argparse
@@ -22,6 +22,9 @@ from harness import RESULTS, Json
 PAYLOAD = "x" * 254
 RECORD = RESULTS / "instructions.json"
 TOLERANCE = 0.05
+# The daemon does its other duties once it has been idle for 5 ms (ADR 16). In the build of the tests, the time between two
+# requests is close to that, so the count would depend on the machine's speed. With this pause, the duties always run.
+CHECK_PAUSE_SECONDS = 0.008
 EFFECTS = "push and effect with `confirmed`, 16 partitions"
 CHECKED = ("push 1", "pop and ack 1", EFFECTS)
 
@@ -29,12 +32,14 @@ CHECKED = ("push 1", "pop and ack 1", EFFECTS)
 class Client:
     """One connection to a daemon."""
 
-    def __init__(self, port: int) -> None:
-        """Prepare a connection to this loopback port."""
+    def __init__(self, port: int, pause: float) -> None:
+        """Prepare a connection to this loopback port. The client pauses for so many seconds before each request."""
+        self.pause = pause
         self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=300)
 
     def call(self, path: str, body: object = None, method: str = "POST") -> Any:
         """Send a request, which must succeed."""
+        time.sleep(self.pause)
         self.connection.request("GET" if body is None else method, path, None if body is None else json.dumps(body))
         response = self.connection.getresponse()
         text = response.read()
@@ -103,10 +108,10 @@ LOADS: dict[str, Callable[[Client], int]] = {
 }
 
 
-def connect(port: int, daemon: subprocess.Popen[bytes]) -> Client:
+def connect(port: int, daemon: subprocess.Popen[bytes], pause: float) -> Client:
     """Wait until the daemon is ready."""
     while daemon.poll() is None:
-        client = Client(port)
+        client = Client(port, pause)
         try:
             client.call("/health")
         except OSError:
@@ -121,7 +126,7 @@ def total(profile: Path) -> int:
     return next(int(line.split()[1]) for line in profile.read_text().splitlines() if line.startswith("totals:"))
 
 
-def measure(combd: Path, loads: Iterable[str], keep: Path | None) -> dict[str, tuple[float, float]]:
+def measure(combd: Path, loads: Iterable[str], keep: Path | None, pause: float = 0) -> dict[str, tuple[float, float]]:
     """Run the loads against one daemon, and return the counts of all threads and of the storage thread."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -142,7 +147,7 @@ def measure(combd: Path, loads: Iterable[str], keep: Path | None) -> dict[str, t
         ]
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
-                client, results = connect(port, daemon), {}
+                client, results = connect(port, daemon, pause), {}
                 for number, name in enumerate(loads, start=1):
                     subprocess.run(["callgrind_control", "--zero", str(daemon.pid)], check=True, capture_output=True)
                     messages = LOADS[name](client)
@@ -204,7 +209,7 @@ def main() -> None:
         programs = filter(None, (arguments.combd, arguments.after))
         print_table([measure(program, LOADS, arguments.profiles) for program in programs])
         return
-    measured = measure(arguments.combd, CHECKED, arguments.profiles)
+    measured = measure(arguments.combd, CHECKED, arguments.profiles, CHECK_PAUSE_SECONDS)
     counts = {name: round(count) for name, (count, _) in measured.items()}
     if arguments.check:
         check(counts)
