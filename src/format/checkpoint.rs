@@ -385,7 +385,7 @@ where
 fn walk<B: AsRef<[u8]>, E: From<DecodeError>>(
     read: &mut impl FnMut(u64, usize) -> Result<B, E>,
     header: &FileHeader,
-    each: &mut impl FnMut(&Record<'_>, u64) -> Result<(), E>,
+    each: &mut dyn FnMut(&Record<'_>, u64) -> Result<(), E>,
 ) -> Result<CheckpointInfo, E> {
     let (log, seq) = (header.log, Seq(header.number.0));
     let mut position = BLOCK_BYTES as u64;

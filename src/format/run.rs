@@ -258,9 +258,11 @@ impl RunHeader {
         mut each: impl FnMut(Offset, &Entry<'_>),
     ) -> Result<(), Damage> {
         if self.packing.is_packed() {
+            // All callers share this code.
+            let shared: &mut dyn FnMut(Offset, &Entry<'_>) = &mut each;
             return Packed::open(self, body)
                 .and_then(|packed| packed.inflate())
-                .and_then(|inflated| inflated.messages(self.base, first, last, each))
+                .and_then(|inflated| inflated.messages(self.base, first, last, shared))
                 .map_err(|error| Damage { at: 0, error });
         }
         let (mut rest, mut offset) = (body, self.base);

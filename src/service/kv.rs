@@ -1,8 +1,6 @@
 //! Key-value calls: the wire form and validation of their operations, their limits, the caller's scope, and running
 //! them.
 
-use std::time::Duration;
-
 use serde_json::value::RawValue;
 
 use super::error::clip;
@@ -92,7 +90,7 @@ impl Service {
 
     /// Runs operations atomically, and returns when their results are durable.
     pub(crate) async fn kv(&self, ops: Vec<Op>) -> Result<Result<Vec<Outcome>, Precondition>, Error> {
-        match self.within(Duration::ZERO, self.handle()?.run(Batch(ops))).await? {
+        match self.run(Batch(ops)).await? {
             Ok(outcomes) => Ok(Ok(outcomes)),
             Err(Rejection::Precondition(failed)) => Ok(Err(failed)),
             Err(Rejection::Full(full)) => Err(full.into()),

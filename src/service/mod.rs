@@ -49,6 +49,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
@@ -60,7 +61,7 @@ use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::runtime::handle::Handle;
 pub(crate) use crate::broker::runtime::status::{Phase, Status};
-use crate::broker::staging::task::Task;
+use crate::broker::staging::task::{AnyOutput, Prepared, Task, typed};
 use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::format::id_hash;
@@ -226,7 +227,11 @@ impl Service {
     }
 
     /// Runs a task, and waits for at most `limits.request_seconds`.
-    async fn run<T: Task>(&self, task: T) -> Result<T::Output, Error> {
-        self.within(Duration::ZERO, self.handle()?.run(task)).await
+    fn run<T: Task>(&self, task: T) -> impl Future<Output = Result<T::Output, Error>> {
+        self.run_prepared(Prepared::new(task)).map(typed::<T::Output, _>)
+    }
+
+    async fn run_prepared(&self, prepared: Prepared) -> Result<AnyOutput, Error> {
+        self.within(Duration::ZERO, self.handle()?.run_prepared(prepared)).await
     }
 }

@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::io::Read as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -410,7 +409,7 @@ impl Service {
     /// Applies the operations atomically.
     pub(crate) async fn change_timers(&self, ops: Vec<TimerOp>) -> Result<Vec<TimerOutcome>, Error> {
         self.compare_delayed(&ops).await?;
-        Ok(self.within(Duration::ZERO, self.handle()?.run(ChangeTimers(ops))).await??)
+        Ok(self.run(ChangeTimers(ops)).await??)
     }
 
     pub(crate) async fn timers(&self, page: ListTimers) -> Result<Vec<Pending>, Error> {

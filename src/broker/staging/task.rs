@@ -4,6 +4,7 @@
 //! everything staged before it is durable.
 
 use std::any::Any;
+use std::marker::PhantomData;
 
 use tokio::sync::oneshot;
 
@@ -139,8 +140,44 @@ impl Progress {
     }
 }
 
+/// The output of any task. It is boxed so that all tasks share the code of the channel, and of waiting for it.
+pub(crate) type AnyOutput = Box<dyn Any + Send>;
+
+/// The result of any task.
+pub(in crate::broker) type AnyResult = Result<AnyOutput, RequestError>;
+
+/// Restores the type of a result. `T` must be the output type of its task.
+pub(crate) fn typed<T: 'static, E>(result: Result<AnyOutput, E>) -> Result<T, E> {
+    result.map(|output| *output.downcast().ok().expect("the output has the type of its task"))
+}
+
 /// The sending end of the channel for a result.
-pub(in crate::broker) type Responder<T> = oneshot::Sender<Result<T, RequestError>>;
+pub(in crate::broker) struct Responder<T>(oneshot::Sender<AnyResult>, PhantomData<fn(T)>);
+
+impl<T: Send + 'static> Responder<T> {
+    pub(in crate::broker) fn send(self, result: Result<T, RequestError>) {
+        respond(self.0, result.map(|output| Box::new(output) as AnyOutput));
+    }
+}
+
+#[inline(never)]
+fn respond(caller: oneshot::Sender<AnyResult>, result: AnyResult) {
+    drop(caller.send(result));
+}
+
+/// A task that is ready to be queued, with the receiving end of the channel for its result.
+pub(crate) struct Prepared {
+    pub(in crate::broker) task: AnyTask,
+    pub(in crate::broker) weight: usize,
+    pub(in crate::broker) result: oneshot::Receiver<AnyResult>,
+}
+
+impl Prepared {
+    pub(crate) fn new<T: Task>(task: T) -> Prepared {
+        let (weight, (sender, result)) = (task.weight(), oneshot::channel());
+        Prepared { task: Call::boxed(task, Some(sender)), weight, result }
+    }
+}
 
 /// Tells a caller something before the commit. It must promise the client nothing.
 pub(crate) type Notice<T> = oneshot::Sender<T>;
@@ -154,7 +191,8 @@ pub(in crate::broker) struct Call<T: Task> {
 }
 
 impl<T: Task> Call<T> {
-    pub(in crate::broker) fn boxed(task: T, caller: Option<Responder<T::Output>>) -> AnyTask {
+    pub(in crate::broker) fn boxed(task: T, caller: Option<oneshot::Sender<AnyResult>>) -> AnyTask {
+        let caller = caller.map(|sender| Responder(sender, PhantomData));
         Box::new(Call { task: Some(task), result: None, caller })
     }
 
@@ -207,7 +245,7 @@ pub(in crate::broker) trait ErasedCall: Any + Send {
 
 impl<T: Task> ErasedCall for Call<T> {
     fn step(&mut self, cx: &mut Staging<'_>, slots: &mut Slots<'_>) -> Progress {
-        let is_cancelled = T::READ_ONLY && self.caller.as_ref().is_none_or(oneshot::Sender::is_closed);
+        let is_cancelled = T::READ_ONLY && self.caller.as_ref().is_none_or(|caller| caller.0.is_closed());
         let (Some(task), false) = (&mut self.task, is_cancelled) else {
             return Progress::Done(Release::Never);
         };
@@ -254,7 +292,7 @@ impl<T: Task> ErasedCall for Call<T> {
 
     fn complete(mut self: Box<Self>) {
         if let (Some(caller), Some(result)) = (self.caller.take(), self.result.take()) {
-            drop(caller.send(result));
+            caller.send(result);
         }
         if let Some(task) = &mut self.task {
             task.recycle();

@@ -42,7 +42,7 @@ impl Handle {
     pub(in crate::broker::runtime) fn forward(&self, entry: QueuedTask) -> Result<Forwarded, BrokerError> {
         let mut call = entry.task;
         if let Some((_, Some(caller))) = Call::<ReadPolicy>::of(&mut call).and_then(Call::take) {
-            return Ok(Box::pin(async { drop(caller.send(Ok(Default::default()))) }));
+            return Ok(Box::pin(async { caller.send(Ok(Default::default())) }));
         }
         let handle = self.clone();
         macro_rules! pairs {
@@ -121,7 +121,7 @@ impl Handle {
                     BrokerError::OutcomeUnknown("received the reply of another command".into())
                 }),
             };
-            drop(caller.send(result.map_err(Into::into)));
+            caller.send(result.map_err(Into::into));
         }))
     }
 }

@@ -14,7 +14,8 @@ mod spin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use tokio::sync::{mpsc, oneshot};
+use futures_util::FutureExt as _;
+use tokio::sync::mpsc;
 
 use super::compat::channel::Request;
 use super::compat::custom::Forwarded;
@@ -34,7 +35,7 @@ use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::routing::ChosenPartitions;
 use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::task::{Call, Task};
+use crate::broker::staging::task::{AnyOutput, AnyResult, Call, Prepared, Task, typed};
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
 use crate::io::{IdSource, Waker};
 use crate::types::LogId;
@@ -188,16 +189,22 @@ impl Handle {
 
     /// Like `run`, for a given identity. The task is boxed at once, so that the future does not hold a copy of it.
     fn run_as<T: Task>(&self, identity: Option<Arc<Identity>>, task: T) -> impl TaskFuture<T::Output> {
-        let (weight, (sender, receiver)) = (task.weight(), oneshot::channel());
-        let entry = QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None };
-        async move {
-            self.check_phase(false)?;
-            let forwarded = self.submit(entry, weight)?;
-            if let Some(forwarded) = forwarded {
-                forwarded.await;
-            }
-            receiver.await.unwrap_or_else(|_| Err(self.dropped().into()))
+        self.run_prepared_as(identity, Prepared::new(task)).map(typed::<T::Output, _>)
+    }
+
+    /// Like `run`, for a task whose type is erased.
+    pub(crate) fn run_prepared(&self, prepared: Prepared) -> impl TaskFuture<AnyOutput> {
+        self.run_prepared_as(self.caller.clone(), prepared)
+    }
+
+    async fn run_prepared_as(&self, identity: Option<Arc<Identity>>, prepared: Prepared) -> AnyResult {
+        self.check_phase(false)?;
+        let forwarded =
+            self.submit(QueuedTask { task: prepared.task, identity, next: None }, prepared.weight)?;
+        if let Some(forwarded) = forwarded {
+            forwarded.await;
         }
+        prepared.result.await.unwrap_or_else(|_| Err(self.dropped().into()))
     }
 
     /// Queues a task and announces it to the storage thread. Without a storage thread, the task is sent as a command,
@@ -243,11 +250,10 @@ impl Handle {
     ) -> Result<impl TaskFuture<CombinedPush> + use<>, BrokerError> {
         self.check_phase(false)?;
         let requests = u32::try_from(task.pushes.len()).unwrap_or(u32::MAX);
-        let (handle, (sender, receiver)) = (self.clone(), oneshot::channel());
-        let task = Call::boxed(task, Some(sender));
+        let (handle, Prepared { task, result, .. }) = (self.clone(), Prepared::new(task));
         enqueue(&self.senders().ok_or_else(no_storage)?.quick, task.into())?;
         self.relay().announce_combined(requests, &self.inner.waker);
-        Ok(async move { receiver.await.map_err(|_| handle.dropped())? })
+        Ok(async move { typed(result.await.map_err(|_| handle.dropped())?) })
     }
 
     /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack in

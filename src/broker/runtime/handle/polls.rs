@@ -10,8 +10,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::sync::oneshot;
-
 use super::{Handle, TaskFuture};
 use crate::auth::Identity;
 use crate::broker::delivery::ack::AckWork;
@@ -26,7 +24,7 @@ use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, RequestError};
 use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
-use crate::broker::staging::task::{Call, Release, Task, Wakeup, tasks};
+use crate::broker::staging::task::{Prepared, Release, Task, Wakeup, tasks, typed};
 use crate::types::{LeaseId, PartitionId};
 
 pub(crate) use crate::broker::delivery::lease::ReleaseLease;
@@ -105,10 +103,10 @@ impl<'a> TaskSequence<'a> {
         identity: Option<Arc<Identity>>,
         task: T,
     ) -> impl TaskFuture<T::Output> + use<'a, T> {
-        let (handle, (sender, receiver)) = (self.handle, oneshot::channel());
-        self.weight = self.weight.saturating_add(task.weight());
-        self.entries.push(QueuedTask { task: Call::boxed(task, Some(sender)), identity, next: None });
-        async move { receiver.await.map_err(|_| handle.dropped())? }
+        let (handle, Prepared { task, weight, result }) = (self.handle, Prepared::new(task));
+        self.weight = self.weight.saturating_add(weight);
+        self.entries.push(QueuedTask { task, identity, next: None });
+        async move { typed(result.await.map_err(|_| handle.dropped())?) }
     }
 
     fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {

@@ -12,7 +12,7 @@ use crate::broker::runtime::compat::command::{Command, Reply};
 use crate::broker::runtime::compat::work::{Step, Work};
 use crate::broker::runtime::completions::{Completions, ReleaseBarrier};
 use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Call, Progress, Release, Task};
+use crate::broker::staging::task::{Call, Progress, Release, Task, typed};
 use crate::broker::tests::bench::{Bench, pop, span, spans, waiting};
 use crate::broker::traces::NamesWork;
 use crate::format::attribute::Owner;
@@ -129,6 +129,6 @@ fn an_unlisted_task_borrows_a_feature_and_logs_its_records() {
     assert_eq!(bench.core.step_task(&mut task), Progress::Done(Release::Durable));
     assert!(result.try_recv().is_err(), "the result waits for durability");
     task.complete();
-    assert_eq!(result.try_recv(), Ok(Ok(1)));
+    assert_eq!(result.try_recv().map(typed::<<CountPolls as Task>::Output, _>), Ok(Ok(1)));
     assert_eq!(bench.recover().core.state.attributes.get(Owner::Log), Some(&Label(1)));
 }

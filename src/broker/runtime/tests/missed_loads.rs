@@ -3,7 +3,7 @@
 use tokio::sync::oneshot;
 
 use crate::broker::protocol::RequestError;
-use crate::broker::staging::task::{Call, tasks};
+use crate::broker::staging::task::{Call, tasks, typed};
 use crate::broker::tests::bench::Bench;
 use crate::format::attribute::Owner;
 use crate::format::attribute::tests::Label;
@@ -35,7 +35,7 @@ fn run(bench: &mut Bench, task: Exists) -> Result<bool, RequestError> {
     let mut call = Call::boxed(task, Some(sender));
     bench.core.step_task(&mut call);
     call.complete();
-    result.try_recv().expect("a result")
+    typed(result.try_recv().expect("a result"))
 }
 
 fn with_a_partition_on_disk() -> Bench {
