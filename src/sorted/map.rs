@@ -273,6 +273,14 @@ impl<'a, K, V> Entry<'a, K, V> {
         }
     }
 
+    /// Like `or_insert_with`, but it inserts nothing if `value` returns `None`.
+    pub(crate) fn or_try_insert_with(self, value: impl FnOnce() -> Option<V>) -> Option<&'a mut V> {
+        Some(match self.missing {
+            Some(key) => self.map.insert_at(self.position, (key, value()?)),
+            None => &mut self.map.chunks[self.position.0][self.position.1].1,
+        })
+    }
+
     pub(crate) fn and_modify(self, change: impl FnOnce(&mut V)) -> Self {
         if self.missing.is_none() {
             change(&mut self.map.chunks[self.position.0][self.position.1].1);

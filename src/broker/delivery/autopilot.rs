@@ -4,13 +4,12 @@
 //! is idle. The batch is about as many messages as the group finishes in 200 ms. A value that the client sets is never
 //! changed. The only state is a rate counter per group, which is kept in memory and removed with the group.
 
-use hashbrown::HashMap;
-
 use super::Dispatcher;
 use super::pop::PopGroups;
 use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopTarget};
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime};
 
 /// Maximum number of partitions for a pop that does not specify how many it wants.
@@ -67,7 +66,7 @@ impl RateCounter {
 
 /// The rate at which each consumer group finishes messages.
 #[derive(Debug, Default)]
-pub(super) struct GroupRates(HashMap<GroupId, RateCounter>);
+pub(super) struct GroupRates(SortedMap<GroupId, RateCounter>);
 
 impl GroupRates {
     /// Counts messages that a consumer group has finished.

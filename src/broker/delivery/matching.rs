@@ -3,14 +3,12 @@
 //! The index is updated for each `Touched::Queue`. Once those are applied, it holds exactly the named queues that
 //! exist.
 
-use hashbrown::HashMap;
 use smol_str::SmolStr;
 
 use crate::auth::QueueScope;
 use crate::broker::protocol::pop::{Pop, PopTarget};
 use crate::broker::state::Queue;
-use crate::broker::state::slack::Slack;
-use crate::sorted::SortedSet;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::QueueId;
 
 /// A pop that has to consider more queues than this uses a view (`ready::views`) instead of visiting each.
@@ -64,16 +62,10 @@ impl Labels {
 /// The ids of all named queues, indexed by namespace and by task.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct QueuesByLabel {
-    namespaces: HashMap<String, SortedSet<QueueId>>,
-    tasks: HashMap<String, SortedSet<QueueId>>,
+    namespaces: SortedMap<String, SortedSet<QueueId>>,
+    tasks: SortedMap<String, SortedSet<QueueId>>,
     /// The namespace and task under which each queue is currently indexed.
-    filed: HashMap<QueueId, (String, String)>,
-}
-
-impl Slack for QueuesByLabel {
-    fn give_back(&mut self) -> bool {
-        self.namespaces.give_back() || self.tasks.give_back() || self.filed.give_back()
-    }
+    filed: SortedMap<QueueId, (String, String)>,
 }
 
 impl QueuesByLabel {
@@ -92,8 +84,8 @@ impl QueuesByLabel {
             Labels::new(Some(&namespace), Some(&task))
         });
         if let Some(queue) = queue.filter(|queue| !queue.name.is_empty()) {
-            self.namespaces.entry_ref(queue.namespace.as_str()).or_default().insert(id);
-            self.tasks.entry_ref(queue.task.as_str()).or_default().insert(id);
+            self.namespaces.entry(queue.namespace.clone()).or_default().insert(id);
+            self.tasks.entry(queue.task.clone()).or_default().insert(id);
             self.filed.insert(id, (queue.namespace.clone(), queue.task.clone()));
         }
         former
@@ -136,7 +128,7 @@ impl QueuesByLabel {
     }
 }
 
-fn remove(map: &mut HashMap<String, SortedSet<QueueId>>, name: &str, id: QueueId) {
+fn remove(map: &mut SortedMap<String, SortedSet<QueueId>>, name: &str, id: QueueId) {
     if let Some(queues) = map.get_mut(name) {
         queues.remove(&id);
         if queues.is_empty() {

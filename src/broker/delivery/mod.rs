@@ -99,7 +99,7 @@ impl Feature for Dispatcher {
     }
 
     fn give_back(&mut self) -> bool {
-        self.ready.give_back() || self.parked.give_back() || self.controls.give_back()
+        self.ready.give_back() || self.parked.give_back()
     }
 }
 

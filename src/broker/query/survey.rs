@@ -227,6 +227,8 @@ pub struct SurveyWork {
     unsure: Vec<Unsure>,
     /// Rows of partitions and pairs whose times are known.
     timed: (usize, usize),
+    /// The number of times that are corrected. It is `None` until the rows are final.
+    corrected: Option<usize>,
     /// Rows of unregistered groups without unread messages, which are left out at the end.
     idle_subscribers: SortedSet<usize>,
     /// For the queues that have consumed messages or dead letters.
@@ -267,6 +269,7 @@ impl SurveyWork {
             open: None,
             unsure: Vec::new(),
             timed: (0, 0),
+            corrected: None,
             idle_subscribers: SortedSet::new(),
             disk_use: SortedMap::new(),
             is_partial: false,
@@ -281,9 +284,17 @@ pub(in crate::broker) fn survey(
     retention: &Retention,
     work: &mut SurveyWork,
 ) -> Result<Box<Survey>, Interrupt> {
+    if work.corrected.is_some() {
+        return correct_times(cx, work);
+    }
     if work.queues.is_none() {
         let SurveyQuery { queue, namespace, task, .. } = &work.query;
         let queues = queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref());
+        // Otherwise, each list would be copied in the steps in which it grows.
+        work.survey.queues.reserve(queues.len());
+        if work.query.groups && work.query.group.is_none() && queue.is_none() {
+            work.survey.groups.reserve(cx.state.groups.len());
+        }
         work.queues = Some(queues.into_iter());
     }
     let mut left = PAIRS_PER_STEP;
@@ -362,20 +373,17 @@ pub(super) fn queues_with(
 ) -> Vec<QueueId> {
     let state = &*cx.state;
     let fits = |asked: Option<&str>, known: &str| asked.is_none_or(|asked| asked == known);
-    let mut queues: Vec<QueueId> = match queue {
-        Some(name) => state.queue_named(name).map(|queue| queue.id).into_iter().collect(),
-        None => state.queues.keys().copied().collect(),
+    // One without a name is the broker's own.
+    let matches = |queue: &&Queue| {
+        !queue.name.is_empty()
+            && fits(namespace, &queue.namespace)
+            && fits(task, &queue.task)
+            && cx.sees(&queue.name)
     };
-    queues.retain(|id| {
-        let known = state.queues.get(id);
-        // One without a name is the broker's own.
-        known.is_some_and(|queue| {
-            !queue.name.is_empty()
-                && fits(namespace, &queue.namespace)
-                && fits(task, &queue.task)
-                && cx.sees(&queue.name)
-        })
-    });
+    let mut queues: Vec<QueueId> = match queue {
+        Some(name) => state.queue_named(name).filter(matches).map(|queue| queue.id).into_iter().collect(),
+        None => state.queues.values().filter(matches).map(|queue| queue.id).collect(),
+    };
     queues.shared_sort();
     queues
 }
@@ -620,17 +628,29 @@ fn finish_survey(cx: &Staging<'_>, work: &mut SurveyWork) -> Result<Box<Survey>,
     work.survey.traces = (cx.state.traces.len() as u64, cx.state.traces.bytes());
     work.survey.ledger = count_ledger(cx);
     work.survey.now = cx.wall_of(cx.now);
-    // Callers subtract these from `now`.
+    correct_times(cx, work)
+}
+
+/// Corrects some of the times that callers subtract from `now`, and returns the survey after the last.
+fn correct_times(cx: &Staging<'_>, work: &mut SurveyWork) -> Result<Box<Survey>, Interrupt> {
+    const ROWS_PER_STEP: usize = 8 * PAIRS_PER_STEP;
+    let done = work.corrected.unwrap_or(0);
+    work.corrected = Some(done + ROWS_PER_STEP);
     let Survey { partitions, groups, pairs, now, .. } = &mut work.survey;
+    let rows = partitions.len() + groups.len() + pairs.len();
     let times = partitions.iter_mut().map(|row| (&row.queue, &mut row.unread_since));
     let times = times.chain(groups.iter_mut().map(|row| (&row.queue, &mut row.unread_since)));
-    for (queue, since) in times.chain(pairs.iter_mut().map(|row| (&row.queue, &mut row.unread_since))) {
+    let times = times.chain(pairs.iter_mut().map(|row| (&row.queue, &mut row.unread_since)));
+    for (queue, since) in times.skip(done).take(ROWS_PER_STEP) {
         let Some(since) = since else { continue };
         let (pushed, delay_us) = (
             cx.view().corrected(*since),
             cx.state.queue_named(queue).map_or(0, |queue| intended_delay_us(cx.state, queue)),
         );
         *since = WallTime(pushed.0 + delay_us).min(*now).max(pushed);
+    }
+    if done + ROWS_PER_STEP < rows {
+        return Err(Wait::Yield.into());
     }
     Ok(Box::new(std::mem::take(&mut work.survey)))
 }

@@ -10,16 +10,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use hashbrown::HashMap;
-use hashbrown::hash_map::Entry;
-
 use super::Staging;
 use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::state::slack::Slack;
 use crate::broker::state::{Group, State};
 use crate::format::delta::Delta;
 use crate::meters::evidence::EvidenceEvents;
 use crate::meters::{Event, Meters, QueueMeter};
+use crate::sorted::SortedMap;
 use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// A burst of events ends after this long without one. It covers the windows of the alert rules.
@@ -39,32 +36,22 @@ pub(in crate::broker) struct Metering {
     /// Those of the process.
     pub(in crate::broker) all: Arc<Meters>,
     pub(in crate::broker) groups: GroupMeters,
-    queues: HashMap<QueueId, Known>,
+    queues: SortedMap<QueueId, Known>,
     /// Number of the command that is being counted.
     command: u64,
 }
 
 /// The meters of a queue; none if it does not exist.
 fn known<'a>(
-    queues: &'a mut HashMap<QueueId, Known>,
+    queues: &'a mut SortedMap<QueueId, Known>,
     all: &Meters,
     state: &State,
     queue: QueueId,
 ) -> Option<&'a mut Known> {
-    match queues.entry(queue) {
-        Entry::Occupied(known) => Some(known.into_mut()),
-        Entry::Vacant(free) => {
-            let queue = state.queues.get(&queue)?;
-            let meter = all.queue(&queue.name, queue.partitions.len() as u64);
-            Some(free.insert(Known { meter, command: 0 }))
-        }
-    }
-}
-
-impl Slack for Metering {
-    fn give_back(&mut self) -> bool {
-        self.queues.give_back()
-    }
+    queues.entry(queue).or_try_insert_with(|| {
+        let queue = state.queues.get(&queue)?;
+        Some(Known { meter: all.queue(&queue.name, queue.partitions.len() as u64), command: 0 })
+    })
 }
 
 impl Metering {
@@ -202,7 +189,7 @@ pub(in crate::broker) struct GroupMeter {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::broker) struct GroupMeters(HashMap<QueueId, HashMap<GroupId, GroupMeter>>);
+pub(in crate::broker) struct GroupMeters(SortedMap<QueueId, SortedMap<GroupId, GroupMeter>>);
 
 impl GroupMeters {
     pub(in crate::broker) fn get(&self, group: &Group) -> Option<&GroupMeter> {

@@ -138,7 +138,7 @@ impl Shared {
 
 impl Slack for Shared {
     fn give_back(&mut self) -> bool {
-        self.meters.give_back() || self.repeated_ids.give_back() || self.signals.give_back()
+        self.repeated_ids.give_back() || self.signals.give_back()
     }
 }
 

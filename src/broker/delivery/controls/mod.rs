@@ -15,7 +15,7 @@ mod throttle;
 
 use std::cmp::Reverse;
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashSet;
 
 use self::throttle::{Denial, Throttle};
 use super::Dispatcher;
@@ -36,7 +36,6 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::slack::Slack;
 use crate::broker::state::{Queue, State};
 use crate::format::attribute::controls::GroupControls;
 use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
@@ -76,18 +75,12 @@ impl GroupActivity {
 
 #[derive(Debug, Default)]
 pub(super) struct Controls {
-    groups: HashMap<GroupId, GroupActivity>,
+    groups: SortedMap<GroupId, GroupActivity>,
     /// When each closed list is checked again, by group and by time.
     check_of: SortedMap<GroupId, LogTime>,
     checks: SortedSet<(LogTime, GroupId)>,
     /// Groups whose list was reopened, and whose long polls have not been served yet.
     reopened: SortedSet<GroupId>,
-}
-
-impl Slack for Controls {
-    fn give_back(&mut self) -> bool {
-        self.groups.give_back()
-    }
 }
 
 fn has_controls(state: &State) -> bool {

@@ -38,7 +38,7 @@ use crate::broker::state::policies::attempts;
 use crate::broker::state::slack::Slack;
 use crate::broker::state::{State, Touched};
 use crate::index::Lookup;
-use crate::sorted::SortedSet;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{GroupId, LogTime, PartitionId, QueueId};
 
 /// When a consumer group can claim a partition, if the state does not change.
@@ -128,7 +128,8 @@ pub(in crate::broker) fn evaluate(
 /// The ready lists and timers of all consumer groups.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct ReadyLists {
-    lists: HashMap<GroupId, ReadyList>,
+    /// The tables of groups and queues are sorted, because a hash table moves all its entries in the step in which it grows.
+    lists: SortedMap<GroupId, ReadyList>,
     /// The earliest timer of each group's list.
     timers: SortedSet<(LogTime, GroupId)>,
     deferred: DeferredWork,
@@ -154,10 +155,7 @@ pub(in crate::broker) struct ReadyLists {
 
 impl Slack for ReadyLists {
     fn give_back(&mut self) -> bool {
-        self.lists.give_back()
-            || self.to_serve.give_back()
-            || self.matching.give_back()
-            || self.yielded.give_back()
+        self.to_serve.give_back() || self.yielded.give_back()
     }
 }
 
