@@ -33,7 +33,9 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listConsumerGroups")
             .summary("Consumer groups by queue")
-            .returns::<Vec<ConsumerGroup>>(),
+            .query::<ListQuery>()
+            .returns::<Vec<ConsumerGroup>>()
+            .example_query("queue=orders"),
         Route::get("/api/v1/consumer-groups/lagging", lagging)
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listLaggingPartitions")
@@ -103,10 +105,16 @@ const LAG_DEFAULT: u64 = 3600;
 /// Seconds behind above which a group is called lagging.
 const LAGGING_SECONDS: u64 = 300;
 
+parameters!(ListQuery<'a> {
+    /// Only the groups of this queue.
+    "queue" queue: Option<&'a str>,
+});
+
 /// `GET /api/v1/consumer-groups`: a bare array, one element per group and queue.
 async fn list(request: &mut Request) -> Reply {
-    let app = &*request.app;
-    let survey = app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
+    let (app, query) = (&*request.app, &request.query()?);
+    let queue = ListQuery::read(query)?.queue.filter(|name| !name.is_empty()).map(str::to_owned);
+    let survey = app.survey(SurveyQuery { queue, groups: true, ..SurveyQuery::default() }).await?;
     let statuses = app.group_statuses(&survey.groups).await?;
     let rows = || survey.groups.iter().zip(&statuses).map(|(row, status)| listed(row, status, survey.now));
     Ok(rendered(&survey, &Rows(rows)))

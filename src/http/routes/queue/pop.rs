@@ -135,7 +135,7 @@ parameters!(PopQuery<'a> {
     "reserve" reserve: bool,
     /// Where a new consumer group starts: `new` or `all`. `new-only` means `new`, and `from_beginning` and `earliest`
     /// mean `all`. `subscriptionFrom` overrides it. An invalid value of either is ignored if the group is already
-    /// registered in the named queue, and otherwise gets 400.
+    /// registered in the named queue, and otherwise gets 400. So is `existing`, which applies without `consumerGroup` too.
     "subscriptionMode" subscription_mode: Verbatim<'a>,
     /// Where a new consumer group starts: `now` or a time.
     "subscriptionFrom" subscription_from: Option<&'a str>,

@@ -15,6 +15,11 @@ pub(super) fn start(
     query: &PopQuery<'_>,
     default: Subscription,
 ) -> Result<StartRequest, String> {
+    if query.subscription_mode.0 == Some("existing") {
+        return Err("subscriptionMode is \"existing\", which needs a plain pop of a queue in which the group is registered; \
+                    to register it, use new or all"
+            .into());
+    }
     if group == QUEUE_MODE_GROUP {
         return Ok(StartRequest::All);
     }

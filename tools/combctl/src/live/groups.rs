@@ -265,19 +265,14 @@ pub(super) fn missing(queue: Option<&str>, group: &str) -> Failure {
     Failure::NotFound(format!("there is no consumer group {group:?}{place}; see `combctl groups list`"))
 }
 
-/// The daemon does not filter these routes by queue, but the parameter keeps them from needing unrelated shards.
-fn narrowed(client: &Client, path: &[&str], queue: Option<&str>) -> Result<Route, Failure> {
-    let is_sharded = queue.is_some() && client.discover()?.is_some();
-    Ok(Route::api(path).optional("queue", &queue.filter(|_| is_sharded)))
-}
-
 /// One row per group and queue.
 pub(super) fn matching(
     client: &Client,
     queue: Option<&str>,
     group: Option<&str>,
 ) -> Result<Vec<Value>, Failure> {
-    let mut groups: Vec<Value> = client.get(&narrowed(client, &["consumer-groups"], queue)?)?;
+    let mut groups: Vec<Value> = client.get(&Route::api(&["consumer-groups"]).optional("queue", &queue))?;
+    // Older daemons ignore the parameter.
     groups.retain(|row| {
         queue.is_none_or(|queue| row["queueName"] == queue) && group.is_none_or(|group| row["name"] == group)
     });
@@ -287,8 +282,10 @@ pub(super) fn matching(
 
 /// One row per partition.
 fn lag(client: &Client, queue: Option<&str>, group: &str) -> Result<Vec<Value>, Failure> {
-    let mut queues: serde_json::Map<String, Value> =
-        client.get(&narrowed(client, &["consumer-groups", group], queue)?)?;
+    // The daemon does not filter this route by queue, but the parameter keeps it from needing unrelated shards.
+    let is_sharded = queue.is_some() && client.discover()?.is_some();
+    let route = Route::api(&["consumer-groups", group]).optional("queue", &queue.filter(|_| is_sharded));
+    let mut queues: serde_json::Map<String, Value> = client.get(&route)?;
     queues.retain(|name, _| queue.is_none_or(|queue| queue == name));
     if queues.is_empty() {
         return Err(missing(queue, group));

@@ -1,34 +1,35 @@
-//! `combctl pop` and `ack`. A receipt carries what an ack needs from one command to the other.
+//! `combctl pop`.
 //!
 //! A pop takes one message. An ack completes all earlier messages of its partition, so a batch would let a script skip some.
+//!
+//! The command works in rounds until it has a message or its wait ends. Each round makes sure that the group is registered
+//! on all shards of the queue, and then pops with `subscriptionMode=existing`, which never creates a group. Once the group
+//! has been found, no later round creates it, so a deletion ends the command and does not start the group again.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comb::telemetry::escape;
 use hyper::{Method, StatusCode};
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::input::{self, duration, name};
-use super::print::{self, text};
-use super::{Client, Connection, Route, Session, connection, contracts, groups, queues};
+use super::receipt::{Outcome, Receipt, Status, has_succeeded};
 use crate::failure::Failure;
+use crate::live::input::{duration, name};
+use crate::live::print::{self, text};
+use crate::live::{Client, Connection, Route, Session, connection, contracts, groups, queues};
 use crate::output::{Lines, warn};
 
 const QUEUE_MODE: &str = "__QUEUE_MODE__";
 
-/// The daemon rejects a `subscriptionMode` that it does not know, unless the group exists. Such a pop never creates one.
-const EXISTING_GROUP: &str = "existing";
-
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The timeout of the checks in each round after the first, so that a daemon that hangs does not hold up the wait.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Start {
@@ -54,8 +55,8 @@ pub(crate) struct Pop {
     /// Pop only from this partition.
     #[arg(short, long, value_parser = name)]
     partition: Option<String>,
-    /// Wait up to this long for a message.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    /// Wait up to this long for a message, also while the daemon is unavailable.
+    #[arg(long, value_name = "DURATION", value_parser = wait)]
     wait: Option<Duration>,
     /// The time that you have for the ack [default: the queue's leaseTime].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -68,33 +69,8 @@ pub(crate) struct Pop {
     raw: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-enum Status {
-    /// Complete the message.
-    #[value(aliases = ["ok", "success"])]
-    Completed,
-    /// Deliver it again. If no retry is left, make it a dead letter, or drop it in a queue without those.
-    Failed,
-    /// Deliver it again without using a retry.
-    Retry,
-    /// Make it a dead letter.
-    #[value(alias = "dead-letter")]
-    Dlq,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Ack {
-    /// Receipts from `combctl pop`. Without one, or with -, the output of `combctl pop --json` is read from standard input.
-    ///
-    /// A message there can have the fields status, error and retryAfterMs, as in an ack over HTTP.
-    receipts: Vec<String>,
-    /// The outcome [default: the `status` that you have added to the message, or completed].
-    #[arg(long, value_enum, ignore_case = true)]
-    status: Option<Status>,
-    /// The cause of a failure, which a dead letter keeps.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
-    error: Option<String>,
+fn wait(text: &str) -> Result<Duration, &'static str> {
+    if ["0", "0s", "0ms"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
 }
 
 #[derive(Deserialize)]
@@ -109,256 +85,208 @@ struct Message<'a> {
     data: &'a RawValue,
 }
 
-struct Receipt {
-    shard: Option<u8>,
-    group: String,
-    partition_id: String,
-    lease_id: String,
-    transaction_id: String,
+/// What the earlier rounds have found.
+#[derive(Default)]
+struct Seen {
+    missing_queue: bool,
+    /// The shards on which the group was registered.
+    registered: BTreeSet<Option<u8>>,
+    outage: bool,
 }
 
-impl Receipt {
-    /// One word that needs no quoting in a shell.
-    fn encode(&self) -> String {
-        let Receipt { shard, group, partition_id, lease_id, transaction_id } = self;
-        URL_SAFE_NO_PAD.encode(json!([shard, group, partition_id, lease_id, transaction_id]).to_string())
-    }
-
-    fn decode(word: &str) -> Result<Receipt, Failure> {
-        let bytes = URL_SAFE_NO_PAD.decode(word.trim_matches('"')).unwrap_or_default();
-        let (shard, group, partition_id, lease_id, transaction_id) =
-            serde_json::from_slice(&bytes).map_err(|_| no_receipt(word))?;
-        Ok(Receipt { shard, group, partition_id, lease_id, transaction_id })
-    }
-
-    /// Sends the ack, and reports a rejection. Returns its result.
-    fn send(
-        &self,
-        client: &Client,
-        Outcome { status, error, retry_after_ms }: &Outcome,
-    ) -> Result<Value, Failure> {
-        let Receipt { shard, group, partition_id, lease_id, transaction_id } = self;
-        let shards = client.shards(None, None)?;
-        let only = shards.first().filter(|_| shards.len() == 1);
-        let client = shards.iter().find(|client| client.number() == *shard).or(only).ok_or_else(|| {
-            Failure::Plain(
-                "this receipt names no shard of this deployment; use the --url and --shard of its pop".into(),
-            )
-        })?;
-        let body = json!({
-            "consumerGroup": group, "transactionId": transaction_id, "partitionId": partition_id, "leaseId": lease_id,
-            "status": status, "error": error, "retryAfterMs": retry_after_ms,
-        });
-        let result = client.change(Method::POST, &Route::api(&["ack"]), body)?.get_mut(0).map(Value::take);
-        let result =
-            result.ok_or_else(|| Failure::Unavailable("the response to the ack has no result".into()))?;
-        result["warning"].as_str().into_iter().for_each(warn);
-        if !has_succeeded(&result) {
-            warn(&format!("the ack of {transaction_id:?} was rejected: {}", text(&result["error"])));
-        }
-        Ok(result)
+impl Seen {
+    fn group(&self) -> bool {
+        !self.registered.is_empty()
     }
 }
 
-/// What an ack says about its message.
-struct Outcome {
-    status: Status,
-    error: Option<String>,
-    retry_after_ms: Value,
+/// Why a round has ended early.
+enum Stop {
+    NoQueue(Failure),
+    Failed(Failure),
 }
 
-impl Outcome {
-    const COMPLETED: Outcome =
-        Outcome { status: Status::Completed, error: None, retry_after_ms: Value::Null };
-}
-
-/// A receipt, with the fields that a script can add to a message, as for an ack over HTTP.
-#[derive(Default, Deserialize)]
-struct Input {
-    receipt: String,
-    status: Option<String>,
-    error: Option<String>,
-    #[serde(default, rename = "retryAfterMs")]
-    retry_after_ms: Value,
-    /// A field that is ignored although it seems to describe the outcome.
-    #[serde(skip)]
-    misspelled: Option<String>,
-}
-
-/// Names by which a script may try to report a failure, in lower case and without separators.
-const OUTCOME_NAMES: &str = "status state outcome result success ok failed failure nack dlq deadletter retry error \
-    errormessage err reason retryafter retryafterms delay delayms";
-
-impl Input {
-    /// It reads the message twice, because `serde(flatten)` would reject a payload with very large numbers.
-    fn parse(message: &RawValue) -> serde_json::Result<Input> {
-        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(message.get())?;
-        let misspelled = fields.into_keys().find(|name| {
-            let plain = name.to_ascii_lowercase().replace(['_', '-'], "");
-            !["status", "error", "retryAfterMs"].contains(&name.as_str())
-                && OUTCOME_NAMES.split_whitespace().any(|known| known == plain)
-        });
-        Ok(Input { misspelled, ..serde_json::from_str(message.get())? })
-    }
-
-    /// Reads receipts, or the messages of `combctl pop --json` in any layout.
-    fn all_in(input: &str) -> Result<Vec<Input>, Failure> {
-        if !input.trim_start().starts_with('{') {
-            return Ok(input
-                .split_whitespace()
-                .map(|word| Input { receipt: word.into(), ..Input::default() })
-                .collect());
-        }
-        let messages = serde_json::Deserializer::from_str(input).into_iter::<&RawValue>();
-        messages.map(|message| Input::parse(message?)).collect::<Result<_, _>>().map_err(|error| {
-            Failure::Plain(format!(
-                "the input is not a receipt from `combctl pop --json` ({error}); nothing was acknowledged"
-            ))
-        })
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
     }
 }
 
-fn no_receipt(text: &str) -> Failure {
-    let start: String = text.chars().take(40).collect();
-    Failure::Plain(format!(
-        "{start:?} is not a receipt; pass the word that `combctl pop` has printed, or pipe `combctl pop --json` into this command"
-    ))
-}
-
-fn has_succeeded(result: &Value) -> bool {
-    result["success"] == true
-}
+/// A message in JSON, and the shard that has delivered it.
+type Popped = (Option<u8>, Box<RawValue>);
 
 impl Pop {
-    pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let (group, began) = (self.group.as_deref().unwrap_or(QUEUE_MODE), Instant::now());
-        let (mut start, mut is_queue_new) = (self.start, false);
-        // A long poll could create the queue or the group again after a deletion, so each round checks them.
+    pub(in crate::live) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        let (began, mut seen, mut checks) = (Instant::now(), Seen::default(), session.client.clone());
+        let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
         loop {
-            let responding = session.client.skipping();
-            let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
-            // The first push, or a delayed one that becomes due, creates the queue.
-            if !left().is_zero()
-                && matches!(queues::require(&responding, &self.queue), Err(Failure::NotFound(_)))
-            {
-                if !std::mem::replace(&mut is_queue_new, true) {
-                    warn(&format!("waiting for queue {:?}, which does not exist yet", self.queue));
+            let result = self.round(&checks, session.client.timeout, &mut seen);
+            let left = left();
+            match result {
+                Ok(Some((shard, message))) => return self.deliver(session, shard, message.get()),
+                Ok(None) if left.is_zero() => {
+                    warn(
+                        "no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait",
+                    );
+                    return Ok(false);
                 }
-                std::thread::sleep(left().min(POLL_INTERVAL));
-                continue;
-            }
-            self.check_group(&responding, group, start).map_err(|failure| match responding.skipped() {
-                Some(missing) => missing.note(format!("on the other shards, {failure}")),
-                None => failure,
-            })?;
-            let mode = match start {
-                None => EXISTING_GROUP,
-                // All messages of a queue that was created during the wait are new.
-                Some(Start::New) if !is_queue_new => "new",
-                Some(_) => "all",
-            };
-            match self.group {
-                None => self.register_on_all_shards(&responding, group, "all")?,
-                Some(_) if start.is_some() => self.register_on_all_shards(&responding, group, mode)?,
-                Some(_) => {}
-            }
-            let mut shards = session.client.shards(Some(&self.queue), self.partition.as_deref())?;
-            // No shard may always come first, and one that is down must not hide the messages of the others.
-            let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
-            shards.rotate_left(first);
-            let mut outcome = Ok(());
-            for client in &shards {
-                match self.pop(client, mode) {
-                    Ok(Some(message)) => {
-                        responding.skipped().inspect(|missing| warn(&missing.to_string()));
-                        return self.deliver(session, client.number(), group, message.get());
-                    }
-                    result => {
-                        outcome =
-                            outcome.and(result.map(drop).map_err(|it| it.reword(|text| client.label(text))))
+                Ok(None) => {}
+                // The first push, or a delayed one that becomes due, creates the queue.
+                Err(Stop::NoQueue(_)) if !left.is_zero() && !seen.group() => {
+                    if !std::mem::replace(&mut seen.missing_queue, true) {
+                        warn(&format!("waiting for queue {:?}, which does not exist yet", self.queue));
                     }
                 }
+                Err(Stop::Failed(Failure::Unavailable(cause))) if !left.is_zero() => {
+                    if !std::mem::replace(&mut seen.outage, true) {
+                        warn(&format!("still waiting, despite this failure: {cause}"));
+                    }
+                }
+                Err(Stop::NoQueue(failure) | Stop::Failed(failure)) => return Err(failure),
             }
-            outcome?;
-            start = None;
-            if left().is_zero() {
-                warn(
-                    "no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait",
-                );
-                return Ok(false);
-            }
-            std::thread::sleep(left().min(POLL_INTERVAL));
+            checks.timeout = checks.timeout.min(CHECK_TIMEOUT);
+            std::thread::sleep(left.min(POLL_INTERVAL));
         }
     }
 
-    /// A pop would create a mistyped queue or group, and an unused group keeps messages from expiring.
-    fn check_group(&self, client: &Client, group: &str, start: Option<Start>) -> Result<(), Failure> {
-        let (queue, known) = (&self.queue, groups::matching(client, Some(&self.queue), None)?);
-        if known.is_empty() {
-            queues::require(client, queue)?;
+    fn group(&self) -> &str {
+        self.group.as_deref().unwrap_or(QUEUE_MODE)
+    }
+
+    /// Pops from each shard in turn. One that fails does not hide the messages of the others.
+    fn round(&self, checks: &Client, timeout: Duration, seen: &mut Seen) -> Result<Option<Popped>, Stop> {
+        let wanted = checks.shards(Some(&self.queue), self.partition.as_deref())?;
+        let mut shards = self.register(checks, seen)?;
+        shards.retain(|(shard, _)| wanted.iter().any(|it| it.number() == shard.number()));
+        // No shard may always come first.
+        let first = uuid::Uuid::new_v4().as_fields().0 as usize % shards.len().max(1);
+        shards.rotate_left(first);
+        let mut failure = None;
+        let (ready, failed): (Vec<_>, Vec<_>) =
+            shards.into_iter().partition(|(_, failure)| failure.is_none());
+        for (mut shard, cause) in failed.into_iter().chain(ready) {
+            // A pop that is abandoned early can leave its message leased.
+            shard.timeout = timeout;
+            match cause
+                .map_or_else(|| self.pop(&shard).map_err(|it| it.reword(|text| shard.label(text))), Err)
+            {
+                Ok(Some(message)) => {
+                    failure.filter(|_| !seen.outage).inspect(|it: &Failure| warn(&it.to_string()));
+                    return Ok(Some((shard.number(), message)));
+                }
+                result => failure = failure.or(result.err()),
+            }
         }
-        if !contracts::matching(client, Some(queue), Some(group))?.is_empty() {
-            return Err(Failure::Plain(format!(
-                "group {group:?} has a contract, so only a worker can record the evidence that an ack needs; look with \
-                 `combctl peek --group`, or decide with `combctl operations`"
-            )));
+        failure.map_or(Ok(None), |failure| Err(failure.into()))
+    }
+
+    /// Registers the group on each shard that lacks it, because those would otherwise skip or delete its messages. It gets
+    /// the start that it has on any other shard. Returns the queue's shards, each with its failure if it had one.
+    fn register(&self, client: &Client, seen: &mut Seen) -> Result<Vec<(Client, Option<Failure>)>, Stop> {
+        let route = Route::api(&["consumer-groups", self.group(), "queues", &self.queue, "register"]);
+        let register = |shard: &Client, start: &Value| {
+            shard.query::<Value>(&route, &json!({"start": start})).map(|mut it| it["start"].take())
+        };
+        let shards = client.shards(Some(&self.queue), None)?;
+        let numbers: Vec<_> = shards.iter().map(|shard| shard.number().unwrap_or_default()).collect();
+        let starts = client.on_each(&numbers, |_, shard| {
+            let start = register(shard, &Value::Null)?;
+            self.reject_contract(shard).map(|()| start)
+        });
+        let (mut known, mut lacking, mut states) = (None, Vec::<Client>::new(), Vec::new());
+        for (shard, (_, start)) in shards.into_iter().zip(starts) {
+            match start {
+                Ok(Value::Null) => lacking.push(shard),
+                Ok(start) => {
+                    known = known.or(Some(start));
+                    states.push((shard, None));
+                }
+                Err(failure @ Failure::Unavailable(_)) => states.push((shard, Some(failure))),
+                Err(failure) => return Err(failure.into()),
+            }
         }
-        match known.first().map(|row| text(&row["name"])) {
-            _ if known.iter().any(|row| row["name"] == group) => {
-                if start.is_some() {
+        let mut start = match known {
+            // A deletion reaches one shard after the other, so the group must not spread again from the last one.
+            Some(_) if lacking.iter().any(|shard| seen.registered.contains(&shard.number())) => {
+                return Err(self.deleted_group().into());
+            }
+            Some(start) => {
+                if self.start.is_some() && !seen.group() {
                     warn("the group exists, so --start has no effect; `combctl groups seek` moves it");
                 }
-                Ok(())
+                start
             }
-            _ if start.is_some() => Ok(()),
-            _ if self.group.is_some() => Err(self.missing_group(group)),
-            Some(example) => Err(Failure::Plain(format!(
-                "queue {queue:?} is read by consumer groups, such as {example:?}; name one with --group, or only look with `combctl peek`"
-            ))),
-            None => Ok(()),
+            None => match states.pop().and_then(|(_, failure)| failure) {
+                Some(failure) if lacking.is_empty() || seen.group() => return Err(failure.into()),
+                Some(failure) => {
+                    return Err(failure.note("a new group needs all shards of its queue").into());
+                }
+                None => self.first_start(client, seen)?.into(),
+            },
+        };
+        for shard in lacking {
+            // The first shard turns `new` into a time, which the others then use.
+            start = register(&shard, &start)?;
+            states.push((shard, None));
         }
+        seen.registered.extend(states.iter().filter(|it| it.1.is_none()).map(|it| it.0.number()));
+        Ok(states)
     }
 
-    fn missing_group(&self, group: &str) -> Failure {
+    fn reject_contract(&self, shard: &Client) -> Result<(), Failure> {
+        if contracts::matching(shard, Some(&self.queue), Some(self.group()))?.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::Plain(format!(
+            "group {:?} has a contract, so only a worker can record the evidence that an ack needs; look with \
+             `combctl peek --group`, or decide with `combctl operations`",
+            self.group()
+        )))
+    }
+
+    /// The start of a group that no shard has. It is not created for a mistyped name, because an unused group keeps
+    /// messages from expiring.
+    fn first_start(&self, client: &Client, seen: &Seen) -> Result<&'static str, Stop> {
+        let queue = &self.queue;
+        match queues::require(client, queue) {
+            Err(failure @ Failure::NotFound(_)) => return Err(Stop::NoQueue(failure)),
+            result => result?,
+        }
+        match self.start {
+            _ if seen.group() => return Err(self.deleted_group().into()),
+            // All messages of a queue that was created during the wait are new.
+            Some(Start::New) if !seen.missing_queue => return Ok("new"),
+            Some(_) => return Ok("all"),
+            None => {}
+        }
+        // The list includes groups that are only subscribed. For these, `new` is the time of their subscription.
+        let listed = groups::matching(client, Some(queue), None)?;
+        let is_subscribed = listed.iter().any(|row| row["name"] == self.group());
+        let failure = match (&self.group, listed.first()) {
+            (Some(_), _) if is_subscribed => return Ok("new"),
+            (Some(group), _) => Failure::NotFound(format!(
+                "queue {queue:?} has no consumer group {group:?}; to create it, add --start all or --start new"
+            )),
+            (None, Some(example)) if !is_subscribed => Failure::Plain(format!(
+                "queue {queue:?} is read by consumer groups, such as {:?}; name one with --group, or only look with `combctl peek`",
+                text(&example["name"])
+            )),
+            (None, _) => return Ok("all"),
+        };
+        Err(failure.into())
+    }
+
+    fn deleted_group(&self) -> Failure {
         Failure::NotFound(format!(
-            "queue {:?} has no consumer group {group:?}; to create it, add --start all or --start new",
+            "consumer group {:?} of queue {:?} was deleted or renamed during this command; see `combctl groups list`",
+            self.group(),
             self.queue
         ))
     }
 
-    /// A pop creates a group only on its own shard, and the others would then skip or delete the group's messages. So the
-    /// group is created on all of them first, with the start that it has on any shard, or else with `mode`.
-    fn register_on_all_shards(&self, client: &Client, group: &str, mode: &str) -> Result<(), Failure> {
-        let shards = client.shards(Some(&self.queue), None)?;
-        if shards.len() < 2 {
-            return Ok(());
-        }
-        let route = Route::api(&["consumer-groups", group, "queues", &self.queue, "register"]);
-        let register = |shard: &Client, start: &Value| {
-            let response = shard.query::<Value>(&route, &json!({"start": start}));
-            response.map(|mut it| it["start"].take()).map_err(|it| it.reword(|text| shard.label(text)))
-        };
-        let starts: Vec<_> = shards.iter().map(|shard| register(shard, &Value::Null)).collect();
-        let known = starts.iter().flatten().find(|start| !start.is_null()).cloned();
-        let (is_new, mut start) = (known.is_none(), known.unwrap_or_else(|| mode.into()));
-        let mut lacking = Vec::new();
-        for (shard, own) in shards.iter().zip(starts) {
-            match own {
-                Ok(Value::Null) => lacking.push(shard),
-                Err(failure) if is_new && self.group.is_some() => {
-                    return Err(failure.note("a new group needs all shards of its queue"));
-                }
-                // The pop itself reports a shard that does not respond. The default group has only one possible start.
-                _ => {}
-            }
-        }
-        // The first shard turns `new` into a time, which the others then use.
-        lacking.into_iter().try_for_each(|shard| register(shard, &start).map(|chosen| start = chosen))
-    }
-
-    fn pop(&self, client: &Client, mode: &str) -> Result<Option<Box<RawValue>>, Failure> {
+    fn pop(&self, client: &Client) -> Result<Option<Box<RawValue>>, Failure> {
         #[derive(Deserialize)]
-        struct Popped {
+        struct Response {
             messages: Vec<Box<RawValue>>,
         }
         let route = match &self.partition {
@@ -367,19 +295,19 @@ impl Pop {
         };
         let route = route
             .optional("consumerGroup", &self.group)
-            .with("subscriptionMode", mode)
+            .with("subscriptionMode", "existing")
             .with("batch", 1)
             .optional("leaseSeconds", &self.lease.map(|lease| lease.as_millis().div_ceil(1000).max(1)));
         let response = client.send(&Method::GET, &route, Bytes::new())?;
         if response.status() == StatusCode::NO_CONTENT {
             return Ok(None);
         }
-        if let Some(group) = self.group.as_ref().filter(|_| response.status() == StatusCode::BAD_REQUEST)
+        if response.status() == StatusCode::BAD_REQUEST
             && String::from_utf8_lossy(response.body()).contains("subscriptionMode is")
         {
-            return Err(self.missing_group(group));
+            return Err(self.deleted_group());
         }
-        let popped = serde_json::from_slice::<Popped>(response.body()).ok();
+        let popped = serde_json::from_slice::<Response>(response.body()).ok();
         let popped = popped.filter(|_| response.status().is_success());
         popped.map(|mut popped| popped.messages.pop()).ok_or_else(|| client.rejection(&response))
     }
@@ -388,13 +316,13 @@ impl Pop {
         &self,
         Session { client, output }: &Session,
         shard: Option<u8>,
-        group: &str,
         json: &str,
     ) -> Result<bool, Failure> {
         let Message { transaction_id, partition, partition_id, lease_id, offset, data } =
             serde_json::from_str(json)
                 .map_err(|error| Failure::Plain(format!("unexpected response to the pop: {error}")))?;
-        let receipt = Receipt { shard, group: group.to_owned(), partition_id, lease_id, transaction_id };
+        let receipt =
+            Receipt { shard, group: self.group().to_owned(), partition_id, lease_id, transaction_id };
         let line = match json.strip_prefix('{').filter(|_| output.is_json) {
             _ if self.raw => print::one_line(data.get()),
             Some(fields) => print::one_line(&format!("{{\"receipt\":\"{}\",{fields}", receipt.encode())),
@@ -424,87 +352,5 @@ impl Pop {
             warn(&format!("to acknowledge it, run: combctl {url}ack {}", receipt.encode()));
         }
         Ok(true)
-    }
-}
-
-impl Ack {
-    /// Combines the options with a message's own fields.
-    fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
-        if let Some(name) =
-            input.misspelled.as_ref().filter(|_| self.status.is_none() && input.status.is_none())
-        {
-            return Err(Failure::Plain(format!(
-                "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
-            )));
-        }
-        let own = input.status.map(|text| {
-            Status::from_str(&text, true).map_err(|_| {
-                Failure::Plain(format!("{text:?} is not a status; use completed, failed, retry or dlq"))
-            })
-        });
-        let status = match (self.status, own.transpose()?) {
-            (Some(option), Some(own)) if option != own => {
-                return Err(Failure::Plain(
-                    "the message has another status than --status; remove one of them".into(),
-                ));
-            }
-            (option, own) => option.or(own).unwrap_or(Status::Completed),
-        };
-        if status == Status::Completed && !input.retry_after_ms.is_null() {
-            return Err(Failure::Plain("retryAfterMs delays a retry; add --status failed or retry".into()));
-        }
-        let error = match (status, input.error.or_else(|| self.error.clone()).filter(|it| !it.is_empty())) {
-            (Status::Completed, Some(_)) => {
-                return Err(Failure::Plain(
-                    "an error describes a failure; add --status failed, retry or dlq".into(),
-                ));
-            }
-            (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`".into()),
-            (_, error) => error,
-        };
-        Ok((
-            Receipt::decode(&input.receipt)?,
-            Outcome { status, error, retry_after_ms: input.retry_after_ms },
-        ))
-    }
-
-    pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
-        let inputs = Input::all_in(&match &self.receipts[..] {
-            [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
-            [] => input::read(Path::new("-"))?,
-            [only] if only == "-" => input::read(Path::new("-"))?,
-            words => words.join("\n"),
-        })?;
-        let acks: Vec<_> = inputs.into_iter().map(|input| self.resolve(input)).collect::<Result<_, _>>()?;
-        if acks.is_empty() {
-            warn("there is nothing to acknowledge; pass a receipt from `combctl pop`");
-            return Ok(false);
-        }
-        let (mut results, mut lines, mut sent) = (Vec::new(), String::new(), Ok(()));
-        for (receipt, outcome) in &acks {
-            // One shard that is down must not cost the leases on the others.
-            let result = match receipt.send(client, outcome) {
-                Ok(result) => result,
-                Err(failure) => {
-                    lines += &format!("{}: no result\n", escape::text(&receipt.transaction_id));
-                    sent = sent.and(Err(failure));
-                    continue;
-                }
-            };
-            let outcome = match outcome.status {
-                _ if !has_succeeded(&result) => "rejected",
-                _ if result["dlq"] == true => "dead letter",
-                _ if result["noop"] == true => "unchanged",
-                Status::Completed => "completed",
-                Status::Retry => "returned",
-                Status::Failed | Status::Dlq => "failed",
-            };
-            lines += &format!("{}: {outcome}\n", escape::text(&receipt.transaction_id));
-            results.push(result);
-        }
-        let is_done = results.iter().all(has_succeeded);
-        // A closed output must not turn a rejection into a success.
-        let _ = if output.is_json { output.json(&results.into()) } else { output.text(&lines) };
-        sent.map(|()| is_done)
     }
 }

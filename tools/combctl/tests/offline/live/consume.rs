@@ -2,12 +2,24 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::process::{Child, Stdio};
 
 use serde_json::json;
 
 use super::Cli;
 use super::migrate::intercept;
 use crate::setups::small;
+
+impl Cli {
+    /// Starts a command, and waits for its first warning.
+    pub(super) fn start_until(&self, line: &str, warning: &str) -> Child {
+        let mut child = self.command(line).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut first = String::new();
+        BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut first).unwrap();
+        assert!(first.contains(warning), "{first}");
+        child
+    }
+}
 
 #[tokio::test]
 async fn a_receipt_completes_fails_or_is_rejected() {
@@ -34,6 +46,7 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     assert_eq!(cli.command("pop Q --ack").stdout(closed).output().unwrap().status.code(), Some(2));
     assert_eq!(cli.text("pop Q --ack --raw --wait 1m"), "4\n");
     cli.fails("pop Q --wait 10ms", 1, "no message");
+    cli.fails("pop Q --wait 0", 1, "no message");
     cli.fails("ack order-1", 2, "not a receipt");
     cli.fails("ack", 1, "nothing to acknowledge");
 }
@@ -81,12 +94,17 @@ async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
     assert!(
         cli.feed("ack --status completed", with(r#""status":"failed""#), 2).error.contains("another status")
     );
-    for field in
-        [r#""retryAfterMs":1000"#, r#""Status":"failed""#, r#""success":false"#, r#""retry_after_ms":5"#]
-    {
+    for field in [
+        r#""retryAfterMs":1000"#,
+        r#""Status":"failed""#,
+        r#""success":false"#,
+        r#""retry_after_ms":5"#,
+        r#""verdict":"bad""#,
+    ] {
         assert!(cli.feed("ack", with(field), 2).error.contains("--status"), "{field}");
     }
-    assert!(cli.feed("ack", with(r#""status":"dlq","error":"declined""#), 0).out.contains("dead letter"));
+    let list = format!("[{}]", with(r#""status":"dlq","error":"declined","note":1"#));
+    assert!(cli.feed("ack", list, 0).out.contains("dead letter"));
     assert!(cli.text("dlq list Q").contains("declined"));
 }
 
@@ -94,13 +112,7 @@ async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
 async fn a_new_group_that_waits_for_its_queue_gets_the_first_message() {
     let (_daemon, lane) = small("awaited");
     let cli = Cli::of(&lane);
-    let mut pop = cli.command("pop Q --group g --start new --wait 1m --ack --raw");
-    let pop = pop.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn();
-    let mut pop = pop.unwrap();
-    let mut first = String::new();
-    std::io::BufRead::read_line(&mut std::io::BufReader::new(pop.stderr.as_mut().unwrap()), &mut first)
-        .unwrap();
-    assert!(first.contains("waiting for"), "{first}");
+    let pop = cli.start_until("pop Q --group g --start new --wait 1m --ack --raw", "waiting for");
     cli.text("push Q 2");
     assert_eq!(pop.wait_with_output().unwrap().stdout, b"2\n");
 }
@@ -124,17 +136,72 @@ async fn neither_a_postponed_nor_an_unprinted_message_uses_up_its_deliveries() {
 
 #[tokio::test]
 async fn a_pop_that_a_deletion_overtakes_does_not_create_its_group_again() {
-    let (_daemon, lane) = small("overtaken");
-    let (cli, address) = (Cli::of(&lane), lane.api.daemon.address());
+    for (option, group) in [(" --group G --start all", "G"), ("", "__QUEUE_MODE__")] {
+        let (_daemon, lane) = small("overtaken");
+        let (cli, address) = (Cli::of(&lane), lane.api.daemon.address());
+        cli.text("push Q 1");
+        cli.text(&format!("pop Q --ack{option}"));
+        let (proxy, intercepted) = intercept(address, &["/pop/"], 0);
+        cli.command(&format!("--url http://{proxy} pop Q{option}")).output().unwrap();
+        cli.text(&format!("groups delete {group} --yes"));
+
+        let (mut connection, mut status) = (TcpStream::connect(address).unwrap(), String::new());
+        connection.write_all(&intercepted.try_recv().unwrap()).unwrap();
+        BufReader::new(connection).read_line(&mut status).unwrap();
+        assert!(status.contains(" 400 "), "{status}");
+        assert!(cli.rows("groups list").is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_of_its_group_ends_a_waiting_pop() {
+    let (_daemon, lane) = small("ended");
+    let cli = Cli::of(&lane);
     cli.text("push Q 1");
     cli.text("pop Q --group G --start all --ack");
-    let (proxy, intercepted) = intercept(address, &["/pop/"], 0);
-    cli.command(&format!("--url http://{proxy} pop Q --group G")).output().unwrap();
+    let pop = cli.start_until("pop Q --group G --start all --wait 5m", "the group exists");
     cli.text("groups delete G --yes");
+    let output = pop.wait_with_output().unwrap();
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(3), &b""[..]));
+    assert!(cli.rows("groups list").is_empty());
+}
 
-    let (mut connection, mut status) = (TcpStream::connect(address).unwrap(), String::new());
-    connection.write_all(&intercepted.try_recv().unwrap()).unwrap();
-    BufReader::new(connection).read_line(&mut status).unwrap();
-    assert!(status.contains(" 400 "), "{status}");
-    cli.fails("pop Q --group G", 3, "add --start");
+#[tokio::test]
+async fn a_waiting_pop_outlasts_a_restart() {
+    let (daemon, lane) = small("restarted");
+    let cli = Cli::of(&lane);
+    cli.text("queues configure Q");
+    daemon.kill();
+    cli.fails("pop Q", 5, "cannot reach");
+    let pop = cli.start_until("pop Q --wait 5m --ack --raw", "still waiting");
+    daemon.restart_in_place();
+    cli.text("push Q 1");
+    assert_eq!(pop.wait_with_output().unwrap().stdout, b"1\n");
+}
+
+#[tokio::test]
+async fn a_group_continues_in_a_queue_that_was_created_again_and_under_its_new_name() {
+    let (_daemon, lane) = small("again");
+    let cli = Cli::of(&lane);
+    cli.text("push Q 1");
+    cli.text("pop Q --group G --start all --ack");
+    cli.text("queues delete Q --yes");
+    cli.text("push Q 2");
+    assert_eq!(cli.text("pop Q --group G --ack --raw"), "2\n");
+    cli.text("groups rename G successor --yes");
+    cli.fails("pop Q --group G", 2, "successor");
+}
+
+#[tokio::test]
+async fn the_daemon_lists_the_groups_of_one_queue() {
+    let (_daemon, lane) = small("listed");
+    let cli = Cli::of(&lane);
+    for queue in ["one", "two"] {
+        cli.text(&format!("push {queue} 1"));
+        cli.text(&format!("pop {queue} --ack"));
+    }
+    for (query, rows) in [("", 2), ("?queue=", 2), ("?queue=two", 1), ("?queue=three", 0)] {
+        let listed = lane.api.get(&format!("/api/v1/consumer-groups{query}")).await.json();
+        assert_eq!(listed.as_array().unwrap().len(), rows, "{query}");
+    }
 }

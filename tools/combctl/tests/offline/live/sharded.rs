@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
@@ -383,7 +384,7 @@ async fn a_pop_gives_a_group_of_one_shard_the_same_start_on_the_other() {
     let (cli, _lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
     cli.fails("pop orders --group late --start new --shard 0", 1, "no message");
-    cli.fails("pop orders --group late", 3, "add --start");
+    cli.fails("pop orders --group late", 1, "no message");
     cli.fails("pop orders --group late --start all", 1, "no message");
     cli.text("pop orders --group early --start all --ack --shard 0");
     let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group early --start new --ack --raw"));
@@ -401,4 +402,18 @@ async fn the_first_pop_creates_its_group_on_every_shard() {
     }
     let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group billing --ack --raw"));
     assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS - 1);
+}
+
+#[tokio::test]
+async fn a_shard_that_hangs_neither_holds_up_a_waiting_pop_nor_lets_it_create_a_group() {
+    let (cli, lanes) = deploy().await;
+    cli.text("queues configure orders");
+    cli.fails("pop orders --group billing --start all", 1, "no message");
+    // Each request to the shard would otherwise outlast the test.
+    let line = "pop orders --group billing --start all --wait 1h --timeout 1h --ack --raw";
+    let pop = cli.start_until(line, "the group exists");
+    lanes[0].api.daemon.signal(Signal::STOP);
+    cli.fails("pop orders", 5, "a new group needs all shards");
+    cli.text("push orders 7 --partition 1p --shard 1");
+    assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
 }
