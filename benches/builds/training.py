@@ -59,7 +59,7 @@ def contracts(daemon: Daemon) -> None:
         daemon.call("PUT", f"/api/v1/contracts/load/g{batch}", {"attempt": "optional"})
         daemon.load("drain", group=f"g{batch}", batch=batch, reserve=True, seconds=2 * daemon.options.seconds)
     for partitions, messages in ((1, 1000), (16, 10_000)):
-        Client(daemon.port).perform_effects(
+        Client(daemon.port, pause=0).perform_effects(
             f"effects{partitions}", 100 * scaled(daemon.options, messages // 100), partitions
         )
 
