@@ -28,6 +28,8 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   readonly #controller = new AbortController();
   readonly #deadline: number;
   #usesSignal = false;
+  /** Reading the controller's signal would create it, which most calls never need. */
+  #isAborted = false;
 
   constructor(
     session: Session,
@@ -52,7 +54,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   }
 
   readonly check = (): void => {
-    if (this.remainingSeconds === 0 || this.#controller.signal.aborted) this.signal.throwIfAborted();
+    if (this.remainingSeconds === 0 || this.#isAborted) this.signal.throwIfAborted();
   };
 
   readonly progress = (): void => this.onProgress?.();
@@ -63,14 +65,19 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
       this.#session.log.error(`the result ${show(result)} is not recorded; call record in an effect without handoff`);
   };
 
+  #abort(reason: Error): void {
+    this.#isAborted = true;
+    this.#controller.abort(reason);
+  }
+
   #expire(): void {
-    this.#controller.abort(new DOMException("the call has exceeded its timeout", "TimeoutError"));
+    this.#abort(new DOMException("the call has exceeded its timeout", "TimeoutError"));
   }
 
   /** Calls `work`. Throws `Overdue` if it is still running after its timeout. */
   async run(work: () => unknown): Promise<unknown> {
     const cancelled = this.#session.signal;
-    const unlisten = onAbort(cancelled, (reason) => this.#controller.abort(reason));
+    const unlisten = onAbort(cancelled, (reason) => this.#abort(reason));
     const job = new Job(() => this.#outcome(work));
     try {
       if (!(await job.ended.wait(this.#deadline - now(), cancelled))) {

@@ -102,15 +102,17 @@ export type StepResult =
   { success: true; operation: Operation } | { success: false; code: string; error: string; operation?: Operation };
 
 export function parseMessages(pop: Pop | undefined, queue: string): Message[] {
-  return (pop?.messages ?? []).map(({ consumerGroup, headers, ...rest }) => ({
-    ...rest,
-    transactionId: rest.originalTransactionId ?? rest.transactionId,
-    originalTransactionId: rest.originalTransactionId ?? rest.transactionId,
-    ackId: rest.transactionId,
-    queue,
-    group: consumerGroup,
-    headers: headers ?? {},
-  }));
+  // In Node 20, a literal that begins with a spread and then adds fields is slow to create and to read.
+  return (pop?.messages ?? []).map(({ consumerGroup, headers, ...rest }) =>
+    Object.assign(rest, {
+      transactionId: rest.originalTransactionId ?? rest.transactionId,
+      originalTransactionId: rest.originalTransactionId ?? rest.transactionId,
+      ackId: rest.transactionId,
+      queue,
+      group: consumerGroup,
+      headers: headers ?? {},
+    }),
+  );
 }
 
 export function query(parameters: Record<string, string | number | boolean | undefined>): string {

@@ -20,6 +20,9 @@ import { popQuery } from "./popper.js";
 import { type Run, type Session, SimulatedCrash } from "./session.js";
 import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
+// All leases share this error, because creating one captures a stack.
+const RENEWAL_STOPPED = new Cancelled();
+
 // Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT_SECONDS = 0.25;
 // The delay after a rejected ack, because the same batch may be rejected again.
@@ -314,7 +317,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       isEnding: false,
       isSuspect: alone,
       permittedUntil: permittedUntil(limited),
-      stopRenewal: () => renewal.abort(new Cancelled()),
+      stopRenewal: () => renewal.abort(RENEWAL_STOPPED),
     };
     this.run.spawn(this.#renew(this.session.until(renewal.signal), lease));
     return lease;

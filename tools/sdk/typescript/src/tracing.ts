@@ -131,13 +131,12 @@ export async function handling<T>(
   const options = {
     kind: operation === "process" ? api.SpanKind.CONSUMER : api.SpanKind.INTERNAL,
     links: context ? [{ context }] : [],
-    attributes: {
-      ...identity(message),
+    attributes: Object.assign(identity(message), {
       "messaging.message.id": message.id,
       "messaging.consumer.group.name": message.group === DEFAULT_GROUP ? undefined : message.group,
       "messaging.comb.attempt": attempt,
       "messaging.comb.operation_id": message.operation?.id,
-    },
+    }),
   };
   const parent = context ? api.trace.setSpanContext(api.ROOT_CONTEXT, context) : api.ROOT_CONTEXT;
   return inSpan(api, operation, message.queue, parent, options, run);
