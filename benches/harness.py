@@ -59,9 +59,9 @@ def proc_field(path: str, name: str) -> str:
     return found[1] if found else ""
 
 
-def cpu_seconds(pid: int) -> float:
+def cpu_seconds(pid: int, with_system: bool = True) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return (int(fields[11]) + with_system * int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Daemon:
@@ -212,7 +212,7 @@ class Daemon:
     def measure(self, subcommand: str, *loads: Json) -> Json:
         """Runs one combload per load, concurrently, and returns their combined figures."""
         self.reset_peak_memory()
-        cpu = self.cpu_seconds()
+        cpu, user = self.cpu_seconds(), cpu_seconds(self.process.pid, with_system=False)
         processes = [self.spawn_load(subcommand, **load) for load in loads]
         reports = [self.finish_load(process) for process in processes]
         messages = sum(report["messages"] for report in reports)
@@ -225,6 +225,7 @@ class Daemon:
             "rate": round(messages / seconds),
             "p99_ms": max(report["latency_us"]["p99"] for report in reports) / 1000,
             "daemon_cpu_s": round(self.cpu_seconds() - cpu, 2),
+            "daemon_user_s": round(cpu_seconds(self.process.pid, with_system=False) - user, 2),
             "generator_cpu_s": round(sum(report["conditions"]["own_cpu_s"] for report in reports), 2),
             **self.peak_memory(),
         }

@@ -1,4 +1,7 @@
-"""Queue throughput, paired with that of an earlier build. Every measurement uses a fresh daemon."""
+"""Queue throughput and the daemon's user time, paired with those of another build. Every measurement uses a fresh daemon.
+
+The last two scenarios are not among the loads from which profile-guided optimization learns.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -12,6 +15,7 @@ from harness import (
     Json,
     Options,
     interleave,
+    median_range,
     paired_cells,
     provenance,
     running,
@@ -24,16 +28,34 @@ def push(shape: Json, daemon: Daemon) -> Json:
     return daemon.measure("push", {**shape, "seconds": daemon.options.seconds})
 
 
-def drain(daemon: Daemon) -> Json:
-    daemon.fill(scaled(daemon.options, round(300_000 * daemon.options.seconds)), 64, spread=False)
+def drain(batch: int, daemon: Daemon) -> Json:
+    daemon.fill(scaled(daemon.options, round(30_000 * batch * daemon.options.seconds)), 64, spread=False)
     daemon.settle()
-    return daemon.measure("drain", {"batch": 10, "seconds": daemon.options.seconds})
+    return daemon.measure("drain", {"batch": batch, "seconds": daemon.options.seconds})
+
+
+def fan_out(daemon: Daemon) -> Json:
+    seconds = daemon.options.seconds
+    daemon.fill(scaled(daemon.options, round(100_000 * seconds)), 1000)
+    daemon.settle()
+    shape = {"claim": 16, "batch": 200, "connections": 4, "seconds": seconds}
+    return daemon.measure("drain", *({"group": f"g{number}", **shape} for number in range(4)))
+
+
+def cells(rounds: list[Json]) -> list[str]:
+    def user(sample: Json) -> float:
+        return float(sample["daemon_user_s"] / sample["messages"])
+
+    return [*paired_cells(rounds), median_range([user(each["measured"]) / user(each["baseline"]) for each in rounds])]
 
 
 SCENARIOS: dict[str, tuple[str, Callable[[Daemon], Json]]] = {
     "single": ("single pushes, 64 connections", partial(push, SINGLE)),
     "batched": ("push batches of 100", partial(push, BATCHED)),
-    "drain": ("pop and ack batches of 10", drain),
+    "drain-single": ("pop and ack single messages", partial(drain, 1)),
+    "drain": ("pop and ack batches of 10", partial(drain, 10)),
+    "large": ("push batches of 4 messages of 16 KiB", partial(push, {"batch": 4, "payload": 16_384})),
+    "fan-out": ("four groups pop and ack 16 partitions at a time", fan_out),
 }
 
 
@@ -45,7 +67,8 @@ def measure(earlier: Options, current: Options, name: str) -> list[Json]:
     return interleave(current.rounds, baseline=partial(side, earlier), measured=partial(side, current))
 
 
-BENCHMARK = Benchmark("regression", {name: case[0] for name, case in SCENARIOS.items()}, PAIRED_COLUMNS, paired_cells)
+TITLES = {name: title for name, (title, _) in SCENARIOS.items()}
+BENCHMARK = Benchmark("regression", TITLES, (*PAIRED_COLUMNS, "user time per message, ratio (range)"), cells)
 
 if __name__ == "__main__":
     parser = BENCHMARK.parser(__doc__, seconds=1.0, rounds=5)

@@ -146,7 +146,12 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     for name, train in LOADS.items():
         print(f"training: {name.replace('_', ' ')}", file=sys.stderr)
-        try:
-            train(arguments)
-        except BenchmarkError as error:
-            sys.exit(str(error))
+        # On a busy machine, a cluster can change its leader, which should not cost a long build.
+        for attempts_left in (1, 0):
+            try:
+                train(arguments)
+                break
+            except BenchmarkError as error:
+                if not attempts_left:
+                    sys.exit(str(error))
+                print(f"trying again after this failure: {error}", file=sys.stderr)
