@@ -72,7 +72,14 @@ impl Receipt {
             result.ok_or_else(|| Failure::Unavailable("the response to the ack has no result".into()))?;
         result["warning"].as_str().into_iter().for_each(warn);
         if !has_succeeded(&result) {
-            warn(&format!("the ack of {transaction_id:?} was rejected: {}", text(&result["error"])));
+            let cause = match text(&result["error"]) {
+                // A receipt always names the group of its pop.
+                cause if cause.contains("never popped") => {
+                    "its consumer group was renamed or deleted after the pop"
+                }
+                cause => cause,
+            };
+            warn(&format!("the ack of {transaction_id:?} was rejected: {cause}"));
         }
         Ok(result)
     }

@@ -384,7 +384,7 @@ async fn a_pop_gives_a_group_of_one_shard_the_same_start_on_the_other() {
     let (cli, _lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
     cli.fails("pop orders --group late --start new --shard 0", 1, "no message");
-    cli.fails("pop orders --group late", 1, "no message");
+    cli.fails("pop orders --group late", 3, "add --start");
     cli.fails("pop orders --group late --start all", 1, "no message");
     cli.text("pop orders --group early --start all --ack --shard 0");
     let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group early --start new --ack --raw"));
@@ -415,5 +415,31 @@ async fn a_shard_that_hangs_neither_holds_up_a_waiting_pop_nor_lets_it_create_a_
     lanes[0].api.daemon.signal(Signal::STOP);
     cli.fails("pop orders", 5, "a new group needs all shards");
     cli.text("push orders 7 --partition 1p --shard 1");
+    assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
+}
+
+#[tokio::test]
+async fn a_pop_does_not_undo_a_deletion_or_a_rename_that_has_reached_one_shard() {
+    let (cli, _lanes) = deploy().await;
+    cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    for group in ["deleted", "old"] {
+        (0..PARTITIONS)
+            .for_each(|_| drop(cli.text(&format!("pop orders --group {group} --start all --ack"))));
+    }
+    cli.text("groups delete deleted --yes --shard 0");
+    cli.fails("pop orders --group deleted", 3, "deletion is unfinished");
+    cli.text("groups rename old new --yes --shard 0");
+    cli.fails("pop orders --group new", 3, "deletion is unfinished");
+    cli.fails("pop orders --group new --start all", 2, "has not reached");
+    cli.text("groups rename old new --yes");
+    cli.fails("pop orders --group new", 1, "no message");
+}
+
+#[tokio::test]
+async fn a_new_group_that_waits_for_a_spread_queue_gets_the_first_message() {
+    let (cli, _lanes) = deploy().await;
+    cli.fails("pop orders --group g --start new", 3, "the group was not created");
+    let pop = cli.start_until("pop orders --group g --start new --wait 5m --ack --raw", "waiting for");
+    cli.text("push orders 7");
     assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
 }

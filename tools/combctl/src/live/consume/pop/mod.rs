@@ -2,11 +2,11 @@
 //!
 //! A pop takes one message. An ack completes all earlier messages of its partition, so a batch would let a script skip some.
 //!
-//! The command works in rounds until it has a message or its wait ends. Each round makes sure that the group is registered
-//! on all shards of the queue, and then pops with `subscriptionMode=existing`, which never creates a group. Once the group
-//! has been found, no later round creates it, so a deletion ends the command and does not start the group again.
+//! The command works in rounds until it has a message or its wait ends. Each round finds or creates the consumer group
+//! (`group`), and then pops with `subscriptionMode=existing`, which never creates one.
 
-use std::collections::BTreeSet;
+mod group;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,13 +15,12 @@ use comb::telemetry::escape;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
+use self::group::{Seen, Stop};
 use super::receipt::{Outcome, Receipt, Status, has_succeeded};
 use crate::failure::Failure;
 use crate::live::input::{duration, name};
-use crate::live::print::{self, text};
-use crate::live::{Client, Connection, Route, Session, connection, contracts, groups, queues};
+use crate::live::{Client, Connection, Route, Session, connection, print};
 use crate::output::{Lines, warn};
 
 const QUEUE_MODE: &str = "__QUEUE_MODE__";
@@ -85,33 +84,6 @@ struct Message<'a> {
     data: &'a RawValue,
 }
 
-/// What the earlier rounds have found.
-#[derive(Default)]
-struct Seen {
-    missing_queue: bool,
-    /// The shards on which the group was registered.
-    registered: BTreeSet<Option<u8>>,
-    outage: bool,
-}
-
-impl Seen {
-    fn group(&self) -> bool {
-        !self.registered.is_empty()
-    }
-}
-
-/// Why a round has ended early.
-enum Stop {
-    NoQueue(Failure),
-    Failed(Failure),
-}
-
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Stop {
-        Stop::Failed(failure)
-    }
-}
-
 /// A message in JSON, and the shard that has delivered it.
 type Popped = (Option<u8>, Box<RawValue>);
 
@@ -141,6 +113,12 @@ impl Pop {
                     if !std::mem::replace(&mut seen.outage, true) {
                         warn(&format!("still waiting, despite this failure: {cause}"));
                     }
+                }
+                Err(Stop::NoQueue(failure)) if self.start == Some(Start::New) && !seen.group() => {
+                    return Err(failure.note(
+                        "the group was not created, so it will skip messages that arrive before your next pop; to receive them, \
+                         use --start all",
+                    ));
                 }
                 Err(Stop::NoQueue(failure) | Stop::Failed(failure)) => return Err(failure),
             }
@@ -178,110 +156,6 @@ impl Pop {
             }
         }
         failure.map_or(Ok(None), |failure| Err(failure.into()))
-    }
-
-    /// Registers the group on each shard that lacks it, because those would otherwise skip or delete its messages. It gets
-    /// the start that it has on any other shard. Returns the queue's shards, each with its failure if it had one.
-    fn register(&self, client: &Client, seen: &mut Seen) -> Result<Vec<(Client, Option<Failure>)>, Stop> {
-        let route = Route::api(&["consumer-groups", self.group(), "queues", &self.queue, "register"]);
-        let register = |shard: &Client, start: &Value| {
-            shard.query::<Value>(&route, &json!({"start": start})).map(|mut it| it["start"].take())
-        };
-        let shards = client.shards(Some(&self.queue), None)?;
-        let numbers: Vec<_> = shards.iter().map(|shard| shard.number().unwrap_or_default()).collect();
-        let starts = client.on_each(&numbers, |_, shard| {
-            let start = register(shard, &Value::Null)?;
-            self.reject_contract(shard).map(|()| start)
-        });
-        let (mut known, mut lacking, mut states) = (None, Vec::<Client>::new(), Vec::new());
-        for (shard, (_, start)) in shards.into_iter().zip(starts) {
-            match start {
-                Ok(Value::Null) => lacking.push(shard),
-                Ok(start) => {
-                    known = known.or(Some(start));
-                    states.push((shard, None));
-                }
-                Err(failure @ Failure::Unavailable(_)) => states.push((shard, Some(failure))),
-                Err(failure) => return Err(failure.into()),
-            }
-        }
-        let mut start = match known {
-            // A deletion reaches one shard after the other, so the group must not spread again from the last one.
-            Some(_) if lacking.iter().any(|shard| seen.registered.contains(&shard.number())) => {
-                return Err(self.deleted_group().into());
-            }
-            Some(start) => {
-                if self.start.is_some() && !seen.group() {
-                    warn("the group exists, so --start has no effect; `combctl groups seek` moves it");
-                }
-                start
-            }
-            None => match states.pop().and_then(|(_, failure)| failure) {
-                Some(failure) if lacking.is_empty() || seen.group() => return Err(failure.into()),
-                Some(failure) => {
-                    return Err(failure.note("a new group needs all shards of its queue").into());
-                }
-                None => self.first_start(client, seen)?.into(),
-            },
-        };
-        for shard in lacking {
-            // The first shard turns `new` into a time, which the others then use.
-            start = register(&shard, &start)?;
-            states.push((shard, None));
-        }
-        seen.registered.extend(states.iter().filter(|it| it.1.is_none()).map(|it| it.0.number()));
-        Ok(states)
-    }
-
-    fn reject_contract(&self, shard: &Client) -> Result<(), Failure> {
-        if contracts::matching(shard, Some(&self.queue), Some(self.group()))?.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::Plain(format!(
-            "group {:?} has a contract, so only a worker can record the evidence that an ack needs; look with \
-             `combctl peek --group`, or decide with `combctl operations`",
-            self.group()
-        )))
-    }
-
-    /// The start of a group that no shard has. It is not created for a mistyped name, because an unused group keeps
-    /// messages from expiring.
-    fn first_start(&self, client: &Client, seen: &Seen) -> Result<&'static str, Stop> {
-        let queue = &self.queue;
-        match queues::require(client, queue) {
-            Err(failure @ Failure::NotFound(_)) => return Err(Stop::NoQueue(failure)),
-            result => result?,
-        }
-        match self.start {
-            _ if seen.group() => return Err(self.deleted_group().into()),
-            // All messages of a queue that was created during the wait are new.
-            Some(Start::New) if !seen.missing_queue => return Ok("new"),
-            Some(_) => return Ok("all"),
-            None => {}
-        }
-        // The list includes groups that are only subscribed. For these, `new` is the time of their subscription.
-        let listed = groups::matching(client, Some(queue), None)?;
-        let is_subscribed = listed.iter().any(|row| row["name"] == self.group());
-        let failure = match (&self.group, listed.first()) {
-            (Some(_), _) if is_subscribed => return Ok("new"),
-            (Some(group), _) => Failure::NotFound(format!(
-                "queue {queue:?} has no consumer group {group:?}; to create it, add --start all or --start new"
-            )),
-            (None, Some(example)) if !is_subscribed => Failure::Plain(format!(
-                "queue {queue:?} is read by consumer groups, such as {:?}; name one with --group, or only look with `combctl peek`",
-                text(&example["name"])
-            )),
-            (None, _) => return Ok("all"),
-        };
-        Err(failure.into())
-    }
-
-    fn deleted_group(&self) -> Failure {
-        Failure::NotFound(format!(
-            "consumer group {:?} of queue {:?} was deleted or renamed during this command; see `combctl groups list`",
-            self.group(),
-            self.queue
-        ))
     }
 
     fn pop(&self, client: &Client) -> Result<Option<Box<RawValue>>, Failure> {
