@@ -1,6 +1,7 @@
 //! `combctl ack`.
 
 use std::collections::BTreeMap;
+use std::io::{BufRead, Cursor};
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
@@ -17,7 +18,7 @@ use crate::output::warn;
 
 #[derive(Debug, Args)]
 pub(crate) struct Ack {
-    /// Receipts from `combctl pop`. Without one, or with -, the output of `combctl pop --json` is read from standard input.
+    /// Receipts from `combctl pop`. Without one, or with -, the output of `combctl pop --json` is read from standard input, and each message is acknowledged when it arrives.
     ///
     /// A message there can have the fields status, error and retryAfterMs, as in an ack over HTTP. With any other added field, it needs a status.
     receipts: Vec<String>,
@@ -55,24 +56,51 @@ impl Input {
         Ok(Input { unknown, ..serde_json::from_str(message.get())? })
     }
 
-    /// Reads receipts, or the messages of `combctl pop --json` in any layout.
-    fn all_in(input: &str) -> Result<Vec<Input>, Failure> {
-        if !input.trim_start().starts_with(['{', '[']) {
-            return Ok(input
-                .split_whitespace()
-                .map(|word| Input { receipt: word.into(), ..Input::default() })
-                .collect());
-        }
-        let messages: serde_json::Result<Vec<&RawValue>> = match input.trim_start().starts_with('[') {
-            true => serde_json::from_str(input),
-            false => serde_json::Deserializer::from_str(input).into_iter().collect(),
+    /// Reads receipts, or the messages of `combctl pop --json` in any layout. Each is returned as soon as it has arrived,
+    /// because the pop that follows it may wait for its ack.
+    fn all_in(mut reader: Box<dyn BufRead>) -> Result<Inputs, Failure> {
+        let first = loop {
+            match reader.fill_buf()?.first().copied() {
+                Some(byte) if byte.is_ascii_whitespace() => reader.consume(1),
+                first => break first,
+            }
         };
-        messages.and_then(|messages| messages.into_iter().map(Input::parse).collect()).map_err(|error| {
-            Failure::Plain(format!(
-                "the input is not a receipt from `combctl pop --json` ({error}); nothing was acknowledged"
-            ))
+        let parse = |message: serde_json::Result<Box<RawValue>>| Input::parse(&message?);
+        Ok(match first {
+            Some(b'{') => {
+                let messages = serde_json::Deserializer::from_reader(reader).into_iter();
+                Box::new(messages.map(move |message| parse(message).map_err(no_message)))
+            }
+            Some(b'[') => {
+                let messages: Vec<_> = serde_json::from_reader(reader).map_err(no_message)?;
+                Box::new(messages.into_iter().map(move |message| parse(Ok(message)).map_err(no_message)))
+            }
+            _ => Box::new(reader.lines().flat_map(|line| {
+                match line {
+                    Ok(line) => line
+                        .split_whitespace()
+                        .map(|word| Ok(Input { receipt: word.into(), ..Input::default() }))
+                        .collect(),
+                    Err(error) => vec![Err(error.into())],
+                }
+            })),
         })
     }
+}
+
+type Inputs = Box<dyn Iterator<Item = Result<Input, Failure>>>;
+
+fn no_message(error: impl std::fmt::Display) -> Failure {
+    Failure::Plain(format!("the input is not a receipt from `combctl pop --json` ({error})"))
+}
+
+fn standard_input() -> Result<Box<dyn BufRead>, Failure> {
+    // Only a byte order mark begins with such a byte. That text is converted as a whole.
+    let has_mark = std::io::stdin().lock().fill_buf()?.first().is_some_and(|byte| !byte.is_ascii());
+    Ok(match has_mark {
+        true => Box::new(Cursor::new(input::read(Path::new("-"))?)),
+        false => Box::new(std::io::stdin().lock()),
+    })
 }
 
 impl Ack {
@@ -116,42 +144,60 @@ impl Ack {
     }
 
     pub(in crate::live) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
-        let inputs = Input::all_in(&match &self.receipts[..] {
-            [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => String::new(),
-            [] => input::read(Path::new("-"))?,
-            [only] if only == "-" => input::read(Path::new("-"))?,
-            words => words.join("\n"),
+        let inputs = Input::all_in(match &self.receipts[..] {
+            [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => Box::new(std::io::empty()),
+            [] => standard_input()?,
+            [only] if only == "-" => standard_input()?,
+            words => Box::new(Cursor::new(words.join("\n"))),
         })?;
-        let acks: Vec<_> = inputs.into_iter().map(|input| self.resolve(input)).collect::<Result<_, _>>()?;
-        if acks.is_empty() {
+        let (mut results, mut sent, mut count, mut is_done) = (Vec::new(), Ok(()), 0_u64, true);
+        for input in inputs {
+            let (receipt, outcome) = match input.and_then(|input| self.resolve(input)) {
+                Ok(ack) => ack,
+                Err(failure) => {
+                    let note = if count == 0 { "nothing" } else { "neither this message nor a later one" };
+                    sent = sent.and(Err(failure.note(format!("{note} was acknowledged"))));
+                    break;
+                }
+            };
+            count += 1;
+            // One shard that is down must not cost the leases on the others.
+            let word = match receipt.send(client, &outcome) {
+                Ok(result) => {
+                    let word = describe(outcome.status, &result);
+                    is_done &= has_succeeded(&result);
+                    results.extend(output.is_json.then_some(result));
+                    word
+                }
+                Err(failure) => {
+                    sent = sent.and(Err(failure));
+                    "no result"
+                }
+            };
+            // A closed output must not turn a rejection into a success.
+            if !output.is_json {
+                let _ = output.text(&format!("{}: {word}\n", escape::text(&receipt.transaction_id)));
+            }
+        }
+        if count == 0 {
+            sent?;
             warn("there is nothing to acknowledge; pass a receipt from `combctl pop`");
             return Ok(false);
         }
-        let (mut results, mut lines, mut sent) = (Vec::new(), String::new(), Ok(()));
-        for (receipt, outcome) in &acks {
-            // One shard that is down must not cost the leases on the others.
-            let result = match receipt.send(client, outcome) {
-                Ok(result) => result,
-                Err(failure) => {
-                    lines += &format!("{}: no result\n", escape::text(&receipt.transaction_id));
-                    sent = sent.and(Err(failure));
-                    continue;
-                }
-            };
-            let outcome = match outcome.status {
-                _ if !has_succeeded(&result) => "rejected",
-                _ if result["dlq"] == true => "dead letter",
-                _ if result["noop"] == true => "unchanged",
-                Status::Completed => "completed",
-                Status::Retry => "returned",
-                Status::Failed | Status::Dlq => "failed",
-            };
-            lines += &format!("{}: {outcome}\n", escape::text(&receipt.transaction_id));
-            results.push(result);
+        if output.is_json {
+            let _ = output.json(&results.into());
         }
-        let is_done = results.iter().all(has_succeeded);
-        // A closed output must not turn a rejection into a success.
-        let _ = if output.is_json { output.json(&results.into()) } else { output.text(&lines) };
         sent.map(|()| is_done)
+    }
+}
+
+fn describe(status: Status, result: &Value) -> &'static str {
+    match status {
+        _ if !has_succeeded(result) => "rejected",
+        _ if result["dlq"] == true => "dead letter",
+        _ if result["noop"] == true => "unchanged",
+        Status::Completed => "completed",
+        Status::Retry => "returned",
+        Status::Failed | Status::Dlq => "failed",
     }
 }

@@ -205,3 +205,22 @@ async fn the_daemon_lists_the_groups_of_one_queue() {
         assert_eq!(listed.as_array().unwrap().len(), rows, "{query}");
     }
 }
+
+#[tokio::test]
+async fn an_ack_does_not_wait_for_the_end_of_its_input() {
+    let (_daemon, lane) = small("streamed");
+    let cli = Cli::of(&lane);
+    cli.feed("push Q --file -", "1\n2\n3\n4\n", 0);
+    for is_json in [true, false] {
+        let mut ack = cli.command("ack").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (mut input, mut lines) =
+            (ack.stdin.take().unwrap(), BufReader::new(ack.stdout.take().unwrap()).lines());
+        for _ in 0..2 {
+            let message = cli.json("pop Q");
+            writeln!(input, "{}", if is_json { &message } else { &message["receipt"] }).unwrap();
+            assert!(lines.next().unwrap().unwrap().ends_with(": completed"));
+        }
+        writeln!(input, "{{}}").unwrap();
+        assert_eq!(ack.wait().unwrap().code(), Some(2));
+    }
+}
