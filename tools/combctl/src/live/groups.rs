@@ -480,6 +480,17 @@ fn free(session: &Session, queue: Option<&str>, group: &str, confirm: Confirm) -
         return Err(not_reserved());
     }
     names.retain(|row| queue.is_none_or(|queue| row["queue"] == queue));
+    if session.client.discover()?.is_some() {
+        let is_reserved = |row: &&Value| {
+            names.iter().any(|name| name["queue"].is_null() || name["queue"] == row["queueName"])
+        };
+        if let Some(row) = matching(&session.client, queue, Some(group))?.iter().find(is_reserved) {
+            return Err(Failure::Plain(format!(
+                "the rename of group {group:?} has not reached all shards of queue {:?}; repeat it first",
+                text(&row["queueName"])
+            )));
+        }
+    }
     let route = match queue {
         Some(queue) => Route::api(&["consumer-groups", group, "queues", queue, "former-name"]),
         None => Route::api(&["consumer-groups", group, "former-name"]),

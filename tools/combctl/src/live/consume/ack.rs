@@ -38,22 +38,26 @@ struct Input {
     error: Option<String>,
     #[serde(default, rename = "retryAfterMs")]
     retry_after_ms: Value,
-    /// A field that is not in `KNOWN_FIELDS`.
+    /// A field that has no effect.
     #[serde(skip)]
     unknown: Option<String>,
 }
 
-/// The fields that a pop prints, and those that an ack reads. Any other may be meant to report a failure.
+/// The fields that a pop prints, and those that an ack reads beside the status. Any other may be meant to report a failure.
 const KNOWN_FIELDS: &str = "receipt id transactionId originalTransactionId traceId data headers producerSub createdAt \
-    partitionId partition leaseId consumerGroup deliveryAttempt offset operation status error retryAfterMs";
+    partitionId partition leaseId consumerGroup deliveryAttempt offset operation error retryAfterMs";
 
 impl Input {
     /// It reads the message twice, because `serde(flatten)` would reject a payload with very large numbers.
     fn parse(message: &RawValue) -> serde_json::Result<Input> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(message.get())?;
-        let unknown =
-            fields.into_keys().find(|name| !KNOWN_FIELDS.split_whitespace().any(|known| known == name));
-        Ok(Input { unknown, ..serde_json::from_str(message.get())? })
+        let input: Input = serde_json::from_str(message.get())?;
+        // A script gets a status of null from a mistyped path.
+        let is_ignored = |name: &String| match name.as_str() {
+            "status" => input.status.is_none(),
+            name => !KNOWN_FIELDS.split_whitespace().any(|known| known == name),
+        };
+        Ok(Input { unknown: fields.into_keys().find(is_ignored), ..input })
     }
 
     /// Reads receipts, or the messages of `combctl pop --json` in any layout. Each is returned as soon as it has arrived,
@@ -161,7 +165,7 @@ impl Ack {
                 }
             };
             count += 1;
-            // One shard that is down must not cost the leases on the others.
+            let mut must_stop = false;
             let word = match receipt.send(client, &outcome) {
                 Ok(result) => {
                     let word = describe(outcome.status, &result);
@@ -170,13 +174,23 @@ impl Ack {
                     word
                 }
                 Err(failure) => {
-                    sent = sent.and(Err(failure));
+                    // One shard that is down must not cost the leases on the others. Any other failure ends the command, so
+                    // that a pipe does not go on with messages that it cannot acknowledge.
+                    must_stop = receipt.shard.is_none() || !matches!(failure, Failure::Unavailable(_));
+                    sent = sent.and(Err(if must_stop {
+                        failure.note("no later message was acknowledged")
+                    } else {
+                        failure
+                    }));
                     "no result"
                 }
             };
             // A closed output must not turn a rejection into a success.
             if !output.is_json {
                 let _ = output.text(&format!("{}: {word}\n", escape::text(&receipt.transaction_id)));
+            }
+            if must_stop {
+                break;
             }
         }
         if count == 0 {

@@ -100,6 +100,7 @@ async fn an_ack_takes_the_status_that_a_script_has_added_to_the_message() {
         r#""success":false"#,
         r#""retry_after_ms":5"#,
         r#""verdict":"bad""#,
+        r#""status":null"#,
     ] {
         assert!(cli.feed("ack", with(field), 2).error.contains("--status"), "{field}");
     }
@@ -223,4 +224,17 @@ async fn an_ack_does_not_wait_for_the_end_of_its_input() {
         writeln!(input, "{{}}").unwrap();
         assert_eq!(ack.wait().unwrap().code(), Some(2));
     }
+}
+
+#[tokio::test]
+async fn an_ack_that_cannot_reach_its_daemon_ends_its_pipe() {
+    let (daemon, lane) = small("unreached");
+    let cli = Cli::of(&lane);
+    cli.text("push Q 1");
+    let message = cli.json("pop Q");
+    daemon.kill();
+    let mut ack = cli.command("ack").stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = ack.stdin.take().unwrap();
+    writeln!(input, "{message}").unwrap();
+    assert_eq!(ack.wait().unwrap().code(), Some(5));
 }

@@ -381,14 +381,17 @@ async fn a_replay_into_shards_copies_groups_and_valid_timers_and_one_shard_is_na
 
 #[tokio::test]
 async fn a_pop_gives_a_group_of_one_shard_the_same_start_on_the_other() {
-    let (cli, _lanes) = deploy().await;
+    let (cli, lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
-    cli.fails("pop orders --group late --start new --shard 0", 1, "no message");
-    cli.fails("pop orders --group late", 3, "add --start");
+    cli.fails("pop orders --group late --start new --shard 0", 2, "remove --shard");
+    for (group, start) in [("late", "new"), ("early", "all")] {
+        let path = format!("/api/v1/consumer-groups/{group}/queues/orders/register");
+        assert_eq!(lanes[0].api.post(&path, &json!({"start": start})).await.status, 200);
+    }
+    cli.fails("pop orders --group late", 3, "--start all");
     cli.fails("pop orders --group late --start all", 1, "no message");
-    cli.text("pop orders --group early --start all --ack --shard 0");
-    let popped = (1..PARTITIONS).map(|_| cli.text("pop orders --group early --start new --ack --raw"));
-    assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS - 1);
+    let popped = (0..PARTITIONS).map(|_| cli.text("pop orders --group early --start all --ack --raw"));
+    assert_eq!(popped.collect::<String>().lines().count(), PARTITIONS);
 }
 
 #[tokio::test]
@@ -422,13 +425,17 @@ async fn a_shard_that_hangs_neither_holds_up_a_waiting_pop_nor_lets_it_create_a_
 async fn a_pop_does_not_undo_a_deletion_or_a_rename_that_has_reached_one_shard() {
     let (cli, _lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
-    for group in ["deleted", "old"] {
+    for group in ["deleted", "old", "__QUEUE_MODE__"] {
         (0..PARTITIONS)
             .for_each(|_| drop(cli.text(&format!("pop orders --group {group} --start all --ack"))));
     }
     cli.text("groups delete deleted --yes --shard 0");
     cli.fails("pop orders --group deleted", 3, "deletion is unfinished");
+    cli.fails("pop orders --group deleted --start new", 3, "deletion is unfinished");
+    cli.text("groups delete __QUEUE_MODE__ --yes --shard 0");
+    cli.fails("pop orders", 3, "deletion is unfinished");
     cli.text("groups rename old new --yes --shard 0");
+    cli.fails("groups free old --yes", 2, "has not reached");
     cli.fails("pop orders --group new", 3, "deletion is unfinished");
     cli.fails("pop orders --group new --start all", 2, "has not reached");
     cli.text("groups rename old new --yes");

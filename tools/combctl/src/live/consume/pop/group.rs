@@ -1,7 +1,7 @@
 //! Finds or creates the consumer group of a pop.
 //!
 //! A new group is registered on all shards of its queue, because the others would skip or delete its messages. A deletion or
-//! a rename reaches one shard after the other, so a named group that some shards lack is completed only with `--start`. A
+//! a rename reaches one shard after the other, so a group that some shards lack is completed only with `--start`. A
 //! group that an earlier round has found on a shard is never created there again.
 
 use std::collections::BTreeSet;
@@ -84,11 +84,13 @@ impl Pop {
                 return Err(self.deleted_group().into());
             }
             Some((holder, start)) => {
-                match (&self.group, self.start) {
-                    (Some(_), None) => {
-                        states.extend(lacking.drain(..).map(|shard| (shard, Some(self.partial_group()))))
-                    }
-                    _ => lacking.iter().try_for_each(|shard| self.reject_rename(&holder, shard))?,
+                lacking
+                    .iter()
+                    .filter(|_| self.start.is_some())
+                    .try_for_each(|shard| self.reject_rename(&holder, shard))?;
+                // With the start `all`, the other shards deliver their old messages, which `--start new` does not ask for.
+                if self.start.is_none() || (self.start == Some(Start::New) && start == "all") {
+                    states.extend(lacking.drain(..).map(|shard| (shard, Some(self.partial_group()))));
                 }
                 if self.start.is_some() && !lacking.is_empty() {
                     warn("the group exists on some shards, and gets the same start on the others");
@@ -102,7 +104,19 @@ impl Pop {
                 Some(failure) => {
                     return Err(failure.note("a new group needs all shards of its queue").into());
                 }
-                None => self.first_start(client, seen)?.into(),
+                None => {
+                    let start = self.first_start(client, seen)?;
+                    if client.number().is_some() {
+                        let cause = "this pop would create its group, which needs all shards of the queue; remove --shard";
+                        return Err(Failure::Plain(cause.into()).into());
+                    }
+                    if self.group.is_none() {
+                        warn(
+                            "this pop creates the default group, which starts at the oldest retained message",
+                        );
+                    }
+                    start.into()
+                }
             },
         };
         for shard in lacking {
@@ -136,11 +150,10 @@ impl Pop {
     }
 
     fn partial_group(&self) -> Failure {
+        let (queue, group) = (&self.queue, self.group());
         Failure::NotFound(format!(
-            "some shards of queue {:?} lack the consumer group {:?}; if a rename or deletion is unfinished, repeat it. \
-             Otherwise add --start all, and they get the start that the group has on the others",
-            self.queue,
-            self.group()
+            "some shards of queue {queue:?} lack the consumer group {group:?}; if a rename or deletion is unfinished, repeat it. \
+             Otherwise pop with --group {group} --start all, and they get the start that the group has on the others"
         ))
     }
 
