@@ -43,7 +43,7 @@ fn whole(session: &Session, reports: &[Value]) -> Result<(Value, Found), Failure
     });
     let problem = |((kind, ..), cause): (differences::Item, String)| {
         let remedy = match kind {
-            "registration" => "consume from every shard, or delete the group",
+            "registration" => "repeat an unfinished rename or deletion; otherwise consume from every shard",
             _ => "repeat the last change to it, or run `combctl config apply`",
         };
         json!({

@@ -445,8 +445,19 @@ async fn a_pop_does_not_undo_a_deletion_or_a_rename_that_has_reached_one_shard()
 #[tokio::test]
 async fn a_new_group_that_waits_for_a_spread_queue_gets_the_first_message() {
     let (cli, _lanes) = deploy().await;
-    cli.fails("pop orders --group g --start new", 3, "the group was not created");
+    cli.fails("pop orders --group g --start new", 3, "it will skip messages");
     let pop = cli.start_until("pop orders --group g --start new --wait 5m --ack --raw", "waiting for");
     cli.text("push orders 7");
+    assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
+}
+
+#[tokio::test]
+async fn a_new_group_that_waits_for_a_shard_gets_what_was_pushed_meanwhile() {
+    let (cli, lanes) = deploy().await;
+    cli.text("push orders 6 --partition 1p");
+    lanes[0].api.daemon.kill();
+    let pop = cli.start_until("pop orders --group g --start new --wait 1m --ack --raw", "still waiting");
+    cli.text("push orders 7 --partition 1p --shard 1");
+    lanes[0].api.daemon.restart_in_place();
     assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
 }

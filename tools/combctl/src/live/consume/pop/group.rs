@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Pop, Start};
@@ -20,7 +21,8 @@ pub(super) struct Seen {
     pub(super) missing_queue: bool,
     /// The shards on which the group was registered.
     registered: BTreeSet<Option<u8>>,
-    pub(super) outage: bool,
+    /// If a round has failed: when the command began. Messages since then count as new.
+    pub(super) outage: Option<Timestamp>,
 }
 
 impl Seen {
@@ -74,7 +76,10 @@ impl Pop {
                 Err(failure @ Failure::Unavailable(_)) => states.push((shard, Some(failure))),
                 // A spread queue is missing, or is being created.
                 Err(failure) if has_code(&failure, "queue_not_configured") => {
-                    return Err(Stop::NoQueue(queues::require(client, &self.queue).err().unwrap_or(failure)));
+                    return Err(match queues::require(client, &self.queue) {
+                        Err(missing @ Failure::NotFound(_)) => Stop::NoQueue(missing),
+                        _ => Failure::Unavailable(failure.to_string()).into(),
+                    });
                 }
                 Err(failure) => return Err(failure.into()),
             }
@@ -115,7 +120,10 @@ impl Pop {
                             "this pop creates the default group, which starts at the oldest retained message",
                         );
                     }
-                    start.into()
+                    match seen.outage.filter(|_| start == "new" && self.start.is_some()) {
+                        Some(began) => began.to_string().into(),
+                        None => start.into(),
+                    }
                 }
             },
         };

@@ -90,6 +90,7 @@ type Popped = (Option<u8>, Box<RawValue>);
 impl Pop {
     pub(in crate::live) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (began, mut seen, mut checks) = (Instant::now(), Seen::default(), session.client.clone());
+        let first_round = jiff::Timestamp::now();
         let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
         loop {
             let result = self.round(&checks, session.client.timeout, &mut seen);
@@ -110,13 +111,15 @@ impl Pop {
                     }
                 }
                 Err(Stop::Failed(Failure::Unavailable(cause))) if !left.is_zero() => {
-                    if !std::mem::replace(&mut seen.outage, true) {
+                    if seen.outage.replace(first_round).is_none() {
                         warn(&format!("still waiting, despite this failure: {cause}"));
                     }
                 }
-                Err(Stop::NoQueue(failure)) if self.start == Some(Start::New) && !seen.group() => {
+                Err(Stop::NoQueue(failure) | Stop::Failed(failure @ Failure::Unavailable(_)))
+                    if self.start == Some(Start::New) && !seen.group() =>
+                {
                     return Err(failure.note(
-                        "the group was not created, so it will skip messages that arrive before your next pop; to receive them, \
+                        "if the group is new, it will skip messages that arrive before your next pop; to receive them, \
                          use --start all",
                     ));
                 }
@@ -149,7 +152,7 @@ impl Pop {
                 .map_or_else(|| self.pop(&shard).map_err(|it| it.reword(|text| shard.label(text))), Err)
             {
                 Ok(Some(message)) => {
-                    failure.filter(|_| !seen.outage).inspect(|it: &Failure| warn(&it.to_string()));
+                    failure.filter(|_| seen.outage.is_none()).inspect(|it: &Failure| warn(&it.to_string()));
                     return Ok(Some((shard.number(), message)));
                 }
                 result => failure = failure.or(result.err()),
