@@ -81,10 +81,16 @@ impl Input {
             }
             _ => Box::new(reader.lines().flat_map(|line| {
                 match line {
-                    Ok(line) => line
-                        .split_whitespace()
-                        .map(|word| Ok(Input { receipt: word.into(), ..Input::default() }))
-                        .collect(),
+                    // A word after a receipt may be meant as its status, so a whole line is checked before its first ack.
+                    Ok(line) => {
+                        match line.split_whitespace().try_for_each(|word| Receipt::decode(word).map(drop)) {
+                            Ok(()) => line
+                                .split_whitespace()
+                                .map(|word| Ok(Input { receipt: word.into(), ..Input::default() }))
+                                .collect(),
+                            Err(failure) => vec![Err(failure)],
+                        }
+                    }
                     Err(error) => vec![Err(error.into())],
                 }
             })),
@@ -152,9 +158,10 @@ impl Ack {
             [] if std::io::IsTerminal::is_terminal(&std::io::stdin()) => Box::new(std::io::empty()),
             [] => standard_input()?,
             [only] if only == "-" => standard_input()?,
-            words => Box::new(Cursor::new(words.join("\n"))),
+            words => Box::new(Cursor::new(words.join(" "))),
         })?;
         let (mut results, mut sent, mut count, mut is_done) = (Vec::new(), Ok(()), 0_u64, true);
+        let mut client = client.clone();
         for input in inputs {
             let (receipt, outcome) = match input.and_then(|input| self.resolve(input)) {
                 Ok(ack) => ack,
@@ -166,7 +173,15 @@ impl Ack {
             };
             count += 1;
             let mut must_stop = false;
-            let word = match receipt.send(client, &outcome) {
+            let mut result = receipt.send(&client, &outcome);
+            // A repeated ack changes nothing, so another node of a cluster can take it.
+            if let Err(Failure::Unavailable(_)) = result
+                && let Some(other) = client.reconnect()
+            {
+                client = other;
+                result = receipt.send(&client, &outcome);
+            }
+            let word = match result {
                 Ok(result) => {
                     let word = describe(outcome.status, &result);
                     is_done &= has_succeeded(&result);

@@ -1,5 +1,7 @@
 //! The receipt of a popped message, and the ack that it allows.
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::ValueEnum;
@@ -9,8 +11,11 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::live::print::text;
-use crate::live::{Client, Route};
+use crate::live::{Client, Connection, Route};
 use crate::output::warn;
+
+/// Replaces the default timeout for an ack if there are other daemons.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -63,6 +68,13 @@ impl Receipt {
                 "this receipt names no shard of this deployment; use the --url and --shard of its pop".into(),
             )
         })?;
+        // A shard or node that hangs must not hold up the acks until their leases end.
+        let mut client = client.clone();
+        if (shard.is_some() || client.cluster_connection().is_some())
+            && client.timeout == Connection::default().timeout()
+        {
+            client.timeout = SHORT_TIMEOUT;
+        }
         let body = json!({
             "consumerGroup": group, "transactionId": transaction_id, "partitionId": partition_id, "leaseId": lease_id,
             "status": status, "error": error, "retryAfterMs": retry_after_ms,
@@ -100,7 +112,8 @@ impl Outcome {
 fn no_receipt(text: &str) -> Failure {
     let start: String = text.chars().take(40).collect();
     Failure::Plain(format!(
-        "{start:?} is not a receipt; pass the word that `combctl pop` has printed, or pipe `combctl pop --json` into this command"
+        "{start:?} is not a receipt; pass the word that `combctl pop` has printed, or pipe `combctl pop --json` into this command. \
+         An outcome goes after --status"
     ))
 }
 

@@ -139,6 +139,19 @@ impl Client {
         Ok(client)
     }
 
+    /// The connection's settings, if they list several URLs of a cluster.
+    pub(super) fn cluster_connection(&self) -> Option<Connection> {
+        let Scope::All(known) = &self.scope else { return None };
+        let known = lock(known);
+        (known.map.is_none() && known.connection.live_url().contains(',')).then(|| known.connection.clone())
+    }
+
+    /// A client for the first of those URLs that is ready now.
+    pub(super) fn reconnect(&self) -> Option<Client> {
+        self.cluster_connection()
+            .and_then(|connection| Client::routing(&connection.live_url(), &connection).ok())
+    }
+
     /// The map, if this client addresses a whole deployment and has learnt that.
     pub(crate) fn map(&self) -> Option<Arc<ShardMap>> {
         let Scope::All(known) = &self.scope else { return None };

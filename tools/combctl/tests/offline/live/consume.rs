@@ -31,6 +31,7 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     assert!(first.out.ends_with("  {\"total\":19.990}\n"), "{first:?}");
     cli.fails("pop Q", 1, "lease");
     let receipt = first.error.trim().rsplit(' ').next().unwrap();
+    cli.fails(&format!("ack {receipt} failed"), 2, "nothing was acknowledged");
     assert!(cli.text(&format!("ack {receipt} --status retry")).ends_with(": returned\n"));
     let again = cli.text("pop Q --json");
     cli.fails(&format!("ack {receipt}"), 1, "rejected");
@@ -237,4 +238,13 @@ async fn an_ack_that_cannot_reach_its_daemon_ends_its_pipe() {
     let mut input = ack.stdin.take().unwrap();
     writeln!(input, "{message}").unwrap();
     assert_eq!(ack.wait().unwrap().code(), Some(5));
+}
+
+#[tokio::test]
+async fn a_new_group_keeps_its_start_when_its_wait_for_the_queue_ends() {
+    let (_daemon, lane) = small("expired");
+    let cli = Cli::of(&lane);
+    cli.fails("pop Q --group g --start new --wait 10ms", 1, "creates it now");
+    cli.text("push Q 1");
+    assert_eq!(cli.text("pop Q --group g --start new --ack --raw"), "1\n");
 }

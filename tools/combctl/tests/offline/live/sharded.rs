@@ -413,8 +413,11 @@ async fn a_shard_that_hangs_neither_holds_up_a_waiting_pop_nor_lets_it_create_a_
     cli.text("queues configure orders");
     cli.fails("pop orders --group billing --start all", 1, "no message");
     // Each request to the shard would otherwise outlast the test.
-    let line = "pop orders --group billing --start all --wait 1h --timeout 1h --ack --raw";
-    let pop = cli.start_until(line, "the group exists");
+    let line = "pop orders --group billing --partition 1p --wait 2m --timeout 5m --ack --raw";
+    let last_pop = || cli.rows("groups list --shard 1")[0]["lastPopAt"].clone();
+    let first = last_pop();
+    let pop = cli.command(line).stdout(std::process::Stdio::piped()).spawn().unwrap();
+    testkit::wait::block_until(|| last_pop() != first);
     lanes[0].api.daemon.signal(Signal::STOP);
     cli.fails("pop orders", 5, "a new group needs all shards");
     cli.text("push orders 7 --partition 1p --shard 1");

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Pop, Start};
 use crate::failure::Failure;
+use crate::live::deployment::spread;
 use crate::live::print::text;
 use crate::live::{Client, Route, contracts, groups, queues};
 use crate::output::warn;
@@ -57,9 +58,17 @@ impl Pop {
         shard.query::<Value>(&route, &json!({"start": start})).map(|mut it| it["start"].take())
     }
 
+    /// A group that starts at new messages cannot wait for its queue: another consumer could create it after the first push.
+    pub(super) fn creates_queue(&self, seen: &Seen) -> bool {
+        seen.missing_queue && self.start == Some(Start::New) && !seen.group()
+    }
+
     /// Registers the group where that is wanted, and returns the shards of the queue.
     pub(super) fn register(&self, client: &Client, seen: &mut Seen) -> Result<Vec<ShardState>, Stop> {
         let shards = client.shards(Some(&self.queue), None)?;
+        if shards.len() > 1 && self.creates_queue(seen) {
+            spread::configure(client, &self.queue, true)?;
+        }
         let numbers: Vec<_> = shards.iter().map(|shard| shard.number().unwrap_or_default()).collect();
         let starts = client.on_each(&numbers, |_, shard| {
             let start = self.register_on(shard, self.group(), &Value::Null)?;
@@ -181,6 +190,7 @@ impl Pop {
     fn first_start(&self, client: &Client, seen: &Seen) -> Result<&'static str, Stop> {
         let queue = &self.queue;
         match queues::require(client, queue) {
+            Err(Failure::NotFound(_)) if self.creates_queue(seen) => {}
             Err(failure @ Failure::NotFound(_)) => return Err(Stop::NoQueue(failure)),
             result => result?,
         }

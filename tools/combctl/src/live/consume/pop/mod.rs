@@ -95,8 +95,16 @@ impl Pop {
         loop {
             let result = self.round(&checks, session.client.timeout, &mut seen);
             let left = left();
+            let may_create = self.start == Some(Start::New) && self.wait.is_some() && !seen.missing_queue;
             match result {
-                Ok(Some((shard, message))) => return self.deliver(session, shard, message.get()),
+                Ok(Some((shard, message))) => {
+                    checks.timeout = session.client.timeout;
+                    return self.deliver(
+                        &Session { client: checks, output: session.output },
+                        shard,
+                        message.get(),
+                    );
+                }
                 Ok(None) if left.is_zero() => {
                     warn(
                         "no message is ready; one that is leased returns when its lease ends. `combctl groups lag GROUP` shows why others wait",
@@ -105,15 +113,20 @@ impl Pop {
                 }
                 Ok(None) => {}
                 // The first push, or a delayed one that becomes due, creates the queue.
-                Err(Stop::NoQueue(_)) if !left.is_zero() && !seen.group() => {
+                Err(Stop::NoQueue(_)) if (!left.is_zero() || may_create) && !seen.group() => {
                     if !std::mem::replace(&mut seen.missing_queue, true) {
                         warn(&format!("waiting for queue {:?}, which does not exist yet", self.queue));
+                        if self.creates_queue(&seen) {
+                            warn("--start new creates it now, so that the group receives its first message");
+                            continue;
+                        }
                     }
                 }
                 Err(Stop::Failed(Failure::Unavailable(cause))) if !left.is_zero() => {
                     if seen.outage.replace(first_round).is_none() {
                         warn(&format!("still waiting, despite this failure: {cause}"));
                     }
+                    checks = checks.reconnect().unwrap_or(checks);
                 }
                 Err(Stop::NoQueue(failure) | Stop::Failed(failure @ Failure::Unavailable(_)))
                     if self.start == Some(Start::New) && !seen.group() =>
