@@ -7,13 +7,19 @@ async fn commands_reach_the_healthy_shard_and_name_the_one_that_hangs() {
     let [zero, one] = &deployment();
     run(here(), &on(zero, "rule orders --spread --yes"), 0);
     // The partition `eu` belongs to shard 0.
-    for line in ["push orders 1 -p eu --id now", "push orders 2 -p eu --id later --delay 1h"] {
+    // The first pop creates the group, which needs all shards.
+    for line in [
+        "push orders 0 -p eu",
+        "pop orders --ack",
+        "push orders 1 -p eu --id now",
+        "push orders 2 -p eu --id later --delay 1h",
+    ] {
         json_of(zero, line);
     }
     one.daemon.signal(Signal::STOP);
     for (line, status, result) in [
         ("find now", 5, "transaction id"),
-        ("pop orders --ack", 0, "eu:0"),
+        ("pop orders --ack", 0, "eu:1"),
         ("timers cancel orders --id later --yes", 0, "Cancelled"),
         ("timers cancel orders --id later --yes", 5, "no other shard has"),
         ("groups pause billing -q orders --create", 5, "reached only shard 0"),
