@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, Cursor};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use comb::telemetry::escape;
@@ -15,6 +16,9 @@ use super::receipt::{Outcome, Receipt, Status, has_succeeded};
 use crate::failure::Failure;
 use crate::live::{Session, input};
 use crate::output::warn;
+
+/// No ack is sent to a shard for this long after it has failed, so that its timeouts do not add up.
+const SHARD_REST: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct Ack {
@@ -161,7 +165,7 @@ impl Ack {
             words => Box::new(Cursor::new(words.join(" "))),
         })?;
         let (mut results, mut sent, mut count, mut is_done) = (Vec::new(), Ok(()), 0_u64, true);
-        let mut client = client.clone();
+        let (mut client, mut failed) = (client.clone(), BTreeMap::<_, Instant>::new());
         for input in inputs {
             let (receipt, outcome) = match input.and_then(|input| self.resolve(input)) {
                 Ok(ack) => ack,
@@ -173,7 +177,11 @@ impl Ack {
             };
             count += 1;
             let mut must_stop = false;
-            let mut result = receipt.send(&client, &outcome);
+            let is_resting = failed.get(&receipt.shard).is_some_and(|since| since.elapsed() < SHARD_REST);
+            let mut result = match is_resting {
+                true => Err(Failure::Unavailable("its shard has just failed".into())),
+                false => receipt.send(&client, &outcome),
+            };
             // A repeated ack changes nothing, so another node of a cluster can take it.
             if let Err(Failure::Unavailable(_)) = result
                 && let Some(other) = client.reconnect()
@@ -192,6 +200,10 @@ impl Ack {
                     // One shard that is down must not cost the leases on the others. Any other failure ends the command, so
                     // that a pipe does not go on with messages that it cannot acknowledge.
                     must_stop = receipt.shard.is_none() || !matches!(failure, Failure::Unavailable(_));
+                    if !must_stop && !is_resting {
+                        warn(&failure.to_string());
+                        failed.insert(receipt.shard, Instant::now());
+                    }
                     sent = sent.and(Err(if must_stop {
                         failure.note("no later message was acknowledged")
                     } else {

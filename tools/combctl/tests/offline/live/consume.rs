@@ -45,6 +45,9 @@ async fn a_receipt_completes_fails_or_is_rejected() {
     assert!(odd.contains("1e400") && cli.feed("ack", &odd, 0).out.ends_with(": completed\n"));
     let (_, closed) = std::io::pipe().unwrap();
     assert_eq!(cli.command("pop Q --ack").stdout(closed).output().unwrap().status.code(), Some(2));
+    // This is what a program finds in place of a descriptor that was closed.
+    let null = std::fs::File::options().read(true).write(true).open("/dev/null").unwrap();
+    assert_eq!(cli.command("pop Q --ack").stdout(null).output().unwrap().status.code(), Some(2));
     assert_eq!(cli.text("pop Q --ack --raw --wait 1m"), "4\n");
     cli.fails("pop Q --wait 10ms", 1, "no message");
     cli.fails("pop Q --wait 0", 1, "no message");

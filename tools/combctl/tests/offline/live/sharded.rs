@@ -455,12 +455,10 @@ async fn a_new_group_that_waits_for_a_spread_queue_gets_the_first_message() {
 }
 
 #[tokio::test]
-async fn a_new_group_that_waits_for_a_shard_gets_what_was_pushed_meanwhile() {
+async fn a_group_for_new_messages_does_not_wait_for_a_shard_before_it_exists() {
     let (cli, lanes) = deploy().await;
     cli.text("push orders 6 --partition 1p");
     lanes[0].api.daemon.kill();
-    let pop = cli.start_until("pop orders --group g --start new --wait 1m --ack --raw", "still waiting");
-    cli.text("push orders 7 --partition 1p --shard 1");
-    lanes[0].api.daemon.restart_in_place();
-    assert_eq!(pop.wait_with_output().unwrap().stdout, b"7\n");
+    let error = cli.feed("pop orders --group g --start new --wait 1m", "", 5).error;
+    assert!(error.contains("it will skip messages") && !error.contains("still waiting"), "{error}");
 }

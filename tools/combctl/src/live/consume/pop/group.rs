@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Pop, Start};
@@ -22,8 +21,7 @@ pub(super) struct Seen {
     pub(super) missing_queue: bool,
     /// The shards on which the group was registered.
     registered: BTreeSet<Option<u8>>,
-    /// If a round has failed: when the command began. Messages since then count as new.
-    pub(super) outage: Option<Timestamp>,
+    pub(super) outage: bool,
 }
 
 impl Seen {
@@ -129,10 +127,7 @@ impl Pop {
                             "this pop creates the default group, which starts at the oldest retained message",
                         );
                     }
-                    match seen.outage.filter(|_| start == "new" && self.start.is_some()) {
-                        Some(began) => began.to_string().into(),
-                        None => start.into(),
-                    }
+                    start.into()
                 }
             },
         };

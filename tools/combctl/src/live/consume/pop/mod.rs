@@ -7,6 +7,7 @@
 
 mod group;
 
+use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -68,6 +69,13 @@ pub(crate) struct Pop {
     raw: bool,
 }
 
+/// The Rust runtime replaces a closed descriptor with /dev/null, which it opens for reading too. A shell does not.
+fn is_output_closed() -> bool {
+    const LINK: &str = "/proc/self/fd/1";
+    std::fs::read_link(LINK).is_ok_and(|target| target.as_os_str() == "/dev/null")
+        && std::fs::symlink_metadata(LINK).is_ok_and(|link| link.mode() & 0o400 != 0)
+}
+
 fn wait(text: &str) -> Result<Duration, &'static str> {
     if ["0", "0s", "0ms"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
 }
@@ -89,8 +97,12 @@ type Popped = (Option<u8>, Box<RawValue>);
 
 impl Pop {
     pub(in crate::live) fn run(&self, session: &Session) -> Result<bool, Failure> {
+        if self.ack && is_output_closed() {
+            return Err(Failure::Plain(
+                "standard output is closed, so the message would be lost; to discard it, redirect with > /dev/null".into(),
+            ));
+        }
         let (began, mut seen, mut checks) = (Instant::now(), Seen::default(), session.client.clone());
-        let first_round = jiff::Timestamp::now();
         let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
         loop {
             let result = self.round(&checks, session.client.timeout, &mut seen);
@@ -122,8 +134,11 @@ impl Pop {
                         }
                     }
                 }
-                Err(Stop::Failed(Failure::Unavailable(cause))) if !left.is_zero() => {
-                    if seen.outage.replace(first_round).is_none() {
+                // While a group with `--start new` waited to be created, it would miss messages unnoticed.
+                Err(Stop::Failed(Failure::Unavailable(cause)))
+                    if !left.is_zero() && (seen.group() || self.start != Some(Start::New)) =>
+                {
+                    if !std::mem::replace(&mut seen.outage, true) {
                         warn(&format!("still waiting, despite this failure: {cause}"));
                     }
                     checks = checks.reconnect().unwrap_or(checks);
@@ -165,7 +180,7 @@ impl Pop {
                 .map_or_else(|| self.pop(&shard).map_err(|it| it.reword(|text| shard.label(text))), Err)
             {
                 Ok(Some(message)) => {
-                    failure.filter(|_| seen.outage.is_none()).inspect(|it: &Failure| warn(&it.to_string()));
+                    failure.filter(|_| !seen.outage).inspect(|it: &Failure| warn(&it.to_string()));
                     return Ok(Some((shard.number(), message)));
                 }
                 result => failure = failure.or(result.err()),
