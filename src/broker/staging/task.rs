@@ -148,7 +148,7 @@ pub(in crate::broker) type AnyResult = Result<AnyOutput, RequestError>;
 
 /// Restores the type of a result. `T` must be the output type of its task.
 pub(crate) fn typed<T: 'static, E>(result: Result<AnyOutput, E>) -> Result<T, E> {
-    result.map(|output| *output.downcast().ok().expect("the output has the type of its task"))
+    result.map(|output| *output.downcast().expect("the output has the type of its task"))
 }
 
 /// The sending end of the channel for a result.
