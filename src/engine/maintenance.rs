@@ -22,7 +22,7 @@ use crate::format::superblock::Superblock;
 use crate::index::id_map::MapMember;
 use crate::index::rows::SegmentRows;
 use crate::index::tiers::{self, Tiers};
-use crate::io::{Fs, IDLE_RELEASE, Waker, release_thread_memory, remove_if_there};
+use crate::io::{Fs, Waker, release_idle_memory, remove_if_there};
 use crate::log::files::{Blank, Layout, prepare_as};
 use crate::log::sealed::IndexError;
 use crate::types::{Epoch, FileNumber, LogId, Seq};
@@ -235,7 +235,7 @@ impl<F: Fs> Maintenance<F> {
 
     /// Waits for a job. Meanwhile it trims the history and measures the free space.
     fn next_job(&mut self, jobs: &mpsc::Receiver<Job<F::File>>) -> Option<Job<F::File>> {
-        let (reserve_bytes, mut idle) = (self.settings.reserve_bytes, std::time::Duration::ZERO);
+        let reserve_bytes = self.settings.reserve_bytes;
         loop {
             let wanted_bytes = reserve_bytes.max(self.removal.headroom.wanted_bytes(reserve_bytes));
             if !self.removal.history.is_empty() {
@@ -244,12 +244,8 @@ impl<F: Fs> Maintenance<F> {
             self.make_space(wanted_bytes);
             self.removal.headroom.set_free_bytes(self.fs.free_bytes(self.layout.root()).unwrap_or(u64::MAX));
             match jobs.recv_timeout(EXPIRY_INTERVAL) {
-                Err(mpsc::RecvTimeoutError::Timeout) => idle += EXPIRY_INTERVAL,
+                Err(mpsc::RecvTimeoutError::Timeout) => release_idle_memory(),
                 job => return job.ok(),
-            }
-            if idle >= IDLE_RELEASE {
-                idle -= IDLE_RELEASE;
-                release_thread_memory();
             }
         }
     }

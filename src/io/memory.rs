@@ -6,8 +6,9 @@
 //!
 //! Correctness does not depend on this module. The heap settings and the trimming apply only to glibc.
 
+use std::cell::Cell;
 use std::sync::{OnceLock, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::spawn;
 
@@ -23,12 +24,29 @@ pub(crate) fn release_thread_memory() {
 }
 
 /// A thread without work returns its free memory at this interval.
-pub(crate) const IDLE_RELEASE: Duration = Duration::from_secs(5);
+pub(super) const IDLE_RELEASE: Duration = Duration::from_secs(5);
 
-/// Waits for a thread's next job, and meanwhile releases the thread's free memory. Other threads free its results
-/// later, but only this thread can return that memory, so it does so several times before it blocks indefinitely.
+/// Other threads free a thread's results later, but only that thread can return the memory. So it does that this many
+/// times before it blocks indefinitely.
+pub(super) const IDLE_RELEASES: u32 = 6;
+
+/// For a thread that wakes regularly: returns its free memory, unless it has just done so. Call it while idle.
+pub(crate) fn release_idle_memory() {
+    thread_local! {
+        static LAST: Cell<Option<Instant>> = const { Cell::new(None) };
+    }
+    let Some(release) = RELEASE.get() else { return };
+    match LAST.get() {
+        Some(last) if last.elapsed() < IDLE_RELEASE => return,
+        Some(_) => release(),
+        None => {}
+    }
+    LAST.set(Some(Instant::now()));
+}
+
+/// Waits for a thread's next job, and meanwhile releases the thread's free memory.
 pub(crate) fn receive_job<T>(jobs: &mpsc::Receiver<T>) -> Option<T> {
-    for _ in 0..6 {
+    for _ in 0..IDLE_RELEASES {
         match jobs.recv_timeout(IDLE_RELEASE) {
             Err(mpsc::RecvTimeoutError::Timeout) => release_thread_memory(),
             job => return job.ok(),

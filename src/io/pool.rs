@@ -14,6 +14,7 @@ use std::io;
 use std::sync::{Arc, Condvar, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
+use super::memory::{IDLE_RELEASE, IDLE_RELEASES, release_thread_memory};
 use super::{AlignedBuf, Completion, DirectFile, ReadAt, SyncMode, Waker};
 use crate::sync::Mutex;
 
@@ -113,6 +114,8 @@ impl Drop for IoPool {
 }
 
 fn work(shared: &PoolState) {
+    // Only reads allocate. A thread that writes thus waits without a timer.
+    let mut releases = 0;
     loop {
         let job = {
             let mut todo = shared.todo.lock();
@@ -123,9 +126,24 @@ fn work(shared: &PoolState) {
                 if todo.closing {
                     return;
                 }
-                todo = shared.work.wait(todo).unwrap_or_else(PoisonError::into_inner);
+                if releases == 0 {
+                    todo = shared.work.wait(todo).unwrap_or_else(PoisonError::into_inner);
+                    continue;
+                }
+                let waited;
+                (todo, waited) =
+                    shared.work.wait_timeout(todo, IDLE_RELEASE).unwrap_or_else(PoisonError::into_inner);
+                if waited.timed_out() {
+                    drop(todo);
+                    release_thread_memory();
+                    releases -= 1;
+                    todo = shared.todo.lock();
+                }
             }
         };
+        if matches!(job, IoJob::Read { .. }) {
+            releases = IDLE_RELEASES;
+        }
         let completion = job.run();
         shared.done.lock().push(completion);
         shared.waker.wake();

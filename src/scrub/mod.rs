@@ -26,8 +26,8 @@ use crate::broker::runtime::status::Status;
 use crate::config::Settings;
 use crate::engine::Layout;
 use crate::engine::integrity::Suspect;
-use crate::io::Clock;
 use crate::io::background::sleep;
+use crate::io::{Clock, release_idle_memory};
 use crate::meters::scrub::{Finding, ScrubMeters};
 use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, LogId, Seq};
@@ -165,6 +165,7 @@ impl Scrub {
             if self.clock.boot_us() >= self.next_pass_us {
                 return self.begin(Kind::Segment);
             }
+            release_idle_memory();
             sleep(TICK);
             return Ok(());
         };

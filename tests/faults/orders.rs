@@ -118,6 +118,7 @@ fn a_partition_per_order_survives_in_a_small_container() {
     println!("cgroup {}, OOM kills {}, restarts {done}", mib(limit), memory.oom_kills());
     println!("at the peak: accounted {}, anonymous {}", mib(accounted), mib(anonymous));
     println!("idle {}, and {} after {:.0?} of rest", mib(idle), mib(after), resting.elapsed());
+    println!("accounted after the rest: {}", daemon.get("/api/v1/status/memory").json()["parts"]);
     // Paging keeps the state small, so the difference is compared with the limit. Most of it does not grow with the limit.
     let tolerance = (limit / MIB / 5).max(32);
     let unaccounted = results["unaccountedMibUnderPressure"]["median"].as_u64();

@@ -17,7 +17,7 @@ use crate::engine::superblock::WrittenVersion;
 use crate::format::compressed::{self, CompressedHeader};
 use crate::format::file_header::FileKind;
 use crate::io::idle::IdleThread;
-use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker};
+use crate::io::{BLOCK_BYTES, Clock, Fs, FsFile, OpenMode, ReadAt, Waker, release_idle_memory};
 use crate::log::content::{CompressionRunner, Replacement};
 use crate::log::files::numbered;
 use crate::meters::Meters;
@@ -121,7 +121,10 @@ impl<F: Fs> Compressor<F> {
         while self.wait(Duration::from_millis(pause_ms)).is_ok() {
             pause_ms = match self.step(storage) {
                 true => 0,
-                false if self.asked.is_empty() => 1000,
+                false if self.asked.is_empty() => {
+                    release_idle_memory();
+                    1000
+                }
                 false => (2 * pause_ms).clamp(2, 1000),
             };
         }
