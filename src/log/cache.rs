@@ -3,7 +3,7 @@
 //! Frames are evicted in log order, when the cache is full or when they are too old. A miss is harmless: the caller
 //! reads the segment instead.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,19 +23,21 @@ pub fn part(frame: &Arc<AlignedBuf>, begin: u64, position: u64, bytes: usize) ->
 /// The bytes after which one call of `forget_before` stops evicting, because freeing memory takes time.
 const AGED_PER_CALL: u64 = 4 << 20;
 
-/// The minimum size that is charged for a copied frame. It covers the frame's entry in the map.
+/// The minimum size that is charged for a copied frame. It covers the frame's entry in the list.
 const FRAME_BYTES_MIN: usize = 1024;
 
 /// A size-limited cache of frames, keyed by segment and position. The oldest frame is evicted first.
 #[derive(Debug)]
 pub struct TailCache {
-    frames: BTreeMap<(FileNumber, u64), CachedFrame>,
+    /// Sorted by key. The log only grows, so a new frame normally belongs at the end.
+    frames: VecDeque<CachedFrame>,
     bytes: u64,
     bytes_max: u64,
 }
 
 #[derive(Debug)]
 struct CachedFrame {
+    key: (FileNumber, u64),
     added_us: u64,
     data: Bytes,
     /// The memory that is charged for this frame, which can exceed `data.len()`.
@@ -46,7 +48,7 @@ impl TailCache {
     /// Creates a cache with a capacity of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> TailCache {
-        TailCache { frames: BTreeMap::new(), bytes: 0, bytes_max }
+        TailCache { frames: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Adds a frame. If it uses less than half of its buffer, it is copied, so that the cache does not fill up with
@@ -70,8 +72,22 @@ impl TailCache {
             _ => (shared_bytes(frame), frame.capacity()),
         };
         self.bytes += bytes as u64;
-        self.frames.insert(key, CachedFrame { added_us, data, bytes: bytes as u64 });
+        let frame = CachedFrame { key, added_us, data, bytes: bytes as u64 };
+        if self.frames.back().is_none_or(|newest| newest.key < key) {
+            self.frames.push_back(frame);
+        } else {
+            self.insert_earlier(frame);
+        }
         while self.bytes > self.bytes_max && self.drop_oldest() > 0 {}
+    }
+
+    #[cold]
+    fn insert_earlier(&mut self, frame: CachedFrame) {
+        let index = self.frames.partition_point(|other| other.key < frame.key);
+        match self.frames.get_mut(index).filter(|other| other.key == frame.key) {
+            Some(other) => self.bytes -= std::mem::replace(other, frame).bytes,
+            None => self.frames.insert(index, frame),
+        }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -86,15 +102,18 @@ impl TailCache {
 
     /// Evicts the oldest frame and returns the bytes freed, or 0 if the cache is empty.
     fn drop_oldest(&mut self) -> u64 {
-        let bytes = self.frames.pop_first().map_or(0, |(_, oldest)| oldest.bytes);
+        let bytes = self.frames.pop_front().map_or(0, |oldest| oldest.bytes);
         self.bytes -= bytes;
+        if self.frames.capacity() > 4 * self.frames.len().max(16) {
+            self.frames.shrink_to(2 * self.frames.len());
+        }
         bytes
     }
 
     /// Returns the time at which the oldest frame was added, in microseconds.
     #[must_use]
     pub fn oldest_us(&self) -> Option<u64> {
-        self.frames.first_key_value().map(|(_, oldest)| oldest.added_us)
+        self.frames.front().map(|oldest| oldest.added_us)
     }
 
     /// Evicts frames that were added before the time `us`, up to about 4 MiB per call.
@@ -109,8 +128,9 @@ impl TailCache {
     #[must_use]
     pub fn get(&self, segment: FileNumber, position: u64, bytes: usize) -> Option<Bytes> {
         // Fast path: a consumer with a backlog usually reads segments that are older than every cached frame.
-        self.frames.first_key_value().filter(|((oldest, _), _)| *oldest <= segment)?;
-        let (key, CachedFrame { data, .. }) = self.frames.range(..=(segment, position)).next_back()?;
+        self.frames.front().filter(|oldest| oldest.key <= (segment, position))?;
+        let later = self.frames.partition_point(|frame| frame.key <= (segment, position));
+        let CachedFrame { key, data, .. } = self.frames.get(later.checked_sub(1)?)?;
         if key.0 != segment {
             return None;
         }
@@ -138,6 +158,24 @@ mod tests {
         assert_eq!((held(&cache), cache.oldest_us()), (vec![4], Some(4)));
         cache.forget_before(5);
         assert_eq!((held(&cache), cache.oldest_us()), (vec![], None));
+    }
+
+    #[test]
+    fn frames_may_arrive_in_any_order_and_the_list_shrinks_when_they_leave() {
+        let frame = |number: u64| Arc::new(AlignedBuf::from(&[number as u8; 4096][..]));
+        let mut cache = TailCache::new(u64::MAX);
+        for number in (0..200).map(|n| n * 7 % 200) {
+            cache.insert(FileNumber(1), number * 4096, &frame(number), 0);
+        }
+        let bytes = cache.bytes();
+        cache.insert(FileNumber(1), 4096, &frame(255), 0);
+        assert_eq!(cache.bytes(), bytes, "the frame replaces the one at its position");
+        for number in 0..200 {
+            let expected = [if number == 1 { 255 } else { number as u8 }];
+            assert_eq!(cache.get(FileNumber(1), number * 4096 + 9, 1).as_deref(), Some(&expected[..]));
+        }
+        cache.forget_before(1);
+        assert!(cache.bytes() == 0 && cache.frames.capacity() <= 64);
     }
 
     #[test]
