@@ -14,6 +14,7 @@ pub(crate) mod scan;
 pub(crate) mod schema;
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::fmt;
 
 use serde::de;
@@ -571,6 +572,22 @@ pub fn wire_time(time: WallTime) -> String {
         .timestamp_to_string(&timestamp(time))
 }
 
+/// The text of `wire_time`. Consecutive messages mostly have the same second, so each thread keeps its last one.
+pub(crate) fn wire_time_bytes(time: WallTime) -> [u8; 24] {
+    thread_local! {
+        static LAST: Cell<(u64, [u8; 24])> = const { Cell::new((0, *b"1970-01-01T00:00:00.000Z")) };
+    }
+    let (second, mut text) = LAST.get();
+    if second == time.0 / 1_000_000 {
+        let digit = |unit_us: u64| b'0' + (time.0 / unit_us % 10) as u8;
+        [text[20], text[21], text[22]] = [100_000, 10_000, 1000].map(digit);
+    } else {
+        text.copy_from_slice(wire_time(time).as_bytes());
+        LAST.set((timestamp(time).as_second().unsigned_abs(), text));
+    }
+    text
+}
+
 /// A time that clients send back or compare as text: UTC, microseconds, always as long.
 pub(crate) fn exact_time(time: WallTime) -> String {
     format!("{:.6}", timestamp(time))
@@ -604,6 +621,26 @@ pub(crate) fn put_optional(out: &mut Vec<u8>, text: Option<&str>) {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    #[test]
+    fn a_time_has_the_same_text_whatever_the_thread_formatted_before() {
+        let (now, last) = (1_798_900_000_000_000, 253_402_207_200_000_000);
+        for us in [
+            999_999,
+            1_000_000,
+            now + 123_999,
+            now + 7000,
+            now + 999_999,
+            now - 1,
+            0,
+            u64::MAX,
+            last + 1000,
+            u64::MAX,
+        ] {
+            let time = super::WallTime(us);
+            assert_eq!(super::wire_time_bytes(time), super::wire_time(time).as_bytes(), "{us}");
+        }
+    }
+
     /// A search per key would take minutes for these; a look-up takes well under a second.
     #[test]
     fn many_keys_cost_a_look_up_each_and_a_duplicate_is_still_found() {

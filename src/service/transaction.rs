@@ -128,7 +128,7 @@ impl<'a> TransactionBatch<'a> {
         let mut outcome: Outcome = if riders.count() == 0 && !riders.is_split {
             Box::pin(async move { Ok(Ok((handle.transact(transaction, steps, &delays).await?, None))) })
         } else {
-            handle.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+            handle.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
             Box::pin(
                 async move { handle.run(RiderTransaction::new(transaction, steps, &delays, riders)).await },
             )

@@ -234,7 +234,7 @@ impl Dispatcher {
                 look(partition, *group);
             }
         } else {
-            let turns = self.ready.in_order(groups.iter().map(|(_, group)| *group));
+            let turns = self.ready.in_order(groups);
             for (partition, group) in turns.take(partitions as usize) {
                 if !look(partition, group) {
                     break;
@@ -255,7 +255,7 @@ impl Dispatcher {
     ) {
         let Some(&(_, first)) = groups.first() else { return };
         if self.read_ahead.is_due(first, missed, cx.wanted.len()) {
-            let ready = self.ready.in_order(groups.iter().map(|(_, group)| *group));
+            let ready = self.ready.in_order(groups);
             let mut pass =
                 ReadAheadPass::over(ready, size, |pair, lookups| add_lookups(cx, pair, batch, lookups));
             self.read_ahead.finish(first, &pass);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use hashbrown::hash_table::{Entry, HashTable};
 use hashbrown::{HashMap, HashSet};
+use smallvec::SmallVec;
 
 use crate::auth::Identity;
 use crate::broker::protocol::{AckItem, DeliveredAt, Reference};
@@ -66,8 +67,11 @@ impl LeaseOffsets {
                 }
             }
         }
-        let repeated = repeated.into_iter().map(|(id, offsets)| (id, offsets.into())).collect();
-        LeaseOffsets { first, repeated, messages: delivered.len(), holder }
+        let mut lease = LeaseOffsets { first, repeated: HashMap::new(), messages: delivered.len(), holder };
+        if !repeated.is_empty() {
+            lease.repeated = repeated.into_iter().map(|(id, offsets)| (id, offsets.into())).collect();
+        }
+        lease
     }
 
     fn at(&self, partition: PartitionId, hash: IdHash) -> Option<DeliveredAt> {
@@ -151,8 +155,16 @@ impl Deliveries {
     /// Sets `AckItem::delivered` to the remembered offsets of each ack, if there are any. Returns the leases that the
     /// acks name.
     pub fn locate<'a>(&self, items: impl Iterator<Item = &'a mut AckItem>) -> HashSet<LeaseId> {
+        self.locate_leases(items).into_iter().collect()
+    }
+
+    /// Like `locate`, but needs no allocation for one lease. A lease can be listed more than once.
+    pub(crate) fn locate_leases<'a>(
+        &self,
+        items: impl Iterator<Item = &'a mut AckItem>,
+    ) -> SmallVec<[LeaseId; 1]> {
         let leases = self.leases.lock();
-        let mut named = HashSet::new();
+        let mut named = SmallVec::new();
         let mut last = None;
         for item in items {
             let (Reference::Id(lease), Reference::Id(partition), Some(hash)) =
@@ -162,7 +174,7 @@ impl Deliveries {
             };
             if last.is_none_or(|(before, _)| before != lease) {
                 last = Some((lease, leases.known.get(&lease)));
-                named.insert(lease);
+                named.push(lease);
             }
             item.delivered = last.and_then(|(_, delivery)| delivery?.at(partition, hash));
         }
@@ -171,8 +183,12 @@ impl Deliveries {
 
     /// Removes the entries of leases that have ended.
     pub fn forget(&self, leases: HashSet<LeaseId>) {
+        self.forget_leases(&Vec::from_iter(leases));
+    }
+
+    pub(crate) fn forget_leases(&self, leases: &[LeaseId]) {
         let mut known = self.leases.lock();
-        leases.into_iter().for_each(|lease| known.forget(lease));
+        leases.iter().for_each(|lease| known.forget(*lease));
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::pin::pin;
 
+use hashbrown::HashMap;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
@@ -14,6 +15,7 @@ use crate::http::wire::conn::ConnState;
 use crate::sorted::SortedSet;
 
 /// The routes of one path.
+#[derive(Clone)]
 struct Methods {
     /// Indexes into `Router::routes`.
     routes: Vec<usize>,
@@ -26,11 +28,13 @@ struct Methods {
 pub(crate) struct Router {
     routes: Vec<Route>,
     paths: matchit::Router<Methods>,
+    /// The paths without parameters, which are found faster here.
+    literal: HashMap<&'static str, Methods>,
 }
 
 impl Router {
     pub(crate) fn new(routes: Vec<Route>) -> Router {
-        let mut paths = matchit::Router::new();
+        let (mut paths, mut literal) = (matchit::Router::new(), HashMap::new());
         for path in routes.iter().map(|route| route.path).collect::<SortedSet<_>>() {
             let (indexes, same_path): (Vec<_>, Vec<_>) =
                 routes.iter().enumerate().filter(|(_, route)| route.path == path).unzip();
@@ -43,9 +47,12 @@ impl Router {
                 allow.push("OPTIONS");
             }
             let methods = Methods { routes: indexes, allow: allow.join(", "), allows_head_and_options };
+            if !path.contains('{') {
+                literal.insert(path, methods.clone());
+            }
             paths.insert(path, methods).expect("the paths of the routes do not conflict");
         }
-        Router { routes, paths }
+        Router { routes, paths, literal }
     }
 
     pub(crate) fn routes(&self) -> &[Route] {
@@ -53,7 +60,10 @@ impl Router {
     }
 
     fn find(&self, method: &Method, path: &str) -> Result<Found<'_>, ApiError> {
-        let methods = self.paths.at(path).map_err(|_| ApiError::no_such_route())?.value;
+        let methods = match self.literal.get(path) {
+            Some(methods) => methods,
+            None => self.paths.at(path).map_err(|_| ApiError::no_such_route())?.value,
+        };
         let wanted = match *method {
             Method::OPTIONS if methods.allows_head_and_options => return Ok(Found::Options(&methods.allow)),
             Method::HEAD if methods.allows_head_and_options => "GET",

@@ -33,12 +33,12 @@ struct ScannedLine<'a> {
 }
 
 impl ScannedLine<'_> {
-    /// Returns the value if this line is the header `name`, which must include the colon.
+    /// Returns the value if this line is the header `name`, which must be in lower case and include the colon.
     #[inline(always)]
-    fn value(&self, name: &[u8]) -> Option<&[u8]> {
-        let (begin, value) = self.begin.split_at_checked(name.len())?;
+    fn value<const N: usize>(&self, name: &[u8; N]) -> Option<&[u8]> {
+        let (begin, value) = self.begin.split_first_chunk::<N>()?;
         // Check the colon first, which cheaply excludes all names of another length.
-        (begin.ends_with(b":") && begin.eq_ignore_ascii_case(name)).then_some(value)
+        (begin.ends_with(b":") && begin.map(|byte| byte.to_ascii_lowercase()) == *name).then_some(value)
     }
 }
 

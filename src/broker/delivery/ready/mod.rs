@@ -258,11 +258,20 @@ impl ReadyLists {
     /// longest.
     pub(super) fn in_order(
         &self,
-        groups: impl Iterator<Item = GroupId>,
+        groups: &[(QueueId, GroupId)],
     ) -> impl Iterator<Item = (PartitionId, GroupId)> {
-        let fronts = groups.filter_map(|group| Some(Reverse((self.front(group)?, group))));
-        let mut fronts: BinaryHeap<Reverse<((u64, PartitionId), GroupId)>> = fronts.collect();
+        let mut fronts: BinaryHeap<Reverse<((u64, PartitionId), GroupId)>> = BinaryHeap::new();
+        // The list of a single group needs no merging.
+        let mut single = None;
+        match groups {
+            [(_, group)] => single = self.lists.get(group).map(|list| (list.order().iter(), *group)),
+            _ => fronts
+                .extend(groups.iter().filter_map(|(_, group)| Some(Reverse((self.front(*group)?, *group))))),
+        }
         std::iter::from_fn(move || {
+            if let Some((list, group)) = &mut single {
+                return list.next().map(|(_, partition)| (*partition, *group));
+            }
             let Reverse((place, group)) = fronts.pop()?;
             let mut rest = self.lists.get(&group)?.order().range(place..);
             let (_, partition) = rest.next()?;

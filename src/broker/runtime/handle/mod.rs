@@ -263,10 +263,10 @@ impl Handle {
         mut call: AckCall,
         delays: &[Option<u32>],
     ) -> Result<Vec<AckVerdict>, RequestError> {
-        let leases = self.deliveries().locate(call.items.iter_mut());
+        let leases = self.deliveries().locate_leases(call.items.iter_mut());
         let verdicts = self.run(AckWork::new(call).with_delays(delays)).await?;
         if verdicts.iter().any(|verdict| verdict.lease_released) {
-            self.deliveries().forget(leases);
+            self.deliveries().forget_leases(&leases);
         }
         Ok(verdicts)
     }
@@ -277,7 +277,7 @@ impl Handle {
         steps: Vec<AnyStep>,
         delays: &[Option<u32>],
     ) -> impl TaskFuture<TransactionReply> {
-        self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+        self.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
         self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(delays))
     }
 

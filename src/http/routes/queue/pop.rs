@@ -25,7 +25,7 @@ use crate::http::wire::body::ResponseBody;
 use crate::service::evidence::admission::Operations;
 use crate::service::headers::put_headers;
 use crate::service::json::{
-    put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time,
+    put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time_bytes,
 };
 use crate::service::pop::{
     Autopilot, Claimed, Delivered, Piece, PopParams, PopReply, PopRequest, PopTarget, Popped, Replayed,
@@ -345,7 +345,7 @@ fn answer(
         put_number(&mut tail, u64::from(claim.attempt));
         tail.extend_from_slice(b",\"offset\":");
         for (piece, bytes) in loaded.by_ref().take(claim.pieces.len()) {
-            let created = wire_time(piece.run.created);
+            let created = wire_time_bytes(piece.run.created);
             read::entries(keys, piece, bytes, |offset, entry| {
                 delivered.push((claim.partition, entry.hash, Offset(offset)));
                 if !entry.original_id.is_empty() {
@@ -380,7 +380,7 @@ fn answer(
                 out.extend_from_slice(b",\"producerSub\":");
                 put_optional(&mut out, entry.producer);
                 out.extend_from_slice(b",\"createdAt\":\"");
-                out.extend_from_slice(created.as_bytes());
+                out.extend_from_slice(&created);
                 out.push(b'"');
                 out.extend_from_slice(&tail);
                 put_number(&mut out, offset);
