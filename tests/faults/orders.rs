@@ -3,10 +3,12 @@
 
 use std::env;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use testkit::api::Api;
 use testkit::{Daemon, combload_path};
 
 use crate::machine::SmallMemory;
@@ -118,7 +120,9 @@ fn a_partition_per_order_survives_in_a_small_container() {
     println!("cgroup {}, OOM kills {}, restarts {done}", mib(limit), memory.oom_kills());
     println!("at the peak: accounted {}, anonymous {}", mib(accounted), mib(anonymous));
     println!("idle {}, and {} after {:.0?} of rest", mib(idle), mib(after), resting.elapsed());
-    println!("accounted after the rest: {}", daemon.get("/api/v1/status/memory").json()["parts"]);
+    let api = Api::of(Arc::new(daemon));
+    let status = tokio::runtime::Runtime::new().unwrap().block_on(api.get("/api/v1/status/memory"));
+    println!("accounted after the rest: {}", status.json()["parts"]);
     // Paging keeps the state small, so the difference is compared with the limit. Most of it does not grow with the limit.
     let tolerance = (limit / MIB / 5).max(32);
     let unaccounted = results["unaccountedMibUnderPressure"]["median"].as_u64();

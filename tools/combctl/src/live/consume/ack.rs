@@ -164,7 +164,7 @@ impl Ack {
             [only] if only == "-" => standard_input()?,
             words => Box::new(Cursor::new(words.join(" "))),
         })?;
-        let (mut results, mut sent, mut count, mut is_done) = (Vec::new(), Ok(()), 0_u64, true);
+        let (mut sent, mut count, mut is_done, mut has_results) = (Ok(()), 0_u64, true, false);
         let (mut client, mut failed) = (client.clone(), BTreeMap::<_, Instant>::new());
         for input in inputs {
             let (receipt, outcome) = match input.and_then(|input| self.resolve(input)) {
@@ -193,7 +193,11 @@ impl Ack {
                 Ok(result) => {
                     let word = describe(outcome.status, &result);
                     is_done &= has_succeeded(&result);
-                    results.extend(output.is_json.then_some(result));
+                    // The array is printed as it grows, because a pipe need never end.
+                    if output.is_json {
+                        let before = if std::mem::replace(&mut has_results, true) { ',' } else { '[' };
+                        let _ = output.text(&format!("{before}{result}\n"));
+                    }
                     word
                 }
                 Err(failure) => {
@@ -226,7 +230,7 @@ impl Ack {
             return Ok(false);
         }
         if output.is_json {
-            let _ = output.json(&results.into());
+            let _ = output.text(if has_results { "]\n" } else { "[]\n" });
         }
         sent.map(|()| is_done)
     }

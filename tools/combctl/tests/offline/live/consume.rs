@@ -231,6 +231,35 @@ async fn an_ack_does_not_wait_for_the_end_of_its_input() {
 }
 
 #[tokio::test]
+async fn an_ack_prints_its_array_of_results_while_it_reads() {
+    let (_daemon, lane) = small("listed");
+    let cli = Cli::of(&lane);
+    cli.feed("push Q --file -", "1\n2\n", 0);
+    let mut ack = cli.command("ack --json").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut input, mut output) = (ack.stdin.take().unwrap(), BufReader::new(ack.stdout.take().unwrap()));
+    let mut printed = String::new();
+    for _ in 0..2 {
+        writeln!(input, "{}", cli.json("pop Q")).unwrap();
+        output.read_line(&mut printed).unwrap();
+    }
+    drop(input);
+    output.read_line(&mut printed).unwrap();
+    let results: Vec<serde_json::Value> = serde_json::from_str(&printed).unwrap();
+    assert!(results.len() == 2 && results.iter().all(|result| result["success"] == true), "{printed}");
+    assert!(ack.wait().unwrap().success());
+}
+
+#[tokio::test]
+async fn an_ack_that_loses_its_connection_is_sent_again_if_there_are_several_urls() {
+    let (daemon, lane) = small("resent");
+    let cli = Cli::of(&lane);
+    cli.text("push Q 1");
+    let (proxy, intercepted) = intercept(daemon.address(), &["/ack"], 0);
+    let said = cli.feed(&format!("--url http://{proxy},{} ack", daemon.url()), cli.text("pop Q --json"), 0);
+    assert!(intercepted.try_recv().is_ok() && said.out.ends_with(": completed\n"), "{said:?}");
+}
+
+#[tokio::test]
 async fn an_ack_that_cannot_reach_its_daemon_ends_its_pipe() {
     let (daemon, lane) = small("unreached");
     let cli = Cli::of(&lane);

@@ -425,6 +425,24 @@ async fn a_shard_that_hangs_neither_holds_up_a_waiting_pop_nor_lets_it_create_a_
 }
 
 #[tokio::test]
+async fn an_ack_tries_a_shard_that_is_down_once_and_serves_the_other() {
+    let (cli, lanes) = deploy().await;
+    cli.text("queues configure orders");
+    cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
+    let popped: String = (0..PARTITIONS).map(|_| cli.text("pop orders --json")).collect();
+    let lost = cli.json("queues show orders --shard 0")["totals"]["total"].as_u64().unwrap() as usize;
+    lanes[0].api.daemon.kill();
+    let said = cli.feed("ack", popped, 5);
+    let count = |word: &str| said.out.matches(word).count();
+    assert!(
+        lost > 2 && [count(": no result"), count(": completed")] == [lost, PARTITIONS - lost],
+        "{said:?}"
+    );
+    // There is one warning, and the error at the end.
+    assert_eq!(said.error.matches("cannot reach").count(), 2, "{said:?}");
+}
+
+#[tokio::test]
 async fn a_pop_does_not_undo_a_deletion_or_a_rename_that_has_reached_one_shard() {
     let (cli, _lanes) = deploy().await;
     cli.feed("push orders --partition-field p", payloads(PARTITIONS), 0);
