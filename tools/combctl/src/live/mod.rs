@@ -114,7 +114,7 @@ Exit status: 0 a message, 1 none is ready.
 Examples:
   combctl pop orders --ack
   combctl pop orders --group billing --start all --wait 30s
-  combctl pop orders --json > job.json && ./process job.json && combctl ack < job.json")]
+  job=$(combctl pop orders --json) && ./process <<< \"$job\" && combctl ack <<< \"$job\"")]
     Pop(consume::Pop),
     /// Complete, fail or retry a message that `pop` has taken.
     #[command(after_help = "\
@@ -122,7 +122,7 @@ Exit status: 0 success, 1 there is no receipt, or an ack was rejected, as it is 
 
 Examples:
   combctl ack RECEIPT
-  combctl ack --status failed --error 'card declined' < job.json")]
+  combctl ack --status failed --error 'card declined' <<< \"$job\"")]
     Ack(consume::Ack),
     /// Print stored messages without consuming them.
     ///

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, Cursor};
 use std::path::Path;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
@@ -120,11 +121,18 @@ fn standard_input() -> Result<Box<dyn BufRead>, Failure> {
 impl Ack {
     /// Combines the options with a message's own fields.
     fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
-        if let Some(name) = input.unknown.as_ref().filter(|_| self.status.is_none() && input.status.is_none())
-        {
-            return Err(Failure::Plain(format!(
-                "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
-            )));
+        if let Some(name) = &input.unknown {
+            if self.status.is_none() && input.status.is_none() {
+                return Err(Failure::Plain(format!(
+                    "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
+                )));
+            }
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| {
+                warn(&format!(
+                    "the field {name:?} has no effect; an ack reads status, error and retryAfterMs"
+                ))
+            });
         }
         let own = input.status.map(|text| {
             Status::from_str(&text, true).map_err(|_| {
@@ -178,17 +186,10 @@ impl Ack {
             count += 1;
             let mut must_stop = false;
             let is_resting = failed.get(&receipt.shard).is_some_and(|since| since.elapsed() < SHARD_REST);
-            let mut result = match is_resting {
+            let result = match is_resting {
                 true => Err(Failure::Unavailable("its shard has just failed".into())),
-                false => receipt.send(&client, &outcome),
+                false => receipt.send(&mut client, &outcome),
             };
-            // A repeated ack changes nothing, so another node of a cluster can take it.
-            if let Err(Failure::Unavailable(_)) = result
-                && let Some(other) = client.reconnect()
-            {
-                client = other;
-                result = receipt.send(&client, &outcome);
-            }
             let word = match result {
                 Ok(result) => {
                     let word = describe(outcome.status, &result);

@@ -55,7 +55,20 @@ impl Receipt {
     }
 
     /// Sends the ack, and reports a rejection. Returns its result.
-    pub(super) fn send(
+    ///
+    /// A repeated ack changes nothing, so after a failure another node of a cluster can take it. `client` then stays with that node.
+    pub(super) fn send(&self, client: &mut Client, outcome: &Outcome) -> Result<Value, Failure> {
+        let result = self.send_once(client, outcome);
+        if let Err(Failure::Unavailable(_)) = result
+            && let Some(other) = client.reconnect()
+        {
+            *client = other;
+            return self.send_once(client, outcome);
+        }
+        result
+    }
+
+    fn send_once(
         &self,
         client: &Client,
         Outcome { status, error, retry_after_ms }: &Outcome,

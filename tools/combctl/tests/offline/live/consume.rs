@@ -257,6 +257,16 @@ async fn an_ack_that_loses_its_connection_is_sent_again_if_there_are_several_url
     let (proxy, intercepted) = intercept(daemon.address(), &["/ack"], 0);
     let said = cli.feed(&format!("--url http://{proxy},{} ack", daemon.url()), cli.text("pop Q --json"), 0);
     assert!(intercepted.try_recv().is_ok() && said.out.ends_with(": completed\n"), "{said:?}");
+
+    cli.feed("push Q --file -", "2\n3\n", 0);
+    let (proxy, intercepted) = intercept(daemon.address(), &["/ack"], 0);
+    assert_eq!(cli.text(&format!("--url http://{proxy},{} pop Q --ack --raw", daemon.url())), "2\n");
+    assert!(intercepted.try_recv().is_ok());
+    // With one URL, the error has the command that completes the message.
+    let (proxy, _intercepted) = intercept(daemon.address(), &["/ack"], 0);
+    let error = cli.feed(&format!("--url http://{proxy} pop Q --ack"), "", 5).error;
+    let receipt = error.split_once("`combctl ack ").unwrap().1.split_once('`').unwrap().0;
+    assert!(cli.text(&format!("ack {receipt}")).ends_with(": completed\n"));
 }
 
 #[tokio::test]

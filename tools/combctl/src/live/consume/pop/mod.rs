@@ -49,7 +49,7 @@ pub(crate) struct Pop {
     /// Consumer group [default: the group of pops that name none].
     #[arg(short, long, value_parser = name)]
     group: Option<String>,
-    /// Create the group if it does not exist, and start here.
+    /// Create the group if it does not exist, and start here. It cannot be combined with --partition.
     #[arg(long, value_enum, ignore_case = true, requires = "group", conflicts_with = "partition")]
     start: Option<Start>,
     /// Pop only from this partition.
@@ -112,7 +112,7 @@ impl Pop {
                 Ok(Some((shard, message))) => {
                     checks.timeout = session.client.timeout;
                     return self.deliver(
-                        &Session { client: checks, output: session.output },
+                        Session { client: checks, output: session.output },
                         shard,
                         message.get(),
                     );
@@ -219,7 +219,7 @@ impl Pop {
 
     fn deliver(
         &self,
-        Session { client, output }: &Session,
+        Session { mut client, output }: Session,
         shard: Option<u8>,
         json: &str,
     ) -> Result<bool, Failure> {
@@ -239,13 +239,21 @@ impl Pop {
         // Other commands succeed if nothing reads their output, but a pop has then delivered nothing.
         if let Err(error) = lines.put(&escape::text(&line)).and_then(|()| lines.end()) {
             // With a delay, the return does not count towards maxDeliveries.
-            receipt
-                .send(client, &Outcome { status: Status::Retry, error: None, retry_after_ms: 1.into() })?;
+            receipt.send(
+                &mut client,
+                &Outcome { status: Status::Retry, error: None, retry_after_ms: 1.into() },
+            )?;
             return Err(Failure::Plain(format!(
                 "cannot print the message: {error}; it will be delivered again"
             )));
         }
-        if self.ack && !has_succeeded(&receipt.send(client, &Outcome::COMPLETED)?) {
+        let unconfirmed = |failure: Failure| {
+            failure.note(format!(
+                "the message was printed; unless `combctl ack {}` succeeds, it may be delivered again",
+                receipt.encode()
+            ))
+        };
+        if self.ack && !has_succeeded(&receipt.send(&mut client, &Outcome::COMPLETED).map_err(unconfirmed)?) {
             return Err(Failure::Plain(
                 "the message was printed but not completed, so it will be delivered again".into(),
             ));
