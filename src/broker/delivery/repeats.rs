@@ -4,6 +4,7 @@
 //!   replaces, has finished. A new group beside other named groups is ordinary fan-out.
 //! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
 //!   group if it starts after the backlog of a default group that is in use.
+//! - The only group of a queue loses work if it starts after unread messages, and retention then removes them as completed.
 //! - A group repeats work if it returns after a newer group has taken its place, as in a rollback.
 //!
 //! The checks read nothing from disk and examine a bounded number of partitions, so they can miss a case. Deleted groups
@@ -145,6 +146,13 @@ fn is_skipped(cx: &Staging<'_>, backlog: Backlog, start: WallTime) -> bool {
     known.is_none_or(|(partition, next)| offsets_from(cx, partition, start).1 > next)
 }
 
+/// Whether the only group of a queue, which starts at this time, lets retention remove older messages as completed.
+fn exposes_to_retention(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bool {
+    let options = cx.state.queues.get(&queue).map(|queue| &queue.options);
+    options.is_some_and(|it| it.retention_enabled && it.completed_retention_seconds > 0)
+        && examined(cx, queue).any(|it| offsets_from(cx, it, start).1 > it.start)
+}
+
 struct DeletedGroup {
     queue: QueueId,
     name: Arc<str>,
@@ -245,6 +253,17 @@ impl Dispatcher {
         {
             let what = "is new, and starts after messages that the default group has not finished";
             report(cx, Code::MessagesSkipped, &group, what);
+        } else if let (true, StartPolicy::From(start)) = (is_alone, group.start)
+            && !self
+                .changes
+                .deleted
+                .iter()
+                .chain(&former)
+                .any(|it| it.queue == group.queue && it.backlog.is_none())
+            && exposes_to_retention(cx, group.queue, start)
+        {
+            let what = "is the only one, and starts after older messages. They count as completed, so retention will remove them unread";
+            report(cx, Code::MessagesSkipped, &group, what);
         }
         let finisher = if former.and_then(|it| it.progress).is_some_and(|it| it.is_repeated(cx, group.start))
         {
@@ -294,8 +313,8 @@ mod tests {
     use super::super::groups::GroupWork;
     use super::super::registration::{GroupStart, RegisterGroup};
     use super::*;
-    use crate::broker::protocol::GroupChange;
     use crate::broker::protocol::pop::{Hints, Presence, StartRequest};
+    use crate::broker::protocol::{GroupChange, Patch};
     use crate::broker::tests::bench::{Bench, named, pop};
 
     fn consume(bench: &mut Bench, group: &str, start: StartRequest) {
@@ -404,6 +423,29 @@ mod tests {
             (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
             deploy(&mut bench, 5, "new", StartRequest::New);
             assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("new")));
+        }
+    }
+
+    #[test]
+    fn a_first_group_is_reported_if_retention_will_remove_the_backlog_that_it_skips() {
+        for (seconds, start, is_finished, is_reported) in [
+            (3600, StartRequest::New, false, true),
+            (3600, StartRequest::All, false, false),
+            (3600, StartRequest::New, true, false),
+            (0, StartRequest::New, false, false),
+        ] {
+            let mut bench = Bench::new();
+            bench.push("q", "p", 2);
+            bench.options("q", |change| {
+                change.options.retention_enabled = Patch::Set(true);
+                change.options.completed_retention_seconds = Patch::Set(seconds);
+            });
+            if is_finished {
+                consume(&mut bench, "old", StartRequest::All);
+                delete(&mut bench, "old");
+            }
+            deploy(&mut bench, 5, "look", start);
+            assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("look")));
         }
     }
 

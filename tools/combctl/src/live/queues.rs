@@ -166,7 +166,7 @@ fn route(queue: &str) -> Route {
     Route::api(&["resources", "queues", queue])
 }
 
-fn get(client: &Client, queue: &str) -> Result<Value, Failure> {
+pub(super) fn get(client: &Client, queue: &str) -> Result<Value, Failure> {
     found(client.get(&route(queue)))?.ok_or_else(|| missing(queue))
 }
 

@@ -73,6 +73,18 @@ async fn a_pop_creates_a_group_only_on_request() {
 }
 
 #[tokio::test]
+async fn a_first_group_cannot_skip_a_backlog_that_retention_would_then_remove() {
+    let (_daemon, lane) = small("retained");
+    let cli = Cli::of(&lane);
+    cli.text("queues configure Q retentionEnabled=true completedRetentionSeconds=1h");
+    cli.text("push Q 1");
+    cli.fails("pop Q --group look --start new", 2, "no group has read (1)");
+    assert!(cli.rows("groups list").is_empty());
+    cli.text("pop Q --group real --start all");
+    cli.fails("pop Q --group look --start new", 1, "no message");
+}
+
+#[tokio::test]
 async fn the_help_leads_with_the_everyday_commands_and_lists_all_others() {
     let (_daemon, lane) = small("unused");
     let cli = Cli::of(&lane);

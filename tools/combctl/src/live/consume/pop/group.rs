@@ -180,6 +180,22 @@ impl Pop {
         )))
     }
 
+    /// The messages before a group's start count as completed by it. If it is the only group, retention removes them unread.
+    fn protect_backlog(&self, shard: &Client) -> Result<(), Failure> {
+        if !groups::matching(shard, Some(&self.queue), None)?.is_empty() {
+            return Ok(());
+        }
+        let queue = queues::get(shard, &self.queue)?;
+        let (options, unread) = (&queue["options"], queue["totals"]["total"].as_u64().unwrap_or(0));
+        if unread == 0 || options["retentionEnabled"] != true || options["completedRetentionSeconds"] == 0 {
+            return Ok(());
+        }
+        Err(Failure::Plain(shard.label(&format!(
+            "with --start new, completedRetentionSeconds would remove the messages that no group has read ({unread}); use --start all, \
+             or only look with `combctl tail`"
+        ))))
+    }
+
     /// The start of a group that no shard has. It is not created for a mistyped name, because an unused group keeps
     /// messages from expiring.
     fn first_start(&self, client: &Client, seen: &Seen) -> Result<&'static str, Stop> {
@@ -192,7 +208,10 @@ impl Pop {
         match self.start {
             _ if seen.group() => return Err(self.deleted_group().into()),
             // All messages of a queue that was created during the wait are new.
-            Some(Start::New) if !seen.missing_queue => return Ok("new"),
+            Some(Start::New) if !seen.missing_queue => {
+                client.shards(Some(queue), None)?.iter().try_for_each(|shard| self.protect_backlog(shard))?;
+                return Ok("new");
+            }
             Some(_) => return Ok("all"),
             None => {}
         }
