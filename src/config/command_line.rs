@@ -65,14 +65,14 @@ pub(super) fn parse_flags(arguments: &[OsString]) -> Result<ArgMatches, clap::Er
 
 /// The command line. `-h` lists only the settings without a heading.
 fn grammar(flag: fn(&Setting) -> Arg) -> Command {
-    let mut settings: Vec<&Setting> = SETTINGS.iter().collect();
-    settings.shared_sort_by_key(|setting| heading(setting));
+    let mut settings: Vec<_> = SETTINGS.iter().map(|setting| (heading(setting), setting)).collect();
+    settings.shared_sort_by_key(|(heading, _)| *heading);
     Command::new("combd")
         .about("Comb: a durable queue daemon")
         .version(env!("CARGO_PKG_VERSION"))
         .after_help(SHORT_FOOTER)
         .after_long_help(LONG_FOOTER)
-        .args(settings.into_iter().map(flag))
+        .args(settings.into_iter().map(|(_, setting)| flag(setting)))
         .arg(
             Arg::new("config")
                 .long("config")

@@ -336,8 +336,7 @@ impl Config {
     #[must_use]
     pub fn defaults() -> Config {
         static DEFAULTS: std::sync::OnceLock<Config> = std::sync::OnceLock::new();
-        let parse = || load(std::iter::once(OsString::from("combd")), std::iter::empty());
-        DEFAULTS.get_or_init(|| parse().expect("the defaults are valid").config).clone()
+        DEFAULTS.get_or_init(|| Config::resolve(&Values::defaults()).expect("the defaults are valid")).clone()
     }
 
     fn resolve(values: &Values) -> Result<Config, ConfigError> {
