@@ -7,6 +7,8 @@
 # Tests that need a kernel feature fail in CI if it is missing.
 export CI=true
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0
+# The tests try all their cases, with debug assertions.
+export TESTKIT_THOROUGH=1 CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true
 # The tests run on an optimized library. The release build only checks its configuration, installation and packaging.
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=0
 # Builds outside the clone do not read .cargo/config.toml, and would otherwise compile zstd and its dependents again.

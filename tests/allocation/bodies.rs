@@ -136,14 +136,14 @@ fn no_body_takes_more_than_it_is_charged() {
     isolated(|bench| {
         let (document, routes) = routes(bench);
         let (mut seen, mut accepted) = (BTreeSet::new(), 0);
-        for (method, target, places) in &routes {
-            for place in places {
+        for (route, (method, target, places)) in routes.iter().enumerate() {
+            for (index, place) in places.iter().enumerate() {
                 // The step routes share one handler, so each of their fields is tried once.
                 let is_step = target.starts_with("/api/v1/operations/17/") && place.name != "body";
                 if is_step && !seen.insert(place.name.clone()) {
                     continue;
                 }
-                for case in cases(&document, place) {
+                for case in testkit::effort::sample(route + index, cases(&document, place)) {
                     let body = place.frame.to_string().replace(&format!("{HOLE:?}"), &case);
                     let name = format!("{} = {:.90}", place.name, case.replace('\u{7f}', "?"));
                     let call =
@@ -152,7 +152,7 @@ fn no_body_takes_more_than_it_is_charged() {
                 }
             }
         }
-        assert!(accepted > 100, "only {accepted} bodies were valid");
+        assert!(accepted > testkit::effort::cases(100) as usize, "only {accepted} bodies were valid");
     });
 }
 

@@ -154,7 +154,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 20, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(20), failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Whatever the order of sealing, loading, failing and removing: who holds an id is a candidate or unknown, and
     /// what is gone is never one. Copies that were handed out stay as they were.

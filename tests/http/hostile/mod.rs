@@ -203,9 +203,9 @@ async fn every_example_works() {
 async fn wrong_bodies() {
     let (mut bench, routes) = Bench::start().await;
     let words = corpus::words(routes.iter().filter_map(|route| route.body.as_ref()));
-    for route in &routes {
+    for (index, route) in routes.iter().enumerate() {
         bench.send(&route.example()).await;
-        for case in corpus::bodies(route, &words) {
+        for case in testkit::effort::sample(index, corpus::bodies(route, &words)) {
             bench.send(&case).await;
         }
     }
@@ -215,10 +215,10 @@ async fn wrong_bodies() {
 #[tokio::test]
 async fn wrong_queries_names_and_methods() {
     let (mut bench, routes) = Bench::start().await;
-    for route in &routes {
-        for case in
-            corpus::queries(route).into_iter().chain(corpus::names(route)).chain(corpus::methods(route))
-        {
+    for (index, route) in routes.iter().enumerate() {
+        let cases =
+            corpus::queries(route).into_iter().chain(corpus::names(route)).chain(corpus::methods(route));
+        for case in testkit::effort::sample(index, cases) {
             bench.send(&case).await;
         }
     }

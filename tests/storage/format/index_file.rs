@@ -16,7 +16,11 @@ const LOG: LogId = LogId(0x0198_8f00_1122_7334_8556_6778_899a_abbc);
 const SEGMENT: FileNumber = FileNumber(42);
 
 fn config(cases: u32) -> ProptestConfig {
-    ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig {
+        cases: testkit::effort::cases(cases),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
 }
 
 /// A run as it was appended.

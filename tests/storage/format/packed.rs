@@ -69,7 +69,7 @@ fn messages() -> impl Strategy<Value = Vec<Message>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(64), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn any_part_of_a_packed_run_comes_back(messages in messages(), from in 0_usize..20, to in 0_usize..20) {

@@ -10,6 +10,7 @@ pub mod chance;
 pub mod cluster;
 mod daemon;
 pub mod desk;
+pub mod effort;
 mod executable;
 pub mod fences;
 mod fetch;

@@ -168,7 +168,7 @@ fn queries() -> impl Strategy<Value = BrowseQuery> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn a_page_is_what_a_look_at_every_message_finds(

@@ -517,7 +517,7 @@ fn a_partition_that_stands_still_is_listed_whatever_the_others_have() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(300), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn every_number_is_what_a_look_at_each_message_says(acts in prop::collection::vec(act(), 1..50)) {

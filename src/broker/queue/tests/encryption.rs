@@ -123,7 +123,7 @@ fn a_cluster_that_writes_format_3_deletes_an_encrypted_queue_without_a_new_recor
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(29), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(64), rng_seed: RngSeed::Fixed(29), failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Key 0 stands for plaintext.
     #[test]

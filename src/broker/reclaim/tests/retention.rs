@@ -669,7 +669,7 @@ fn check(bench: &Bench, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(300), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn what_is_there_is_what_the_rules_say(acts in prop::collection::vec(acts(), 1..60)) {

@@ -159,7 +159,7 @@ impl Bench {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: testkit::effort::cases(600), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn whatever_happens_between_the_slices_the_state_is_rebuilt(acts in acts()) {

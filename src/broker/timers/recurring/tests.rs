@@ -491,7 +491,8 @@ fn local_times(changes: Offsets) -> Vec<(i64, i64)> {
 
 #[test]
 fn a_thousand_schedules_run_through_a_year_with_crashes_and_failovers() {
-    let (mut bench, plans) = (bench(), Vec::from_iter((0..1000).map(Plan::new)));
+    let (mut bench, plans) =
+        (bench(), Vec::from_iter((0..1000).take(testkit::effort::cases(1000) as usize).map(Plan::new)));
     for (number, plan) in plans.iter().enumerate() {
         declare(&mut bench, &number.to_string(), &plan.cron(), |task| {
             (task.timezone, task.catch_up) = (ZONES[plan.zone].0.to_owned(), CatchUp::All);

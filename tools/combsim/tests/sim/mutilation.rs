@@ -42,7 +42,8 @@ fn mutilate(rest: Rest) -> (BTreeMap<Ended, u64>, Vec<String>) {
         println!("{rest:?}: seed {seed}");
         next = seed + 1;
         let cases = prepared.cases();
-        for case in if directories.is_some() { cases } else { some(cases, rest) } {
+        let sampled = |cases| testkit::effort::sample(rest as usize / 2, some(cases, rest)).collect();
+        for case in if directories.is_some() { cases } else { sampled(cases) } {
             match prepared.judge(&case) {
                 Ok(ended) => *ends.entry(ended).or_default() += 1,
                 Err(failure) => {

@@ -25,7 +25,7 @@ const MANY: u64 = 10_000;
 
 /// Histories of the short run; `COMBSIM_SEEDS` asks for another number.
 fn seeds() -> u64 {
-    std::env::var("COMBSIM_SEEDS").map_or(50, |text| text.parse().unwrap())
+    std::env::var("COMBSIM_SEEDS").map_or(testkit::effort::cases(50).into(), |text| text.parse().unwrap())
 }
 
 /// The same for the histories with little memory and with removed partitions, from `COMBSIM_ORDER_SEEDS`. They are slower.
