@@ -3,6 +3,7 @@
 #![expect(clippy::indexing_slicing, reason = "positions come from a search, and no chunk is empty")]
 
 use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::ops::{Bound, RangeBounds};
 use std::{fmt, mem, vec};
 
@@ -146,6 +147,13 @@ impl<K, V> SortedMap<K, V> {
     {
         let chunks = &self.chunks[..];
         let Some(last) = chunks.len().checked_sub(1) else { return ((0, 0), false) };
+        // Most keys are numbers that grow, and the newest is wanted most often.
+        let newest = chunks[last].len() - 1;
+        match key.cmp(chunks[last][newest].0.borrow()) {
+            Ordering::Equal => return ((last, newest), true),
+            Ordering::Greater => return ((last + 1, 0), false),
+            Ordering::Less => {}
+        }
         let chunk = first_not(last, |at| chunks[at + 1][0].0.borrow().cmp(key).is_le());
         let entries = &chunks[chunk][..];
         let index = first_not(entries.len(), |at| entries[at].0.borrow().cmp(key).is_lt());
