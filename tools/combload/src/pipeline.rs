@@ -30,7 +30,9 @@ const PRUNE_EVERY: u64 = 1024;
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) acknowledged: u64,
-    pub(crate) failed_pushes: u64,
+    pub(crate) confirmed_pushes: u64,
+    /// For each failed push, when its connection was used before.
+    pub(crate) failed_pushes: Vec<Instant>,
     /// From when a push was due to its response.
     pub(crate) push: Latency,
     /// From when a push was due to the delivery of each message.
@@ -186,6 +188,7 @@ async fn produce(
 ) -> Result<Tally, LoadError> {
     let mut tally = Tally::new();
     let permits = u32::try_from(batch).unwrap_or(u32::MAX);
+    let mut last_used = Instant::now();
     while let Some(begun) = pacer.turn().await {
         let Ok(room) = shared.room.acquire_many(permits).await else { break };
         room.forget();
@@ -205,8 +208,10 @@ async fn produce(
         tally.other("push_us", sent.elapsed());
         shared.observe(|progress| {
             progress.push.record(begun.elapsed());
-            progress.failed_pushes += u64::from(!stored);
+            progress.confirmed_pushes += u64::from(stored);
+            progress.failed_pushes.extend((!stored).then_some(last_used));
         });
+        last_used = Instant::now();
         if shared.progress.is_some() && tally.requests.is_multiple_of(PRUNE_EVERY) {
             shared.ledger().prune();
         }

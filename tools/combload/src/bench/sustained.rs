@@ -109,12 +109,13 @@ impl Run<'_> {
     ) -> Result<(Daemon, Timeline, u64), LoadError> {
         let (start, steps) = (Instant::now(), timeline.steps());
         let interval = Duration::from_secs_f64(self.seconds) / steps;
-        let (mut previous, mut excused_until, mut rejected) = (start, start, 0);
+        let (mut previous, mut restarted, mut rejected, mut has_resumed) = (start, None, 0, false);
         for step in 1..=steps {
             // After a delay, the overdue samples are spread out, so that none covers only an instant.
             tokio::time::sleep_until((start + interval * step).max(previous + interval / 2).into()).await;
             let progress = std::mem::take(&mut *progress.lock().unwrap_or_else(PoisonError::into_inner));
-            rejected += if previous < excused_until { 0 } else { progress.failed_pushes };
+            rejected += unexplained(&progress.failed_pushes, previous, restarted);
+            has_resumed |= restarted.is_some_and(|at| at <= previous) && progress.confirmed_pushes > 0;
             previous = Instant::now();
             let mib = |field| {
                 let text = proc_field(daemon.proc_file("status"), field)?;
@@ -143,11 +144,24 @@ impl Run<'_> {
                 daemon = self.start(address.parse().map_or(0, |at: SocketAddr| at.port())).await?;
                 println!("ready {:.1} s after SIGKILL", killed.elapsed().as_secs_f64());
                 timeline.killed_at = Some((killed - start).as_secs_f64());
-                excused_until = Instant::now() + RESTART_MARGIN;
+                restarted = Some(Instant::now());
             }
+        }
+        if !has_resumed {
+            println!(
+                "no push was confirmed after the restart; to measure those too, raise --rate or the duration"
+            );
         }
         Ok((daemon, timeline, rejected))
     }
+}
+
+/// Counts the pushes that have failed since a sample, without those that a restart explains. A connection that the restart
+/// has broken fails when it is next used, which at a low rate is much later.
+fn unexplained(last_uses: &[Instant], sample: Instant, restarted: Option<Instant>) -> u64 {
+    let is_explained =
+        |last_use: Instant| restarted.is_some_and(|at| sample < at + RESTART_MARGIN || last_use < at);
+    last_uses.iter().filter(|last_use| !is_explained(**last_use)).count() as u64
 }
 
 /// Counts what a restart does not explain. There may be one redelivery for each acknowledgement that was not confirmed.
@@ -179,6 +193,16 @@ async fn problems(address: &str) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::stats::Tally;
+
+    #[test]
+    fn a_restart_explains_the_first_failure_of_each_connection_however_late() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let last_uses = [at(9), at(11)];
+        assert_eq!(unexplained(&last_uses, at(12), Some(at(10))), 0);
+        assert_eq!(unexplained(&last_uses, at(60), Some(at(10))), 1);
+        assert_eq!(unexplained(&last_uses, at(60), None), 2);
+    }
 
     #[test]
     fn a_restart_explains_neither_loss_nor_redelivery_after_an_acknowledgement() {

@@ -84,7 +84,7 @@ impl Timeline {
         let Point { seconds, rate, delivery_ms, push_ms, resident_mib, anonymous_mib, disk_mib, .. } = point;
         let line = format!(
             "{seconds:.1},{rate:.0},{delivery_ms},{push_ms},{resident_mib:.0},{anonymous_mib:.0},{disk_mib},{},{},{}\n",
-            progress.failed_pushes,
+            progress.failed_pushes.len(),
             point.compressed_segments,
             point.problems.join(" ")
         );
