@@ -126,7 +126,7 @@ fn a_member_that_takes_a_step_leaves_its_batch() {
 #[test]
 fn batches_leave_the_state_that_their_records_replay_to() {
     let mut confirmed_together = 0;
-    for seed in 0..testkit::effort::cases(40).into() {
+    for seed in 0..40 {
         let (mut world, random) = (world(|_| {}), &mut Chance(seed));
         let mut names = (0..).map(|number| format!("t{number}"));
         for _ in 0..20 {
@@ -161,5 +161,5 @@ fn batches_leave_the_state_that_their_records_replay_to() {
             world.compare();
         }
     }
-    assert!(confirmed_together > testkit::effort::cases(100) as usize, "{confirmed_together}");
+    assert!(confirmed_together > 100, "{confirmed_together}");
 }
