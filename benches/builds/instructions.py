@@ -25,6 +25,7 @@ TOLERANCE = 0.05
 # The daemon does its other duties once it has been idle for 5 ms (ADR 16). In the build of the tests, the time between two
 # requests is close to that, so the count would depend on the machine's speed. With this pause, the duties always run.
 CHECK_PAUSE_SECONDS = 0.008
+QUIET_SAMPLES = 5
 EFFECTS = "push and effect with `confirmed`, 16 partitions"
 CHECKED = ("push 1", "pop and ack 1", EFFECTS)
 
@@ -121,6 +122,15 @@ def connect(port: int, daemon: subprocess.Popen[bytes], pause: float) -> Client:
     raise SystemExit("combd did not start")
 
 
+def wait_for_spare_files(data: Path) -> None:
+    """Wait until the daemon has stopped writing the files that it prepares after a start, which is not work per message."""
+    sizes: list[bytes] = []
+    while not sizes or sizes[-QUIET_SAMPLES:] != sizes[-1:] * QUIET_SAMPLES:
+        time.sleep(0.5)
+        # A file can be renamed while it is counted, which only changes this sample.
+        sizes.append(subprocess.run(["du", "-s", str(data)], check=False, capture_output=True).stdout)
+
+
 def total(profile: Path) -> int:
     """Return the instructions in one thread's profile."""
     return next(int(line.split()[1]) for line in profile.read_text().splitlines() if line.startswith("totals:"))
@@ -148,6 +158,7 @@ def measure(combd: Path, loads: Iterable[str], keep: Path | None, pause: float =
         with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
             try:
                 client, results = connect(port, daemon, pause), {}
+                wait_for_spare_files(Path(home, "data"))
                 for number, name in enumerate(loads, start=1):
                     subprocess.run(["callgrind_control", "--zero", str(daemon.pid)], check=True, capture_output=True)
                     messages = LOADS[name](client)
