@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # Builds combd, combctl and combload with the profile `dist`, and combd with profile-guided optimization.
-# UNTESTED: only the training loads have been run.
 # Usage: build-combd.sh. The programs are then in target/dist.
 #
 # It compiles an instrumented combd, runs benches/builds/training.py against it, and compiles it again with the counts.

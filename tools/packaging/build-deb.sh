@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the Debian package into target/debian and prints its path. Needs dpkg-dev, binutils, python3 and xz-utils.
 # Usage: build-deb.sh [--bin DIRECTORY] [CARGO-DEB FLAG...]
-# --bin packages the combd, combctl and combload in that directory instead of building them.
+# --bin packages the combd, combctl and combload in that directory instead of building them with build-combd.sh.
 . "$(dirname "${BASH_SOURCE[0]}")/tools.sh"
 
 # Without dpkg-shlibdeps, cargo-deb would omit the dependency on the C library.
@@ -12,7 +12,7 @@ if [ "${1:-}" = --bin ]; then
     binaries="$(realpath -e "${2:?--bin needs a directory}")"
     shift 2
 else
-    (cd "$root" && cargo build --profile dist --locked -p comb -p combctl -p combload)
+    "$root/tools/packaging/build-combd.sh" >&2
     binaries="$target/dist"
 fi
 cd "$root"
