@@ -40,11 +40,14 @@ use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::runtime::storage::Ended;
 use crate::config::{Config, Settings};
 use crate::encryption::{Encryption, Keyring};
+use crate::format::file_header::FileKind;
 use crate::http::app::security::Security;
 use crate::http::routing::audit::log::AuditLog;
 use crate::http::{App, server};
+use crate::io::deletion::WatchedDirectory;
 use crate::io::keep_large_blocks_apart;
 use crate::io::origin::{Renewal, renew};
+use crate::log::files::Layout;
 use crate::tasks;
 
 /// A key or certificate is invalid.
@@ -61,6 +64,8 @@ const TASKS_PER_POLL: u32 = 255;
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
 /// Maximum time that a start waits for the archive to show whether the log has gone back in time.
 const ARCHIVE_WAIT: Duration = Duration::from_secs(5);
+/// Interval between checks that the data directory still exists.
+const DELETION_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between status reports to the service manager.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -101,6 +106,10 @@ enum DaemonError {
     Storage(#[from] StartFailure),
     #[error("the storage startup thread exited unexpectedly")]
     Lost,
+    #[error(
+        "the data directory was deleted while the daemon was running, so its data is lost; restore it from a backup or the archive"
+    )]
+    Deleted,
 }
 
 /// Runs the daemon to its end.
@@ -200,6 +209,10 @@ fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonEr
             error!(%cause, "storage failed; acknowledged writes are durable, and the outcome of writes in flight is unknown");
             ExitCode::from(EXIT_POISONED)
         }
+        Err(error @ DaemonError::Deleted) => {
+            error!(%error, "storage failed");
+            ExitCode::from(EXIT_POISONED)
+        }
         Err(error) => {
             error!(%error, "the daemon failed to start");
             ExitCode::FAILURE
@@ -269,6 +282,7 @@ where
             );
         }
     }
+    let segments = WatchedDirectory::open(&Layout::new(&settings.config.data).dir(FileKind::Segment));
     app.ready(handle);
     if settings.encryption_key_file().is_some() {
         tasks::spawn(reload_encryption_keys(
@@ -290,6 +304,11 @@ where
             let _ = stop_http.send(());
             let _ = tokio::time::timeout(LAST_ANSWERS, serving).await;
             return Ok(ended);
+        }
+        () = deletion(segments) => {
+            status.poison("the data directory was deleted");
+            notifier.report();
+            return Err(DaemonError::Deleted);
         }
         () = signals.next() => {}
     }
@@ -318,6 +337,13 @@ where
             },
             () = signals.next() => warn!("already stopping"),
         }
+    }
+}
+
+/// Resolves when the directory has been deleted.
+async fn deletion(directory: Option<WatchedDirectory>) {
+    while !directory.as_ref().is_some_and(WatchedDirectory::is_deleted) {
+        tokio::time::sleep(DELETION_INTERVAL).await;
     }
 }
 

@@ -18,6 +18,7 @@ mod bus_error;
 mod clock;
 #[cfg(test)]
 mod conformance;
+pub(crate) mod deletion;
 pub(crate) mod entropy;
 mod filesystem;
 mod fs;

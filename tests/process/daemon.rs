@@ -386,3 +386,13 @@ fn storage_that_fails_is_status_74() {
     });
     assert_eq!(format!("{code:?}"), format!("{:?}", std::process::ExitCode::from(74)));
 }
+
+#[test]
+fn a_daemon_whose_data_directory_is_deleted_exits_with_74() {
+    let mut daemon = Daemon::start();
+    // The daemon may be creating a spare file.
+    wait::block_until(|| std::fs::remove_dir_all(daemon.home.path().join("data")).is_ok());
+    assert_eq!(daemon.exit_code(), Some(74));
+    let error = daemon.line("storage failed");
+    assert!(error["fields"]["error"].as_str().unwrap().contains("data directory was deleted"), "{error}");
+}
