@@ -1,4 +1,6 @@
-//! A list in chunks of a fixed size. Unlike a `Vec`, it needs no second copy of itself to grow, and it shrinks by itself.
+//! A list and a queue in chunks of a fixed size. They need no second copy of themselves to grow, and shrink by themselves.
+
+use std::collections::VecDeque;
 
 const CHUNK: usize = 1024;
 
@@ -63,6 +65,51 @@ impl<T> Chunked<T> {
     }
 }
 
+#[derive(Debug)]
+pub(crate) struct ChunkedQueue<T> {
+    /// No chunk is empty.
+    chunks: VecDeque<VecDeque<T>>,
+    len: usize,
+}
+
+impl<T> Default for ChunkedQueue<T> {
+    fn default() -> Self {
+        ChunkedQueue { chunks: VecDeque::new(), len: 0 }
+    }
+}
+
+impl<T> ChunkedQueue<T> {
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn push_back(&mut self, value: T) {
+        match self.chunks.back_mut().filter(|chunk| chunk.len() < CHUNK) {
+            Some(chunk) => chunk.push_back(value),
+            None => self.chunks.push_back([value].into()),
+        }
+        self.len += 1;
+    }
+
+    pub(crate) fn push_front(&mut self, value: T) {
+        match self.chunks.front_mut().filter(|chunk| chunk.len() < CHUNK) {
+            Some(chunk) => chunk.push_front(value),
+            None => self.chunks.push_front([value].into()),
+        }
+        self.len += 1;
+    }
+
+    pub(crate) fn pop_front(&mut self) -> Option<T> {
+        let chunk = self.chunks.front_mut()?;
+        let value = chunk.pop_front();
+        if chunk.is_empty() {
+            self.chunks.pop_front();
+        }
+        self.len -= 1;
+        value
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,5 +128,27 @@ mod tests {
             assert_eq!((list.len(), list.get(position)), (model.len(), model.get(position)));
             assert!(list.chunks.len() <= model.len() / CHUNK + 1);
         }
+    }
+
+    #[test]
+    fn the_queue_keeps_its_order_in_small_chunks_and_frees_them() {
+        let (mut queue, mut model) = (ChunkedQueue::default(), VecDeque::new());
+        for value in 0..8 * CHUNK {
+            match value % 4 {
+                0 => assert_eq!(queue.pop_front(), model.pop_front()),
+                1 => {
+                    queue.push_front(value);
+                    model.push_front(value);
+                }
+                _ => {
+                    queue.push_back(value);
+                    model.push_back(value);
+                }
+            }
+        }
+        assert!(queue.chunks.iter().all(|chunk| chunk.capacity() <= CHUNK));
+        assert_eq!(queue.len(), model.len());
+        assert!(std::iter::from_fn(|| queue.pop_front()).eq(model));
+        assert!(queue.chunks.is_empty());
     }
 }

@@ -9,7 +9,7 @@ use super::cipher::Session;
 use super::{EncryptionError, KeyId, Keyring};
 use crate::auth::{KeyError, QueueScope};
 use crate::format::entry::Entry;
-use crate::sorted::SortedMap;
+use crate::sorted::{SortedMap, SortedSet};
 
 /// How a queue stores new messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -97,12 +97,19 @@ impl Encryption {
         modes.needed.entry(key).or_default().insert(queue.to_owned());
     }
 
-    /// Forgets each key and queue that `note_missing` recorded and that `is_needed` rejects.
-    pub(crate) fn retain_missing(&self, is_needed: impl Fn(KeyId, &str) -> bool) {
-        self.modes.write().unwrap_or_else(PoisonError::into_inner).needed.retain(|key, queues| {
-            queues.retain(|queue| is_needed(*key, queue));
-            !queues.is_empty()
-        });
+    /// Each key and queue that `note_missing` recorded, unless the key has been added since.
+    pub(crate) fn needed_missing(&self) -> SortedSet<(KeyId, String)> {
+        let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
+        let missing = modes.needed.iter().filter(|(key, _)| !self.keys.contains(**key));
+        missing.flat_map(|(key, queues)| queues.iter().map(|queue| (*key, queue.clone()))).collect()
+    }
+
+    /// Undoes `note_missing`.
+    pub(crate) fn forget_missing(&self, key: KeyId, queue: &str) {
+        let mut modes = self.modes.write().unwrap_or_else(PoisonError::into_inner);
+        if modes.needed.get_mut(&key).is_some_and(|queues| queues.remove(queue) && queues.is_empty()) {
+            modes.needed.remove(&key);
+        }
     }
 
     /// The errors that requests get because keys are missing.

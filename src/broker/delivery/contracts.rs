@@ -108,7 +108,7 @@ impl Dispatcher {
         {
             return Ok(Err(error));
         }
-        if let Err(error) = cx.check_owner(|parts| parts.contract(queue, contract.key.as_deref())) {
+        if let Err(error) = cx.check_contract(queue, contract.key.as_deref())? {
             return Ok(Err(error));
         }
         let has_options = *more != ContractOptions::default();

@@ -14,6 +14,7 @@ use crate::broker::staging::task::tasks;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
 use crate::broker::state::journal::DELTA_BYTES;
+use crate::broker::state::key_ranges::KeySearch;
 use crate::format::attribute::erasure::{DeletedAt, Erasure, SINCE_FORMAT};
 use crate::format::attribute::{Key, Owner};
 use crate::format::row::Space;
@@ -43,6 +44,8 @@ enum Stage {
     /// The sweep of stream state has yet to begin, or is running.
     StreamsDue,
     Streams,
+    /// The search for data whose key is missing, once it has begun.
+    Keys(Option<KeySearch>),
     Swept,
     Compacting(SortedSet<FileNumber>),
     /// The dropped files wait for checkpoints after this commit.
@@ -176,6 +179,15 @@ impl Rounds {
         {
             pass.stage = Stage::StreamsDue;
         }
+        if let Some(pass) = &mut self.pass
+            && let Stage::Keys(search) = &mut pass.stage
+        {
+            if !cx.review_missing_keys(search.get_or_insert_with(|| cx.begin_key_review())) {
+                self.due = Some(cx.now);
+                return Ok(());
+            }
+            pass.stage = Stage::Swept;
+        }
         self.is_polling = self.pass.is_some();
         self.due = match self.is_polling || erasure.purged < erasure.compacted {
             true => Some(cx.now.plus_us(POLL_US)),
@@ -192,7 +204,7 @@ impl Rounds {
 
     pub(in crate::broker) fn end_stream_sweep(&mut self) {
         if let Some(pass @ Pass { stage: Stage::Streams, .. }) = &mut self.pass {
-            pass.stage = Stage::Swept;
+            pass.stage = Stage::Keys(None);
         }
     }
 
@@ -216,7 +228,6 @@ impl Rounds {
         let (erases, begun) = (pass.erasure.is_some(), pass.begun);
         let active = cx.journal.engine().active_segment();
         if let Stage::Swept = pass.stage {
-            cx.review_missing_keys();
             let targets = cx.state.index.segments().filter(|(number, segment)| {
                 let has_deleted = segment.live() < segment.messages();
                 match erases {

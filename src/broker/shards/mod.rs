@@ -48,7 +48,7 @@ pub(crate) struct CheckContract {
 
 tasks! {
     impl Task for CheckContract => () {
-        |task, cx| match cx.check_owner(|parts| parts.contract(&task.queue, task.key_pointer.as_deref())) {
+        |task, cx| match cx.check_contract(&task.queue, task.key_pointer.as_deref())? {
             Ok(()) | Err(RequestError::NotConfigured(_)) => Ok(()),
             Err(error) => Err(error.into()),
         };

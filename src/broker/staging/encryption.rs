@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::Staging;
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::state::Queue;
-use crate::broker::state::key_ranges::change_at;
+use crate::broker::state::key_ranges::{KeySearch, change_at};
 use crate::encryption::{Encryption, KeyId, Mode};
 use crate::format::attribute::Owner;
 use crate::format::attribute::encryption::{DeletedEncrypted, KeyChange, KeyRequired};
@@ -54,13 +54,17 @@ impl Staging<'_> {
         }
     }
 
-    /// Stops reporting the missing keys whose messages are gone. This visits all partitions in memory, but only while a
-    /// key is missing.
-    pub(in crate::broker) fn review_missing_keys(&self) {
-        if !self.encryption.missing_keys().is_empty() {
-            let needed = self.state.encrypted_messages();
-            self.encryption.retain_missing(|key, queue| needed.contains_key(&(key, queue)));
-        }
+    /// Begins a search for the data that needs a missing key. It is finished already if no key is missing.
+    pub(in crate::broker) fn begin_key_review(&self) -> KeySearch {
+        KeySearch::new(self.encryption.needed_missing())
+    }
+
+    /// Runs one slice of the search, and returns whether it has ended. The keys whose data is gone are then no longer
+    /// reported as missing.
+    pub(in crate::broker) fn review_missing_keys(&self, search: &mut KeySearch) -> bool {
+        let Some(unused) = search.advance(self.state) else { return false };
+        unused.iter().for_each(|(key, queue)| self.encryption.forget_missing(*key, queue));
+        true
     }
 
     /// Logs the queues that store plaintext although their options or the defaults ask for encryption.

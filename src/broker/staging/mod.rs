@@ -21,6 +21,7 @@ pub(super) mod policies;
 pub(crate) mod records;
 pub(crate) mod rows;
 pub(super) mod segments;
+mod spread_contracts;
 pub(super) mod stamps;
 pub(crate) mod task;
 pub(super) mod tombstones;

@@ -15,14 +15,13 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::shards::UnroutedIds;
 use crate::format::entry::{self, peek_transaction_text};
 use crate::format::id_hash;
-use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key, split_delayed_key};
+use crate::format::timer::split_delayed_key;
 use crate::shards::{Assignment, Rule, is_keyless, routing_key, shard_in_key, shard_of_id, tag};
 use crate::sorted::SortedSet;
 use crate::types::{DEFAULT_PARTITION, IdHash, PartitionId, QueueId};
 
 /// How an application makes its transaction ids determine the shard.
-const ID_REMEDY: &str = "use the transaction id as the partition, or put the partition in braces \
+pub(super) const ID_REMEDY: &str = "use the transaction id as the partition, or put the partition in braces \
      into the id, as in \"{c9}order-1\"";
 
 /// What places a part of a request.
@@ -200,7 +199,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A contract, with the JSON pointer to its operation key if that is not the transaction id.
-    pub(in crate::broker) fn contract(&mut self, queue: &str, pointer: Option<&str>) {
+    pub(super) fn contract(&mut self, queue: &str, pointer: Option<&str>) {
         if let Some(pointer) = pointer.filter(|_| self.spread(queue).is_some()) {
             self.reject(format!(
                 "the queue {queue:?} is spread, and the operationKey {pointer:?} does not determine a shard, so two shards \
@@ -208,26 +207,6 @@ impl<'a> Parts<'a> {
             ));
         }
         self.queue(queue);
-        let (Some(rule), Some(state)) = (self.spread(queue), self.state) else { return };
-        let Some(known) = state.queue_named(queue) else { return };
-        if known.groups.values().any(|group| state.ledger.contract(*group).is_some()) {
-            return;
-        }
-        // Timers outlive a deleted queue and its mark.
-        let prefix = row_key(queue, "");
-        let mut timers = state.rows(Space::Timers).scan(&prefix, None);
-        let is_unrouted = |timer: Timer<'_>| {
-            peek_transaction_text(timer.entry)
-                .is_some_and(|id| routing_key(&id) != rule.message_key(timer.partition, &id))
-        };
-        if state.attributes.get::<UnroutedIds>(Owner::Queue(known.id)).is_some()
-            || timers.any(|row| Timer::decode(row.key(), row.value()).is_ok_and(is_unrouted))
-        {
-            self.reject(format!(
-                "the queue {queue:?} is spread, and has taken messages whose transaction ids do not have the routing key of \
-                 their partition, so two shards could each allow one effect; in a new queue, {ID_REMEDY}"
-            ));
-        }
     }
 
     /// A dead letter that is replayed from one queue and partition to another. It keeps its operation key, so it must

@@ -60,6 +60,7 @@ use crate::format::delta::{Cause, CursorDelta, CursorState, GroupDef, PartitionD
 use crate::format::subscription::Subscription;
 use crate::index::spans::Spans;
 use crate::index::{Index, RunsFrom};
+use crate::sorted::SortedMap;
 use crate::types::{
     DeadLetterId, FileNumber, GroupId, LeaseId, LogId, LogTime, Offset, PartitionId, QueueId, QueueOptions,
     WallTime,
@@ -323,6 +324,8 @@ pub struct State {
     pub(super) row_tables: rows::RowTables,
     /// The partitions that are on disk. Only the daemon has any, and its `partitions` and `cursors` can lack them.
     pub(super) store: store::Store,
+    /// The key of the last timer that was examined for the first contract of a queue with many timers. It is not stored.
+    pub(super) examined_timers: SortedMap<QueueId, Vec<u8>>,
     /// Next queue id.
     pub next_queue: QueueId,
     /// Next partition id.
@@ -361,6 +364,7 @@ impl Default for State {
             cursors: Cursors::default(),
             leases: HashMap::new(),
             overflow_leases: leases::OverflowLeases::default(),
+            examined_timers: SortedMap::new(),
             index: Index::default(),
             seeds: HashMap::new(),
             dropped: BTreeMap::new(),

@@ -12,6 +12,7 @@ use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::staging::encryption::DELETED_QUEUES_MAX;
+use crate::broker::state::key_ranges::SEARCHED_PER_STEP;
 use crate::broker::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
 use crate::broker::tests::harness::wait_of;
 use crate::encryption::{KeyId, Keyring};
@@ -89,6 +90,26 @@ fn a_missing_key_blocks_only_its_partitions_and_stages_nothing() {
         assert!(matches!(bench.try_task(pop), Err(RequestError::Encryption(_))));
     }
     assert_eq!(bench.records(), records);
+}
+
+#[test]
+fn the_search_for_missing_keys_runs_in_slices_and_forgets_only_the_unused_ones() {
+    let mut bench = Bench::new();
+    encrypt(&mut bench, true);
+    let used = use_keys(&mut bench, &[1]).unwrap();
+    bench.push("q", "oldest", 1);
+    let unused = use_keys(&mut bench, &[2]).unwrap();
+    use_keys(&mut bench, &[3]);
+    for number in 0..2 * SEARCHED_PER_STEP {
+        bench.push("q", &number.to_string(), 1);
+    }
+    let encryption = Arc::clone(&bench.core.shared.encryption);
+    encryption.note_missing(unused, "q");
+    assert_eq!(encryption.needed_missing().len(), 2);
+    let mut search = bench.core.with(|cx, _| cx.begin_key_review());
+    let steps = (1..100).find(|_| bench.core.with(|cx, _| cx.review_missing_keys(&mut search)));
+    assert_eq!(steps, Some(5), "two tables of rows, and three slices of partitions");
+    assert_eq!(Vec::from_iter(encryption.needed_missing().iter()), [&(used, "q".to_owned())]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Rows refer to nothing else in the state and their records are absolute, so replay over a checkpoint needs no
 //! special cases.
 //!
-//! This module also reads what retention and key management need to know from the rows of streams.
+//! This module also reads what retention needs to know from the rows of streams.
 
 mod row;
 
@@ -12,9 +12,8 @@ use std::ops::Bound;
 
 use self::row::ByDeadline;
 use super::State;
-use crate::format::envelope::KeyId;
 use crate::format::row::{RowRecord, Space};
-use crate::format::stream::{QUERIES, Query, STATE, StateId};
+use crate::format::stream::{QUERIES, Query};
 use crate::types::{PartitionId, WallTime};
 
 pub use self::row::Row;
@@ -282,14 +281,6 @@ impl State {
         table.scan(QUERIES, None).filter_map(|row| Query::decode(row.value()).ok()).any(|query| {
             *units = units.saturating_sub(1);
             table.scan(&query.state.key(partition, b""), None).next().is_some()
-        })
-    }
-
-    /// The key and the source queue of each encrypted state row.
-    pub(super) fn encrypted_stream_rows(&self) -> impl Iterator<Item = (KeyId, &str)> {
-        self.rows(Space::Streams).scan(STATE, None).filter_map(|row| {
-            let (key, (_, partition, _)) = (KeyId::of_payload(row.value())?, StateId::split(row.key())?);
-            Some((key, &*self.queues.get(&self.resident(partition)?.queue)?.name))
         })
     }
 }

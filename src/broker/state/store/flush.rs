@@ -21,6 +21,8 @@ use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
 
 /// Maximum bytes of rows for one new table.
 const TABLE_BYTES: u64 = 32 << 20;
+/// A step ends after it has added this many bytes of rows.
+const STEP_BYTES: usize = 128 * BATCH;
 /// A partition with more attributes is not stored, because they could not be freed in one step.
 const ATTRIBUTES_MAX: usize = 32;
 /// The sums of a queue take about as much memory as half this many partitions, so smaller queues are not stored.
@@ -86,6 +88,19 @@ impl Flush {
     /// So many partitions may no longer be `Held`.
     pub(super) fn note_released(&mut self, partitions: u64) {
         (self.left, self.held) = (self.left.saturating_sub(partitions), self.held.saturating_sub(partitions));
+    }
+
+    /// Once the mean size of a row is known, makes room for so many more. Doubling a large buffer would be a long step.
+    fn reserve_rows(&mut self, partitions: u64) {
+        let Rows { bytes, entries } = &mut self.rows;
+        if bytes.len() < 4 * STEP_BYTES || bytes.capacity() - bytes.len() >= 2 * STEP_BYTES {
+            return;
+        }
+        let mean = bytes.len().div_ceil(entries.len());
+        let room = (buffer_bytes(TABLE_BYTES) as usize).saturating_sub(bytes.len());
+        let rows = (partitions as usize).min(room / mean);
+        bytes.reserve_exact((rows * mean * 9 / 8 + 2 * STEP_BYTES).min(room));
+        entries.reserve_exact(rows);
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
@@ -248,7 +263,8 @@ impl State {
             .take_while(|id| *id < pass.end)
             .take(self.store.per_step())
             .collect();
-        let step_end = self.store.flush.rows.bytes.len() + 128 * BATCH;
+        let step_end = self.store.flush.rows.bytes.len() + STEP_BYTES;
+        self.store.flush.reserve_rows(self.store.changed.len());
         pass.is_complete = ids.is_empty();
         for id in ids {
             pass.after = id;

@@ -23,7 +23,6 @@ mod residence;
 pub(crate) mod salvage;
 mod summary;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -32,6 +31,7 @@ pub(super) use self::flush::QUEUE_PARTITIONS_MIN;
 use self::summary::Stored;
 use super::memory::PLAIN_BYTES;
 use crate::broker::protocol::error::MissedLoad;
+use crate::chunked::ChunkedQueue;
 use crate::engine::tables::Directory;
 use crate::engine::tables::read::Table;
 use crate::engine::tables::work::TableJob;
@@ -144,8 +144,8 @@ pub(in crate::broker) struct Store {
     /// Rises when the consumer groups of any queue may have changed.
     pub(super) groups_version: u64,
     /// Candidates for eviction, oldest first. Those that a walk loaded do not displace the others.
-    cached: VecDeque<PartitionId>,
-    walked: VecDeque<PartitionId>,
+    cached: ChunkedQueue<PartitionId>,
+    walked: ChunkedQueue<PartitionId>,
     /// The partitions in memory after the last step of eviction.
     left_resident: usize,
     pub(in crate::broker) letters: letters::Letters,
@@ -302,9 +302,7 @@ impl Store {
         let filter = |open: &OpenTable| open.filter.as_ref().map_or(0, |filter| filter.bytes().len() as u64);
         let tables =
             self.tables.iter().map(|open| open.live.bytes() + open.table.memory_bytes() + filter(open));
-        tables.sum::<u64>()
-            + 8 * (self.cached.capacity() + self.walked.capacity()) as u64
-            + self.flush.memory_bytes()
+        tables.sum::<u64>() + 8 * (self.cached.len() + self.walked.len()) as u64 + self.flush.memory_bytes()
     }
 
     pub(super) fn summary_bytes(&self, queue: QueueId) -> u64 {

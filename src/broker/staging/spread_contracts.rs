@@ -1,0 +1,126 @@
+//! Decides whether a queue that is spread over shards may get a contract (`docs/adr/0102`).
+//!
+//! Each of its transaction ids must have the routing key of its partition. A request that stores any other id marks the
+//! queue with `UnroutedIds`. Timers outlive a deleted queue and its mark, so the first contract also examines the queue's
+//! timers, a slice in each step. A timer that is stored meanwhile sets the mark, so no slice is examined twice.
+
+use super::Staging;
+use super::ownership::ID_REMEDY;
+use crate::broker::protocol::RequestError;
+use crate::broker::protocol::step::Wait;
+use crate::format::attribute::Owner;
+use crate::format::attribute::shards::UnroutedIds;
+use crate::format::entry::peek_transaction_text;
+use crate::format::row::Space;
+use crate::format::timer::{Timer, row_key};
+use crate::shards::routing_key;
+
+const TIMERS_PER_STEP: usize = 4096;
+
+impl Staging<'_> {
+    /// Rejects a contract that the naming rules forbid. `pointer` is the JSON pointer to its operation key, if that is
+    /// not the transaction id.
+    pub(in crate::broker) fn check_contract(
+        &mut self,
+        queue: &str,
+        pointer: Option<&str>,
+    ) -> Result<Result<(), RequestError>, Wait> {
+        let owned = self.check_owner(|parts| parts.contract(queue, pointer));
+        if owned.is_err() || !self.has_unrouted_ids(queue)? {
+            return Ok(owned);
+        }
+        Ok(Err(RequestError::CrossShard(format!(
+            "the queue {queue:?} is spread, and has taken messages whose transaction ids do not have the routing key of \
+             their partition, so two shards could each allow one effect; in a new queue, {ID_REMEDY}"
+        ))))
+    }
+
+    fn has_unrouted_ids(&mut self, queue: &str) -> Result<bool, Wait> {
+        let state = &*self.state;
+        let rule = state.assignment().and_then(|own| own.map.rule(queue)).filter(|rule| rule.is_spread());
+        let (Some(rule), Some(known)) = (rule, state.queue_named(queue)) else { return Ok(false) };
+        if known.groups.values().any(|group| state.ledger.contract(*group).is_some()) {
+            return Ok(false);
+        }
+        if state.attributes.get::<UnroutedIds>(Owner::Queue(known.id)).is_some() {
+            return Ok(true);
+        }
+        let is_unrouted = |timer: Timer<'_>| {
+            peek_transaction_text(timer.entry)
+                .is_some_and(|id| routing_key(&id) != rule.message_key(timer.partition, &id))
+        };
+        let (id, prefix) = (known.id, row_key(queue, ""));
+        let after = state.examined_timers.get(&id).map(Vec::as_slice);
+        let mut last = None;
+        for (count, row) in (1..=TIMERS_PER_STEP).zip(state.rows(Space::Timers).scan(&prefix, after)) {
+            if Timer::decode(row.key(), row.value()).is_ok_and(is_unrouted) {
+                return Ok(true);
+            }
+            last = (count == TIMERS_PER_STEP).then(|| row.key().to_vec());
+        }
+        let Some(last) = last else { return Ok(false) };
+        let state = &mut *self.state;
+        state.examined_timers.retain(|queue, _| state.queues.contains_key(queue));
+        state.examined_timers.insert(id, last);
+        Err(Wait::Yield)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::broker::tests::bench::Bench;
+    use crate::broker::tests::harness::put_contract;
+    use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp};
+    use crate::format::attribute::shards::StoredAssignment;
+    use crate::format::contract::Contract;
+    use crate::shards::{Assignment, Rule, Shard, ShardMap};
+
+    /// The shard that owns the partition "p" of the spread queue "q".
+    fn shard() -> Bench {
+        let rule = Rule { prefix: "q".to_owned(), shards: vec![0, 1], auto_partitions: false };
+        let shard = rule.shard(Some("p"));
+        let shards = ["a", "b"].map(|id| Shard { id: id.to_owned(), urls: vec![id.to_owned()] }).into();
+        let map = ShardMap { deployment: "d".to_owned(), version: 1, shards, rules: vec![rule] };
+        let mut bench = Bench::new();
+        bench.options("q", |_| {});
+        let own = StoredAssignment(Arc::new(Assignment { shard, map }));
+        bench.core.with(|cx, _| cx.set_attribute(Owner::Log, own));
+        bench
+    }
+
+    fn schedule(bench: &mut Bench, key: &str, id: &str) {
+        let message = bench.group_named("q", "p", &[4], &[id]);
+        let schedule = Some(Schedule { message, delay_us: 1 << 40, at: None, client_encrypted: false });
+        let timer = TimerOp { queue: "q".to_owned(), key: format!("{{p}}{key}"), schedule, by_id: false };
+        bench.run_task(ChangeTimers(vec![timer])).unwrap();
+    }
+
+    #[test]
+    fn the_first_contract_examines_timers_in_slices_and_misses_none() {
+        for case in ["routed", "left by a deleted queue", "stored during the check"] {
+            let mut bench = shard();
+            for number in 0..TIMERS_PER_STEP {
+                schedule(&mut bench, &format!("m{number}"), &format!("{{p}}{number}"));
+            }
+            if case == "left by a deleted queue" {
+                schedule(&mut bench, "z", "unrouted");
+                bench.delete("q");
+                bench.options("q", |_| {});
+            }
+            let mut put = put_contract("q", "g", Contract::default());
+            assert_eq!(bench.blocked(&mut put), Wait::Yield, "{case}");
+            if case == "stored during the check" {
+                schedule(&mut bench, "a", "unrouted");
+            }
+            match bench.try_task(put) {
+                Ok(Ok(_)) => assert_eq!(case, "routed"),
+                Err(RequestError::CrossShard(_)) => assert_ne!(case, "routed"),
+                other => panic!("{case}: {other:?}"),
+            }
+        }
+    }
+}
