@@ -393,7 +393,7 @@ def provenance(options: Options, published: bool) -> Json:
 
     for program in (options.bin / "combd", options.bin / "combload"):
         if not program.is_file():
-            sys.exit(f"{program} does not exist; run `cargo build --profile dist --workspace` or pass --bin")
+            sys.exit(f"{program} does not exist; run tools/packaging/build-combd.sh or pass --bin")
     data = options.data or tempfile.gettempdir()
     if not Path(data).is_dir():
         sys.exit(f"--data {data} is not a directory; create it first")

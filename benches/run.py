@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Lists the benchmarks, or runs one. `benches/run.py NAME --help` shows its options and requirements.
 
-Build first with `cargo build --profile dist --workspace`. A benchmark that has a table in the manual updates it, unless
+Build first with tools/packaging/build-combd.sh. A benchmark that has a table in the manual updates it, unless
 it is given --out FILE. docs/internals/PERFORMANCE.md has the method and the figures.
 """
 

@@ -4,9 +4,9 @@
 import argparse
 
 from compare import comparison
-from features import archive, compressed, contracts, jobs, pool, security
+from features import archive, compressed, contracts, jobs, pool, security, workers
 from load import aged, steady
-from scale import offline, partitions, shards
+from scale import offline, partitions, shards, steps
 
 from replication import cluster, failover
 
@@ -18,4 +18,5 @@ if __name__ == "__main__":
     failover.publish(check)
     for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, jobs, cluster):
         module.BENCHMARK.publish(check)
-    shards.BENCHMARK.publish(check)
+    for module in (shards, steps, workers):
+        module.BENCHMARK.publish(check)

@@ -1,4 +1,4 @@
-"""Compares Comb with other durable queues on this machine. Needs `cargo build --profile dist --workspace`.
+"""Compares Comb with other durable queues on this machine. Build first with tools/packaging/build-combd.sh.
 
 Every installed peer runs on its own directory, with an fsync before every response. A completed run replaces
 benches/results/compare.jsonl and regenerates README.md, docs/internals/PERFORMANCE.md and the chart. Use --out for a trial.

@@ -2,7 +2,7 @@
 
 Each round starts a daemon on an empty directory. Requests are due at fixed instants and count from then, so that a queue that builds up
 shows. Writes a line per run into benches/results/latency.jsonl, and from them the picture in docs/internals/PERFORMANCE.md; `cargo test
--p combload` fails when the two differ. Needs `cargo build --profile dist --workspace`.
+-p combload` fails when the two differ. Build first with tools/packaging/build-combd.sh.
 """
 
 import argparse, json, tempfile
