@@ -73,7 +73,7 @@ mod tests {
 
     use super::*;
     use crate::broker::tests::bench::Bench;
-    use crate::broker::tests::harness::put_contract;
+    use crate::broker::tests::harness::{put_contract, wait_of};
     use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp};
     use crate::format::attribute::shards::StoredAssignment;
     use crate::format::contract::Contract;
@@ -112,7 +112,7 @@ mod tests {
                 bench.options("q", |_| {});
             }
             let mut put = put_contract("q", "g", Contract::default());
-            assert_eq!(bench.blocked(&mut put), Wait::Yield, "{case}");
+            assert_eq!(wait_of(bench.core.run_step(&mut put)), Wait::Yield, "{case}");
             if case == "stored during the check" {
                 schedule(&mut bench, "a", "unrouted");
             }
