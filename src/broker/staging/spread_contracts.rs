@@ -2,22 +2,56 @@
 //!
 //! Each of its transaction ids must have the routing key of its partition. A request that stores any other id marks the
 //! queue with `UnroutedIds`. Timers outlive a deleted queue and its mark, so the first contract also examines the queue's
-//! timers, a slice in each step. A timer that is stored meanwhile sets the mark, so no slice is examined twice.
+//! timers, a slice in each step. A timer that is stored or fires meanwhile sets the mark, so no slice is examined twice.
 
 use super::Staging;
 use super::ownership::ID_REMEDY;
 use crate::broker::protocol::RequestError;
-use crate::broker::protocol::step::Wait;
+use crate::broker::protocol::step::{NoRoom, Wait};
+use crate::broker::state::journal::DELTA_BYTES;
+use crate::broker::state::rows::Row;
+use crate::broker::state::{Queue, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::shards::UnroutedIds;
-use crate::format::entry::peek_transaction_text;
+use crate::format::entry::{TransactionId, peek, peek_transaction_text};
 use crate::format::row::Space;
 use crate::format::timer::{Timer, row_key};
-use crate::shards::routing_key;
+use crate::shards::{Rule, routing_key};
 
 const TIMERS_PER_STEP: usize = 4096;
 
+fn spread<'a>(state: &'a State, queue: &str) -> Option<(&'a Rule, &'a Queue)> {
+    let rule = state.assignment()?.map.rule(queue).filter(|rule| rule.is_spread())?;
+    Some((rule, state.queue_named(queue)?))
+}
+
+/// Whether another shard could have a message with the transaction id of this timer.
+fn is_unrouted(rule: &Rule, row: &Row) -> bool {
+    let Ok(timer) = Timer::decode(row.key(), row.value()) else { return false };
+    let Some(id) = peek_transaction_text(timer.entry) else { return false };
+    // An id that the daemon chose is unique.
+    let is_minted = || peek(timer.entry).into_iter().any(|(_, own, _)| *id == *TransactionId::of_uuid(own.0));
+    routing_key(&id) != rule.message_key(timer.partition, &id) && !is_minted()
+}
+
 impl Staging<'_> {
+    /// Marks a queue before these timers fire into it, if a deleted queue has left one with such an id.
+    pub(in crate::broker) fn note_firing<'r>(
+        &mut self,
+        queue: &str,
+        mut timers: impl Iterator<Item = &'r Row>,
+    ) -> Result<(), NoRoom> {
+        let Some((rule, known)) = spread(self.state, queue) else { return Ok(()) };
+        let owner = Owner::Queue(known.id);
+        if self.state.attributes.get::<UnroutedIds>(owner).is_none()
+            && timers.any(|row| is_unrouted(rule, row))
+        {
+            self.room(DELTA_BYTES)?;
+            self.set_attribute(owner, UnroutedIds(self.moment()));
+        }
+        Ok(())
+    }
+
     /// Rejects a contract that the naming rules forbid. `pointer` is the JSON pointer to its operation key, if that is
     /// not the transaction id.
     pub(in crate::broker) fn check_contract(
@@ -37,23 +71,18 @@ impl Staging<'_> {
 
     fn has_unrouted_ids(&mut self, queue: &str) -> Result<bool, Wait> {
         let state = &*self.state;
-        let rule = state.assignment().and_then(|own| own.map.rule(queue)).filter(|rule| rule.is_spread());
-        let (Some(rule), Some(known)) = (rule, state.queue_named(queue)) else { return Ok(false) };
+        let Some((rule, known)) = spread(state, queue) else { return Ok(false) };
         if known.groups.values().any(|group| state.ledger.contract(*group).is_some()) {
             return Ok(false);
         }
         if state.attributes.get::<UnroutedIds>(Owner::Queue(known.id)).is_some() {
             return Ok(true);
         }
-        let is_unrouted = |timer: Timer<'_>| {
-            peek_transaction_text(timer.entry)
-                .is_some_and(|id| routing_key(&id) != rule.message_key(timer.partition, &id))
-        };
         let (id, prefix) = (known.id, row_key(queue, ""));
         let after = state.examined_timers.get(&id).map(Vec::as_slice);
         let mut last = None;
         for (count, row) in (1..=TIMERS_PER_STEP).zip(state.rows(Space::Timers).scan(&prefix, after)) {
-            if Timer::decode(row.key(), row.value()).is_ok_and(is_unrouted) {
+            if is_unrouted(rule, row) {
                 return Ok(true);
             }
             last = (count == TIMERS_PER_STEP).then(|| row.key().to_vec());
@@ -77,7 +106,9 @@ mod tests {
     use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp};
     use crate::format::attribute::shards::StoredAssignment;
     use crate::format::contract::Contract;
-    use crate::shards::{Assignment, Rule, Shard, ShardMap};
+    use crate::shards::{Assignment, Shard, ShardMap};
+
+    const DELAY_US: u64 = 60_000_000;
 
     /// The shard that owns the partition "p" of the spread queue "q".
     fn shard() -> Bench {
@@ -94,7 +125,8 @@ mod tests {
 
     fn schedule(bench: &mut Bench, key: &str, id: &str) {
         let message = bench.group_named("q", "p", &[4], &[id]);
-        let schedule = Some(Schedule { message, delay_us: 1 << 40, at: None, client_encrypted: false });
+        let schedule =
+            Some(Schedule { message, delay_us: DELAY_US as i64, at: None, client_encrypted: false });
         let timer = TimerOp { queue: "q".to_owned(), key: format!("{{p}}{key}"), schedule, by_id: false };
         bench.run_task(ChangeTimers(vec![timer])).unwrap();
     }
@@ -121,6 +153,24 @@ mod tests {
                 Err(RequestError::CrossShard(_)) => assert_ne!(case, "routed"),
                 other => panic!("{case}: {other:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_timer_of_a_deleted_queue_prevents_a_contract_after_it_has_fired() {
+        for (id, is_accepted) in [("{p}routed", true), ("unrouted", false)] {
+            let mut bench = shard();
+            schedule(&mut bench, "key", id);
+            bench.delete("q");
+            bench.options("q", |_| {});
+            bench.pass_us(DELAY_US);
+            bench.run_spawned();
+            assert_eq!(bench.core.state.rows(Space::Timers).len(), 0);
+            assert_eq!(
+                bench.try_task(put_contract("q", "g", Contract::default())).is_ok(),
+                is_accepted,
+                "{id}"
+            );
         }
     }
 }

@@ -110,6 +110,7 @@ impl Task for Fire {
                     continue;
                 }
                 None => {
+                    cx.note_firing(&name, queue.next_batch(now_us, count).take(batch.timers))?;
                     batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
                 }
             };
