@@ -90,7 +90,7 @@ impl Task for Release {
         // Acknowledged handoffs are not counted, and an older release did not count the undelivered messages.
         let is_uncounted = has_handoffs_in_doubt(cx.state, self.group)
             || (period::latest(cx.state).is_none() && lost_since(cx.state, self.group).is_some());
-        if is_uncounted || UndeliveredCount::of(cx.state, self.group).at_most() > 0 {
+        if is_uncounted || UndeliveredCount::of(cx.state, self.group).at_most(cx.state) > 0 {
             period::extend(cx);
         }
         cx.remove_attribute::<LostInterval>(mark);

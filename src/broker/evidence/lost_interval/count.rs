@@ -3,16 +3,20 @@
 //! The result is an upper bound: the lower of the number that is stored with the group's mark and of its present backlog.
 //! Messages also leave without a delivery, as by a seek, retention or a cancellation, and only the backlog shows that.
 
-use super::waiting::{backlog, lost_since, pending_timers, unread};
+use super::waiting::{lost_since, pending_timers, unread};
 use crate::broker::protocol::step::Wait;
+use crate::broker::state::consumers::Consumer;
+use crate::broker::state::store::counts::Position;
 use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::Undelivered;
-use crate::format::table::ids::IdSet;
 use crate::types::{GroupId, Offset, PartitionId, WallTime};
 
-/// A count that may have to load the partitions which the summary of their queue does not include.
+/// Maximum partitions that one step counts.
+const PARTITIONS_PER_STEP: usize = 4096;
+
+/// A count that walks the partitions which the summary of their queue does not include, and may have to load them.
 #[derive(Default)]
 pub(in crate::broker) struct UndeliveredCount {
     group: GroupId,
@@ -21,26 +25,23 @@ pub(in crate::broker) struct UndeliveredCount {
     backlog: u64,
     delivered: u64,
     timers: u64,
-    cold: PartitionWalk,
+    rest: PartitionWalk,
 }
 
 impl UndeliveredCount {
     /// Counts the waiting messages that have no operation, and the timers that were set up to `since`.
     pub(super) fn new(state: &mut State, group: &Group, since: WallTime, limit: u64) -> UndeliveredCount {
         let all = (group.id, PartitionId(0), Offset(0))..=(group.id, PartitionId(u64::MAX), Offset(u64::MAX));
-        let (backlog, mut cold) = (backlog(state, group), IdSet::default());
-        state
-            .uncounted(group.queue)
-            .iter()
-            .filter(|id| state.is_cold(*id))
-            .for_each(|id| _ = cold.insert(id));
+        let backlog = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
+        let mut rest = state.uncounted(group.queue);
+        state.ledger.lanes_of(group.id).for_each(|id| _ = rest.insert(id));
         UndeliveredCount {
             group: group.id,
             limit,
             backlog,
             delivered: state.ledger.places().range(all).count() as u64,
             timers: state.queues.get(&group.queue).map_or(0, |it| pending_timers(state, &it.name, since)),
-            cold: PartitionWalk::ascending(cold),
+            rest: PartitionWalk::ascending(rest),
         }
     }
 
@@ -58,21 +59,34 @@ impl UndeliveredCount {
         self.backlog.saturating_sub(self.delivered) + self.timers
     }
 
-    /// The result without loading anything. While partitions remain to be loaded, that is the limit.
-    pub(in crate::broker) fn at_most(&self) -> u64 {
-        if self.cold.len() > 0 { self.limit } else { self.limit.min(self.found()) }
+    fn add(&mut self, state: &State, id: PartitionId) {
+        let offsets = state.groups.get(&self.group).map_or(0..0, |group| unread(state, group, id));
+        self.backlog += offsets.end.saturating_sub(offsets.start) + u64::from(state.is_cold(id));
     }
 
-    /// Loads the remaining partitions, and returns the result. One that is unreadable counts as one message.
-    pub(in crate::broker) fn finish(&mut self, state: &State) -> Result<u64, Wait> {
+    /// The result in one step, without loading anything. If a partition would have to be loaded, that is the limit.
+    pub(in crate::broker) fn at_most(mut self, state: &State) -> u64 {
         while self.found() < self.limit
-            && let Some(group) = state.groups.get(&self.group)
-            && let Some(id) = self.cold.try_load(state)?
+            && let Some(id) = self.rest.advance()
         {
-            let offsets = unread(state, group, id);
-            self.backlog += offsets.end.saturating_sub(offsets.start) + u64::from(state.is_cold(id));
-            self.cold.advance();
+            if state.is_cold(id) {
+                return self.limit;
+            }
+            self.add(state, id);
         }
-        Ok(self.limit.min(self.found()))
+        self.limit.min(self.found())
+    }
+
+    /// Counts a slice of the remaining partitions, and returns the result after the last. One that is unreadable counts as
+    /// one message.
+    pub(in crate::broker) fn finish(&mut self, state: &State) -> Result<u64, Wait> {
+        for _ in 0..PARTITIONS_PER_STEP {
+            let is_open = self.found() < self.limit && state.groups.contains_key(&self.group);
+            let next = if is_open { self.rest.try_load(state)? } else { None };
+            let Some(id) = next else { return Ok(self.limit.min(self.found())) };
+            self.add(state, id);
+            self.rest.advance();
+        }
+        Err(Wait::Yield)
     }
 }

@@ -38,7 +38,7 @@ pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 pub(super) fn mark_group(cx: &mut Staging<'_>, id: GroupId, since: WallTime) {
     let Some(group) = cx.state.groups.get(&id).cloned() else { return };
     // If some partitions on disk cannot be counted now, only the backlog limits later counts.
-    let messages = UndeliveredCount::new(cx.state, &group, since, u64::MAX).at_most();
+    let messages = UndeliveredCount::new(cx.state, &group, since, u64::MAX).at_most(cx.state);
     if lost_since(cx.state, id) != Some(since) {
         cx.set_attribute(LostInterval::key(group.queue, &group.name), LostInterval(since));
     }

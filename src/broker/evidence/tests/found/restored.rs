@@ -211,7 +211,8 @@ fn the_messages_that_an_older_release_has_put_in_doubt_are_counted_once() {
         world.bench = world.bench.recover();
         world.bench.sweep();
         world.push_one("b", later);
-        assert_eq!(UndeliveredCount::of(&mut world.bench.core.state, group).at_most(), 3);
+        let state = &mut world.bench.core.state;
+        assert_eq!(UndeliveredCount::of(state, group).at_most(state), 3);
         assert_eq!(seconds_since_restore(world.bench.core.view()), None);
     }
     release(&mut world);
