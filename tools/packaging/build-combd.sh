@@ -17,13 +17,18 @@ rm -rf "$work"
 mkdir -p "$work/bin"
 build=(cargo build --locked --profile dist -p comb -p combctl -p combload)
 
+# Cargo does not see the wrapper's flags. The dependencies are therefore reused, and the library must be removed by hand.
+remove_library() {
+    cargo clean --quiet --profile dist -p comb
+}
+
 # The tools keep the plain library, because the training would mark their code as cold.
+remove_library
 "${build[@]}" --bin combctl --bin combload
 cp "$target"/dist/{combctl,combload} "$work/bin"
 
-# Cargo does not see the wrapper's flags. The dependencies are therefore reused, and the library must be removed by hand.
 build_combd() {
-    cargo clean --quiet --profile dist -p comb
+    remove_library
     COMB_RUSTC_FLAG="$1" RUSTC_WORKSPACE_WRAPPER="$root/tools/packaging/rustc-with-flag.sh" "${build[@]}" --bin combd
 }
 build_combd "-Cprofile-generate=$work/counts"
