@@ -2,11 +2,12 @@
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 import time
 
 import pytest
-from comb_worker import Call, ConfigurationError, NoEffect, Worker
+from comb_worker import Call, ConfigurationError, Message, NoEffect, Worker
 from shop import Shop, until
 
 pytestmark = pytest.mark.parametrize("language", ["python"])
@@ -123,6 +124,29 @@ async def test_a_failed_task_group_does_not_make_a_later_cancellation_stop_the_w
         await shop.client.push("orders", order)
     await asyncio.wait_for(worker.run(signals=False), 60)
     assert charged == [3]
+
+
+@pytest.mark.parametrize("moment", ["before it returns", "after it has returned"])
+async def test_a_handler_that_cancels_its_task_affects_no_later_job(shop: Shop, moment: str) -> None:
+    worker, seen = Worker(shop.client), []
+    customer = contextvars.ContextVar[int | None]("customer", default=None)
+
+    @worker.consume("orders", group="mail", start="all", batch=10)
+    async def send(message: Message) -> None:
+        seen.append((message.data, customer.get()))
+        customer.set(message.data)
+        task = asyncio.current_task()
+        if moment == "before it returns":
+            task.cancel()
+        else:
+            asyncio.get_running_loop().call_soon(task.cancel)
+
+    for order in (1, 2, 3):
+        await shop.client.push("orders", order, partition="p")
+    async with worker.running():
+        await until(lambda: len(seen) == 3)
+    assert seen == [(1, None), (2, None), (3, None)]
+    assert not await shop.client.pop("orders", group="mail")
 
 
 async def test_an_unusable_decode_is_rejected_before_it_dead_letters_every_message(shop: Shop) -> None:

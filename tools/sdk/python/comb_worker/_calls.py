@@ -183,6 +183,29 @@ def late_result(job: Job) -> Any:
     return result
 
 
+async def _in_own_task(start: Callable[[], Awaitable[T]]) -> T:
+    """Keeps the context variables of user code, and a cancellation that it leaves behind, away from the worker's task."""
+    results: list[T] = []
+    errors: list[BaseException] = []
+
+    async def run() -> None:
+        try:
+            results.append(await start())
+        except BaseException as error:  # a task would raise SystemExit out of the event loop
+            errors.append(error)
+
+    caller = cast(asyncio.Task[Any], asyncio.current_task())
+    try:
+        await asyncio.create_task(run())
+    except asyncio.CancelledError:
+        # Code that cancels its own task and then returns has still finished.
+        if caller.cancelling() or not (results or errors):
+            raise
+    if errors:
+        raise errors.pop()
+    return results[0]
+
+
 async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T:
     """Awaits user code. A cancellation that comes from inside it is an ordinary failure.
 
@@ -197,9 +220,13 @@ async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T
         if scope.expired():
             raise TimeoutError(f"the function did not finish within {timeout:.3g} s")
 
-    try:
+    async def start() -> T:
+        handle.check()  # another task may have blocked the event loop since this one was created
         async with scope:
-            result = await _deadline_first(scope, work, handle)
+            return await _deadline_first(scope, work, handle)
+
+    try:
+        result = await _in_own_task(start)
     except asyncio.CancelledError as error:
         raise_if_interrupted()
         raise RuntimeError("the function awaited a cancelled task") from error
@@ -207,7 +234,9 @@ async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T
         raise_if_interrupted()
         raise
     finally:
-        # Before Python 3.13, a failed TaskGroup leaves its parent task marked as being cancelled.
+        if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+            work.close()
+        # Unless the worker is stopping, a cancellation has become this call's failure.
         while task.cancelling() and not stopping.is_set():
             task.uncancel()
     if result is None:
