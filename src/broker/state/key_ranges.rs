@@ -127,6 +127,10 @@ impl KeySearch {
         };
         let is_last = match next {
             Unexamined::Rows(table, after) => {
+                #[expect(
+                    clippy::indexing_slicing,
+                    reason = "the search leaves this state after the last table"
+                )]
                 let ((space, prefix), mut last) = (ROWS[*table], None);
                 for row in state.rows(space).scan(prefix, after.as_deref()).take(SEARCHED_PER_STEP) {
                     state.key_of_row(space, row).inspect(|used| note(*used, 1));
