@@ -91,6 +91,7 @@ mod problems;
 pub mod replication;
 mod scrub;
 mod service;
+mod sharded;
 mod shards;
 mod sorted;
 mod sync;

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use super::runs::Run;
+use crate::sharded::ShardedTable;
 use crate::types::{FileNumber, Offset, PartitionId};
 
 /// The maximum size of the cache in bytes.
@@ -22,10 +22,16 @@ struct RunWindow {
     runs: Box<[Run]>,
 }
 
+type PartitionWindows = (PartitionId, SmallVec<[RunWindow; 1]>);
+
+fn hash_of(partition: PartitionId) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(&partition.0.to_le_bytes())
+}
+
 /// A size-limited cache of the runs that lookups have returned, by partition.
 #[derive(Debug, Default)]
 pub struct ColdRows {
-    windows: HashMap<PartitionId, SmallVec<[RunWindow; 1]>>,
+    windows: ShardedTable<PartitionWindows>,
     ages: VecDeque<(u64, PartitionId)>,
     last_age: u64,
     bytes: usize,
@@ -45,8 +51,11 @@ impl ColdRows {
         let window = RunWindow { age: self.last_age, offsets, runs: runs.into_boxed_slice() };
         self.bytes += bytes_of(&window);
         self.ages.push_back((self.last_age, partition));
-        let windows = self.windows.entry(partition).or_default();
-        windows.push(window);
+        let hash = hash_of(partition);
+        match self.windows.find_mut(hash, |it| it.0 == partition) {
+            Some((_, windows)) => windows.push(window),
+            None => self.windows.insert_unique(hash, (partition, [window].into()), |it| hash_of(it.0)),
+        }
         self.evict();
     }
 
@@ -73,28 +82,33 @@ impl ColdRows {
         self.remove(partition, |window| window.runs.iter().any(|run| run.place.segment == segment));
     }
 
-    /// Evicts all windows of a removed partition. After many removals, it also shrinks the cache's collections.
+    /// Evicts all windows of a removed partition. After many removals, it also shrinks `ages`.
     pub(crate) fn forget_partition(&mut self, partition: PartitionId) {
-        let Some(windows) = self.windows.remove(&partition) else { return };
+        let Some((_, windows)) = self.take(partition) else { return };
         self.bytes -= windows.iter().map(bytes_of).sum::<usize>();
         self.forgotten += 1;
         if self.forgotten > self.windows.len() {
             self.forgotten = 0;
-            self.ages.retain(|(_, partition)| self.windows.contains_key(partition));
+            self.ages.retain(|(_, id)| self.windows.find(hash_of(*id), |it| it.0 == *id).is_some());
             self.ages.shrink_to_fit();
-            self.windows.shrink_to_fit();
         }
     }
 
+    fn take(&mut self, partition: PartitionId) -> Option<PartitionWindows> {
+        self.windows.remove(hash_of(partition), |it| it.0 == partition, |it| hash_of(it.0))
+    }
+
     fn remove(&mut self, partition: PartitionId, which: impl Fn(&RunWindow) -> bool) {
-        let Some(windows) = self.windows.get_mut(&partition) else { return };
+        let Some((_, windows)) = self.windows.find_mut(hash_of(partition), |it| it.0 == partition) else {
+            return;
+        };
         windows.retain(|window| {
             let is_removed = which(window);
             self.bytes -= if is_removed { bytes_of(window) } else { 0 };
             !is_removed
         });
         if windows.is_empty() {
-            self.windows.remove(&partition);
+            self.take(partition);
         }
     }
 
@@ -124,11 +138,14 @@ impl<'a> ColdReader<'a> {
         let holds = |run: &Run| run.place.segment == segment && (run.base..run.end()).contains(&offset);
         if !self.rest.first().is_some_and(holds) {
             // Search the newest window first, because it is the most likely to match.
-            let windows = self.cache.windows.get(&self.partition)?.iter().rev();
-            self.rest = windows.filter(|window| window.offsets.contains(&offset)).find_map(|window| {
-                let at = window.runs.partition_point(|run| run.end() <= offset);
-                window.runs.get(at..).filter(|rest| rest.first().is_some_and(holds))
-            })?;
+            let (_, windows) =
+                self.cache.windows.find(hash_of(self.partition), |it| it.0 == self.partition)?;
+            self.rest = windows.iter().rev().filter(|window| window.offsets.contains(&offset)).find_map(
+                |window| {
+                    let at = window.runs.partition_point(|run| run.end() <= offset);
+                    window.runs.get(at..).filter(|rest| rest.first().is_some_and(holds))
+                },
+            )?;
         }
         self.rest.split_off_first()
     }

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::State;
 use super::cursors::CursorKey;
-use super::cursors::sharded::ShardedTable;
+use crate::sharded::ShardedTable;
 use crate::types::{GroupId, LeaseId};
 
 type LeasedCursors = SmallVec<[CursorKey; 1]>;

@@ -4,9 +4,9 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::cursors::sharded::ShardedTable;
 use super::{Partition, State, Table};
 use crate::format::table::ids::IdSet;
+use crate::sharded::ShardedTable;
 use crate::types::PartitionId;
 
 /// The hash of the name, and the halves of the id.

@@ -6,8 +6,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Visibility;
 use super::cold::ColdList;
-use crate::broker::state::cursors::sharded::ShardedTable;
 use crate::index::Lookup;
+use crate::sharded::ShardedTable;
 use crate::types::{LogTime, PartitionId};
 
 /// Says which collection of a [`ReadyList`] holds a partition, and under which key.

@@ -13,7 +13,7 @@ const MERGE_LOAD: usize = SPLIT_LOAD / 4;
 
 /// The table. As with `HashTable`, the caller supplies hashes and equality.
 #[derive(Debug)]
-pub(in crate::broker) struct ShardedTable<T> {
+pub(crate) struct ShardedTable<T> {
     shards: Vec<HashTable<T>>,
     len: usize,
 }
@@ -25,7 +25,7 @@ impl<T> Default for ShardedTable<T> {
 }
 
 impl<T> ShardedTable<T> {
-    pub(in crate::broker) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.shards.iter().flatten()
     }
 
@@ -36,21 +36,21 @@ impl<T> ShardedTable<T> {
         if shard < self.shards.len() { shard } else { shard - width / 2 }
     }
 
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(in crate::broker) fn find(&self, hash: u64, eq: impl FnMut(&T) -> bool) -> Option<&T> {
+    pub(crate) fn find(&self, hash: u64, eq: impl FnMut(&T) -> bool) -> Option<&T> {
         self.shards.get(self.shard_of(hash))?.find(hash, eq)
     }
 
-    pub(in crate::broker) fn find_mut(&mut self, hash: u64, eq: impl FnMut(&T) -> bool) -> Option<&mut T> {
+    pub(crate) fn find_mut(&mut self, hash: u64, eq: impl FnMut(&T) -> bool) -> Option<&mut T> {
         let shard = self.shard_of(hash);
         self.shards.get_mut(shard)?.find_mut(hash, eq)
     }
 
     /// Inserts an entry that is not in the table.
-    pub(in crate::broker) fn insert_unique(&mut self, hash: u64, value: T, hasher: impl Fn(&T) -> u64) {
+    pub(crate) fn insert_unique(&mut self, hash: u64, value: T, hasher: impl Fn(&T) -> u64) {
         if self.shards.is_empty() {
             self.shards = vec![HashTable::new()];
         } else if self.len >= self.shards.len() * SPLIT_LOAD {
@@ -64,7 +64,7 @@ impl<T> ShardedTable<T> {
         self.len += 1;
     }
 
-    pub(in crate::broker) fn remove(
+    pub(crate) fn remove(
         &mut self,
         hash: u64,
         eq: impl FnMut(&T) -> bool,

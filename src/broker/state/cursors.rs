@@ -8,11 +8,9 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
-pub(in crate::broker) mod sharded;
-
-use self::sharded::ShardedTable;
 use crate::chunked::Chunked;
 use crate::format::delta::{CursorState, Lease};
+use crate::sharded::ShardedTable;
 use crate::types::{GroupId, LogTime, Offset, PartitionId};
 
 /// A cursor's name.
