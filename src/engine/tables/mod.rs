@@ -7,6 +7,7 @@
 pub(crate) mod expand;
 pub(crate) mod fetch;
 pub(crate) mod read;
+pub(crate) mod rows;
 pub(crate) mod work;
 pub(crate) mod write;
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::Directory;
 use super::read::{Table, TableScan};
+use super::rows::Rows;
 use crate::format::index::Filter;
 use crate::format::table::ids::IdSet;
 use crate::format::table::manifest::TableFile;
@@ -19,14 +20,6 @@ const STEP_ENTRIES: usize = 32_768;
 const STEP_BYTES: usize = 1 << 20;
 /// The estimated bytes per row for its entry in the names section and its share of the Bloom filter.
 const NAME_BYTES: u64 = 16;
-
-/// Rows in ascending order of their ids.
-#[derive(Debug, Default)]
-pub(crate) struct Rows {
-    pub(crate) bytes: Vec<u8>,
-    /// Each row's id, the hash of its name, and its end in `bytes`.
-    pub(crate) entries: Vec<(PartitionId, u64, usize)>,
-}
 
 /// An input table of a merge, with the set of its rows that are still live.
 struct MergeInput {
@@ -81,8 +74,8 @@ impl TableWriter {
     }
 
     pub(crate) fn of_rows(directory: &Directory, number: u64, source: Rows) -> Self {
-        let rows = source.entries.len() as u64;
-        let file = TableFile { number, rows, bytes: source.bytes.len() as u64 + rows * NAME_BYTES };
+        let rows = source.len() as u64;
+        let file = TableFile { number, rows, bytes: source.bytes() as u64 + rows * NAME_BYTES };
         TableWriter::new(directory, file, RowSource::Rows(source))
     }
 
@@ -143,19 +136,19 @@ impl TableWriter {
         Ok(Some((Table::new(&self.directory, self.file), filter)))
     }
 
-    fn add_rows(&mut self, Rows { bytes, mut entries }: Rows, filter: &mut Filter) -> io::Result<()> {
-        let mut start = 0;
-        for (id, _, end) in &entries {
-            let row =
-                bytes.get(std::mem::replace(&mut start, *end)..*end).expect("a row lies within the buffer");
-            self.builder.push(Section::Rows, id.0, row);
+    fn add_rows(&mut self, rows: Rows, filter: &mut Filter) -> io::Result<()> {
+        let mut entries = Vec::with_capacity(rows.len());
+        for chunk in rows.into_chunks() {
+            for (id, hash, row) in chunk.iter() {
+                self.builder.push(Section::Rows, id.0, row);
+                entries.push((id, hash));
+            }
             if self.builder.pending_bytes() >= STEP_BYTES {
                 self.flush()?;
             }
         }
-        drop(bytes);
-        entries.sort_unstable_by_key(|(_, hash, _)| *hash);
-        for (id, hash, _) in &entries {
+        entries.sort_unstable_by_key(|(_, hash)| *hash);
+        for (id, hash) in &entries {
             let (value, length) = id_value(*id);
             self.builder.push(Section::Names, *hash, value.split_at(length).0);
             filter.insert(*hash);

@@ -4,8 +4,9 @@ use std::io;
 
 use super::{BATCH, OpenTable, RETRY_US, Store};
 use crate::broker::state::{Partition, State};
+use crate::engine::tables::rows::Rows;
 use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{Rows, TableWriter, Written};
+use crate::engine::tables::write::{TableWriter, Written};
 use crate::format::attribute::Attribute;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::policy::Audience;
@@ -90,29 +91,15 @@ impl Flush {
         (self.left, self.held) = (self.left.saturating_sub(partitions), self.held.saturating_sub(partitions));
     }
 
-    /// Once the mean size of a row is known, makes room for so many more. Doubling a large buffer would be a long step.
-    fn reserve_rows(&mut self, partitions: u64) {
-        let Rows { bytes, entries } = &mut self.rows;
-        if bytes.len() < 4 * STEP_BYTES || bytes.capacity() - bytes.len() >= 2 * STEP_BYTES {
-            return;
-        }
-        let mean = bytes.len().div_ceil(entries.len());
-        let room = (buffer_bytes(TABLE_BYTES) as usize).saturating_sub(bytes.len());
-        let rows = (partitions as usize).min(room / mean);
-        bytes.reserve_exact((rows * mean * 9 / 8 + 2 * STEP_BYTES).min(room));
-        entries.reserve_exact(rows);
-    }
-
     pub(super) fn memory_bytes(&self) -> u64 {
-        (self.rows.bytes.capacity() + 24 * self.rows.entries.capacity()) as u64
-            + self.writing.map_or(0, |(_, bytes)| bytes)
+        self.rows.memory_bytes() + self.writing.map_or(0, |(_, bytes)| bytes)
     }
 }
 
 impl Store {
     /// Whether some stored partitions are not in a durable table yet. No checkpoint may begin then.
     pub(in crate::broker) fn is_flushing(&self) -> bool {
-        self.flush.writing.is_some() || !self.flush.rows.entries.is_empty() || !self.flush.live.is_empty()
+        self.flush.writing.is_some() || !self.flush.rows.is_empty() || !self.flush.live.is_empty()
     }
 
     /// Whether changed partitions grow faster than they are stored.
@@ -263,8 +250,7 @@ impl State {
             .take_while(|id| *id < pass.end)
             .take(self.store.per_step())
             .collect();
-        let step_end = self.store.flush.rows.bytes.len() + STEP_BYTES;
-        self.store.flush.reserve_rows(self.store.changed.len());
+        let step_end = self.store.flush.rows.bytes() + STEP_BYTES;
         pass.is_complete = ids.is_empty();
         for id in ids {
             pass.after = id;
@@ -273,7 +259,7 @@ impl State {
             let obstacle = self.store_partition(id, now, keeps_failing).err();
             pass.held += u64::from(obstacle.is_some_and(|obstacle| obstacle != Obstacle::Unindexed));
             pass.failing += usize::from(obstacle == Some(Obstacle::Failing));
-            if self.store.flush.rows.bytes.len() > step_end {
+            if self.store.flush.rows.bytes() > step_end {
                 break;
             }
         }
@@ -284,8 +270,8 @@ impl State {
             let may_free = is_crowded && pass.held > store.limits.resident as u64 / 2;
             store.flush.retry = may_free.then(|| now.plus_us(RETRY_US + 20 * pass.held));
         }
-        let is_full = store.flush.rows.bytes.len() as u64 >= buffer_bytes(TABLE_BYTES) * 7 / 8;
-        if store.flush.rows.entries.is_empty() || !(is_full || pass.is_complete) {
+        let is_full = store.flush.rows.bytes() as u64 >= buffer_bytes(TABLE_BYTES) * 7 / 8;
+        if store.flush.rows.is_empty() || !(is_full || pass.is_complete) {
             return None;
         }
         let number = store.new_number();
@@ -376,16 +362,17 @@ impl State {
         if has_history {
             stored.failing.insert(id);
         }
-        PartitionRow::begin(&partition.def(), partition.spans.iter().map(Span::stored), &mut rows.bytes);
-        PartitionRow::put_letters(store.letters.of_partition(id), &mut rows.bytes);
-        for group in stored.summary.readers.iter().map(|reader| reader.group) {
-            if let Some(state) = cursors.get(&(id, group)) {
-                Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Checkpoint, state })
-                    .encode(&mut rows.bytes);
+        rows.push(id, hash, |out| {
+            PartitionRow::begin(&partition.def(), partition.spans.iter().map(Span::stored), out);
+            PartitionRow::put_letters(store.letters.of_partition(id), out);
+            for group in stored.summary.readers.iter().map(|reader| reader.group) {
+                if let Some(state) = cursors.get(&(id, group)) {
+                    Delta::Cursor(CursorDelta { partition: id, group, cause: Cause::Checkpoint, state })
+                        .encode(out);
+                }
             }
-        }
-        attributes.iter().for_each(|record| record.encode(&mut rows.bytes));
-        rows.entries.push((id, hash, rows.bytes.len()));
+            attributes.iter().for_each(|record| record.encode(out));
+        });
         store.flush.live.insert(id);
         store.flush.stored += 1;
         store.flush.unlisted += 1;

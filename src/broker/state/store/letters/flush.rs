@@ -7,8 +7,9 @@ use std::sync::Arc;
 use crate::broker::state::store::{OpenTable, RETRY_US, Store};
 use crate::broker::state::{DeadLetter, LetterKey, Partition, State};
 use crate::engine::reasons::read::{ReasonRead, is_lost};
+use crate::engine::tables::rows::Rows;
 use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{Rows, TableWriter, Written};
+use crate::engine::tables::write::{TableWriter, Written};
 use crate::format::delta::DeadLetterDef;
 use crate::format::reason;
 use crate::format::table::ids::IdSet;
@@ -158,7 +159,7 @@ impl State {
         let result = match phase {
             Phase::Reading(ids, read) => self.encode_letters(&mut keys, &ids, &read).map(|rows| {
                 let number = self.store.new_number();
-                match self.store.directory.as_ref().filter(|_| !rows.entries.is_empty()) {
+                match self.store.directory.as_ref().filter(|_| !rows.is_empty()) {
                     Some(directory) => {
                         self.store
                             .jobs
@@ -215,9 +216,8 @@ impl State {
                 }
             };
             let def = DeadLetterDef { error: &error, ..letter.def() };
-            LetterRow { queue: partition.queue, partition_name: &partition.name, def }
-                .encode(&mut rows.bytes);
-            rows.entries.push((row, self.store.letter_hash(letter.id), rows.bytes.len()));
+            let stored = LetterRow { queue: partition.queue, partition_name: &partition.name, def };
+            rows.push(row, self.store.letter_hash(letter.id), |out| stored.encode(out));
         }
         keys.truncate(end);
         Ok(rows)
