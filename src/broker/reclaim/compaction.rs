@@ -35,6 +35,10 @@ const COMMIT_ID_BYTES: u64 = 64 << 10;
 /// Runs that one step examines: about 50 µs.
 pub(super) const CHECKED_PER_STEP: usize = 512;
 
+/// A step stages no further run after this time, in microseconds. The bytes of a commit do not limit it enough: the index
+/// of a new segment is fresh memory, and each of its pages costs a page fault.
+const STEP_US: u64 = 1000;
+
 /// How long work pauses while its data is being fetched from the archive, in microseconds.
 pub(super) const FETCH_US: u64 = 20_000;
 
@@ -232,6 +236,7 @@ impl Compaction {
         let least = if self.pass == Kept::Ids { COMMIT_ID_BYTES } else { COMMIT_BYTES };
         let limit = least.max(PACE * open_bytes.saturating_sub(self.appended.1));
         let (mut ids, mut skipped) = (Vec::new(), 0);
+        let step_end = cx.journal.engine().log_time().plus_us(STEP_US);
         while let Some((index, buffered)) = self.buffer.front_mut()
             && let Some(source) = self.sources.get_mut(*index)
         {
@@ -247,7 +252,7 @@ impl Compaction {
             if !self.is_appending || self.appended.1 >= limit {
                 break;
             }
-            if skipped == CHECKED_PER_STEP {
+            if skipped == CHECKED_PER_STEP || cx.journal.engine().log_time() >= step_end {
                 self.due = Some(cx.now);
                 break;
             }
