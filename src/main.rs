@@ -24,10 +24,21 @@ fn abort_on_panic() {
     }));
 }
 
+/// After its purge delay, mimalloc returns all free memory of the process on whichever thread allocates next. That can
+/// stall requests for tens of milliseconds. With a longer delay, the daemon's periodic release always comes first.
+#[cfg(not(feature = "system-allocator"))]
+fn configure_allocator() {
+    const PURGE_DELAY_MS: std::ffi::c_long = 30_000;
+    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
+    }
+    comb::io::set_memory_release(|| mimalloc::collect(true));
+}
+
 fn main() -> ExitCode {
     abort_on_panic();
     #[cfg(not(feature = "system-allocator"))]
-    comb::io::set_memory_release(|| mimalloc::collect(true));
+    configure_allocator();
     let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
         .and_then(|startup| Ok((broker_options(&startup.settings)?, startup)));
     let (options, Startup { settings, print, without_effect, warnings, .. }) = match loaded {

@@ -19,6 +19,9 @@ pub(super) async fn release_periodically(handle: Option<Handle>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         crate::broker::queue::push::spare::clear();
+        // This comes first, so that little is left for the threads that serve requests. It fails only while the runtime
+        // shuts down.
+        let _ = tasks::spawn_blocking(trim_heap).await;
         handle.iter().for_each(Handle::release_memory);
         release_thread_memory();
         for _ in 0..2 * (workers - 1) {
@@ -27,7 +30,5 @@ pub(super) async fn release_periodically(handle: Option<Handle>) {
                 sleep(HOLD);
             });
         }
-        // It fails only while the runtime shuts down.
-        let _ = tasks::spawn_blocking(trim_heap).await;
     }
 }

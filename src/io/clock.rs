@@ -116,6 +116,21 @@ pub(crate) fn thread_cpu_us() -> u64 {
     read_us(ClockId::ThreadCPUTime)
 }
 
+/// The timer interrupts that have found the calling thread running, and the microseconds between two. If the host of a
+/// virtual machine pauses a processor, the guest may count all of the pause as CPU time, but only as one interrupt.
+pub(crate) fn thread_ticks() -> Option<(u64, u64)> {
+    /// The kernel's id of the clock behind `ITIMER_PROF`, for the calling thread.
+    const PROFILING_CLOCK: libc::clockid_t = -4;
+    let [mut time, mut tick] = [libc::timespec { tv_sec: 0, tv_nsec: 0 }; 2];
+    // SAFETY: each call only writes the `timespec` that it is given.
+    let is_read = unsafe {
+        libc::clock_gettime(PROFILING_CLOCK, &raw mut time) == 0
+            && libc::clock_getres(PROFILING_CLOCK, &raw mut tick) == 0
+    };
+    let [time, tick] = [time, tick].map(|it| it.tv_sec as u64 * 1_000_000_000 + it.tv_nsec as u64);
+    (is_read && tick > 0).then(|| ((time + tick / 2) / tick, tick / 1000))
+}
+
 fn read_us(id: ClockId) -> u64 {
     let now = clock_gettime(id);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);

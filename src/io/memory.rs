@@ -19,8 +19,17 @@ pub fn set_memory_release(release: fn()) {
     RELEASE.get_or_init(|| release);
 }
 
+/// Returns the calling thread's free memory, and all that belongs to no thread. The latter can take tens of
+/// milliseconds, so a thread that serves requests calls this only after another thread has.
 pub(crate) fn release_thread_memory() {
     RELEASE.get().inspect(|release| release());
+}
+
+/// Returns the free memory that belongs to no thread, such as large blocks, without waiting for it. The result is
+/// `false` with the C library's allocator, for which this does nothing.
+pub(crate) fn release_in_background() -> bool {
+    // If the thread cannot be started, the periodic release returns the memory.
+    RELEASE.get().inspect(|release| drop(spawn("memory", **release))).is_some()
 }
 
 /// A thread without work returns its free memory at this interval.

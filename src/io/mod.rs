@@ -56,12 +56,12 @@ use bytes::Bytes;
 
 pub use backend::{AnyRing, Backend, SyncMode, UnknownBackend, open_ring};
 pub use buffer::{AlignedBuf, shared_bytes};
-pub(crate) use clock::thread_cpu_us;
 pub use clock::{Clock, IdSource, ManualClock};
+pub(crate) use clock::{thread_cpu_us, thread_ticks};
 pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};
 pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
-pub(crate) use memory::{receive_job, release_idle_memory, release_thread_memory};
+pub(crate) use memory::{receive_job, release_idle_memory, release_in_background, release_thread_memory};
 pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};
 pub use released::PrefetchingAllocator;

@@ -15,7 +15,7 @@ use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
 use crate::broker::state::slack::Slack;
 use crate::engine::commit::Engine;
 use crate::index::cold;
-use crate::io::{Ring, free_kept_blocks, release_thread_memory};
+use crate::io::{Ring, free_kept_blocks, release_in_background, release_thread_memory};
 use crate::memory::{Budget, Part, Priority, Shares};
 use crate::types::{LogTime, Seq};
 
@@ -107,7 +107,7 @@ impl Accountant {
             < state.partitions.capacity() * 2 / 3
             && self.budget.shares().is_some_and(|shares| shares.fullness() > 0.25)
         {
-            release_thread_memory();
+            release_in_background();
         }
         footprint
     }
@@ -232,7 +232,7 @@ impl<R: Ring> Storage<R> {
             || self.resumed.give_back()
             || self.completions.give_back()
             || self.ready.give_back();
-        if !gave && std::mem::take(&mut self.shrinking.shrunk) {
+        if !gave && std::mem::take(&mut self.shrinking.shrunk) && !release_in_background() {
             free_kept_blocks();
         }
         self.shrinking.shrunk |= gave;

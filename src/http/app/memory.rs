@@ -97,11 +97,11 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             let other = if anonymous > limit / 8 * 5 { bytes } else { budget.other.get() };
             apply(&app, &Shares { other, ..shares }, &mut is_short);
             if bytes > limit / 32 && (anonymous > limit / 4 * 3 || round % 2 == 0) {
+                // It fails only while the runtime shuts down.
+                let _ = tasks::spawn_blocking(trim_heap).await;
                 // Each thread has free memory of its own.
                 release_thread_memory();
                 app.handle().into_iter().for_each(|handle| handle.release_memory());
-                // It fails only while the runtime shuts down.
-                let _ = tasks::spawn_blocking(trim_heap).await;
             }
             if shares.headroom(Priority::Produce) >= AMPLE_BYTES {
                 interval = AMPLE_INTERVAL;
