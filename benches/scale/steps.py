@@ -1,6 +1,7 @@
 """CPU time of the longest step of the storage thread, during which no other request is served.
 
 The daemon runs with the log filter `comb::steps=debug`, which logs each step of 2 ms or more with its longest part.
+Its field `running_us` leaves out most of a pause by the host of a virtual machine, which `cpu_us` can include.
 Meanwhile another queue receives 1,000 single pushes per second, whose p99 is taken for every ten seconds.
 
 `sustained` pushes, pops and acks 50,000 messages per second for --seconds, with random ids and retention.
@@ -44,15 +45,15 @@ def many_partitions(daemon: Daemon) -> None:
     daemon.settle(timeout=120)
 
 
-def longest_steps(daemon: Daemon) -> Json:
-    """For each part that has been the longest of a step: the CPU time of the longest such step, in milliseconds."""
+def longest_steps(daemon: Daemon, field: str) -> Json:
+    """For each part that has been the longest of a step: the highest `field` of such a step, in milliseconds."""
     longest: Json = {}
     for line in (daemon.home / "log").read_text().splitlines():
         if '"long storage step"' in line:
             entry = json.loads(line)
             step = entry.get("fields", entry)
             part = step["part"].rpartition("::")[2]
-            longest[part] = max(longest.get(part, 0), step["cpu_us"] / 1000)
+            longest[part] = max(longest.get(part, 0), step[field] / 1000)
     return dict(sorted(longest.items(), key=lambda item: -item[1]))
 
 
@@ -69,14 +70,17 @@ def measure(options: Options, load: Callable[[Daemon], None]) -> Json:
         probe.communicate()
         starts = [start + WINDOW_SECONDS * number for number in range(max(1, int(end - start) // WINDOW_SECONDS))]
         p99s = [window(samples, first, first + WINDOW_SECONDS)["p99_ms"] for first in starts]
-        return {"seconds": round(end - start), "steps_ms": longest_steps(daemon), "p99_ms": p99s}
+        steps = {"steps_ms": longest_steps(daemon, "cpu_us"), "running_ms": longest_steps(daemon, "running_us")}
+        return {"seconds": round(end - start), **steps, "p99_ms": p99s}
 
 
 def cells(rounds: list[Json]) -> list[str]:
-    steps = [(ms, part) for each in rounds for part, ms in each["steps_ms"].items()]
+    def longest(field: str) -> str:
+        steps = [(ms, part) for each in rounds for part, ms in each[field].items()]
+        return f"{max(steps)[0]:.1f} ({max(steps)[1]})" if steps else "under 2"
+
     p99s = [p99 for each in rounds for p99 in each["p99_ms"]]
-    longest = [f"{max(steps)[0]:.1f}", max(steps)[1]] if steps else ["under 2", "–"]
-    return [*longest, f"{statistics.median(p99s):.1f}", f"{max(p99s):.1f}"]
+    return [longest("steps_ms"), longest("running_ms"), f"{statistics.median(p99s):.1f}", f"{max(p99s):.1f}"]
 
 
 SCENARIOS = {
@@ -86,7 +90,7 @@ SCENARIOS = {
 BENCHMARK = Benchmark(
     "steps",
     {name: title for name, (title, _) in SCENARIOS.items()},
-    ("longest step, CPU ms", "its longest part", "median p99, ms", "worst p99, ms"),
+    ("longest step, CPU ms", "without pauses of the host, at most", "median p99, ms", "worst p99, ms"),
     cells,
 )
 

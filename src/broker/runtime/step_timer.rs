@@ -3,8 +3,11 @@
 //! With the log filter `comb::steps=debug`, the thread reads its CPU clock after each task and each kind of background
 //! work. A step that has used much CPU time is logged with its longest part. Waiting and preemption do not count, so
 //! the result holds on a busy machine too. Reading that clock is a system call, which is why this is off by default.
+//!
+//! In a virtual machine, the CPU clock can include a pause by the host. `running_us` excludes most of such a pause: a step
+//! that has met `n` timer interrupts has run for less than `n + 1` of their periods.
 
-use crate::io::thread_cpu_us;
+use crate::io::{thread_cpu_us, thread_ticks};
 
 /// A step that has used this much CPU time is logged.
 const LOGGED_US: u64 = 2000;
@@ -13,6 +16,8 @@ const LOGGED_US: u64 = 2000;
 pub(super) struct StepTimer {
     /// `None` while the log filter excludes the messages.
     step: Option<StepTimes>,
+    /// The count of `thread_ticks` when the step began.
+    ticks: u64,
 }
 
 /// Readings of the thread's CPU clock, in microseconds.
@@ -56,13 +61,17 @@ impl StepTimer {
 
     #[cold]
     fn log_and_restart(&mut self) {
+        let ticks = thread_ticks();
         if let Some(step) = &mut self.step {
             end_part_now(step, "responses");
             let (cpu_us, (part_us, part)) = (step.part_began.saturating_sub(step.began), step.longest);
             if cpu_us >= LOGGED_US {
-                tracing::debug!(target: "comb::steps", cpu_us, part_us, part, "long storage step");
+                let bound = ticks.map(|(count, tick_us)| (count.saturating_sub(self.ticks) + 1) * tick_us);
+                let running_us = bound.map_or(cpu_us, |bound| bound.min(cpu_us));
+                tracing::debug!(target: "comb::steps", cpu_us, running_us, part_us, part, "long storage step");
             }
         }
+        self.ticks = ticks.map_or(0, |(count, _)| count);
         self.step = Some(StepTimes::new(thread_cpu_us()));
     }
 }
@@ -75,6 +84,16 @@ fn end_part_now(step: &mut StepTimes, name: &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_running_thread_meets_timer_interrupts() {
+        let (before, tick_us) = thread_ticks().expect("Linux has this clock");
+        assert!((1000..=10_000).contains(&tick_us), "{tick_us}");
+        let began = thread_cpu_us();
+        while thread_ticks().is_some_and(|(count, _)| count < before + 2) {
+            assert!(thread_cpu_us() - began < 5_000_000, "the count does not rise");
+        }
+    }
 
     #[test]
     fn a_step_remembers_its_longest_part() {
