@@ -5,6 +5,7 @@
 //! operation in full, and only those four fields of each further one. Decoding restores every operation exactly.
 
 mod batch;
+mod encoder;
 
 use std::sync::Arc;
 
@@ -12,6 +13,8 @@ use smol_str::SmolStr;
 
 pub use self::batch::Batch;
 pub(crate) use self::batch::{AlikeMember, OperationRef};
+pub(super) use self::encoder::FieldStarts;
+pub(crate) use self::encoder::OperationEncoder;
 use super::DecodeError;
 use super::ledger::{Evidence, LedgerDelta, Operation};
 use super::wire::{FieldReader, put_varint, put_varint_text};

@@ -396,9 +396,15 @@ impl Operation {
         self.encode_as(None, out);
     }
 
-    /// Like `encode`, but takes the id, fingerprint, offset and result id from `member` if it is given.
-    pub(super) fn encode_as(&self, member: Option<(&alike::AlikeMember, &str)>, out: &mut Vec<u8>) {
+    /// Like `encode`, but takes the id, fingerprint, offset and result id from `member` if it is given. Returns where
+    /// these four fields start in `out`; the result id starts with its length, and the offset is that of the last message.
+    pub(super) fn encode_as(
+        &self,
+        member: Option<(&alike::AlikeMember, &str)>,
+        out: &mut Vec<u8>,
+    ) -> alike::FieldStarts {
         let (member, result) = member.unzip();
+        let mut starts = alike::FieldStarts::default();
         let owner_lease = self.owner.and_then(|owner| owner.lease);
         let flags = [
             (self.conflicting, CONFLICTING),
@@ -411,7 +417,9 @@ impl Operation {
         ];
         out.push(flags.iter().fold(0, |flags, (is_set, flag)| if *is_set { flags | flag } else { flags }));
         out.push(self.effect.code() << 4 | self.settlement.code());
+        starts.id = out.len();
         out.extend_from_slice(&member.map_or(self.id, |member| member.id).0.to_le_bytes());
+        starts.fingerprint = out.len();
         out.extend_from_slice(member.map_or(&self.fingerprint, |member| &member.fingerprint));
         for number in [
             self.queue.0,
@@ -443,6 +451,7 @@ impl Operation {
             put_varint_text(out, handoff);
         }
         if let Some(evidence) = &self.evidence {
+            starts.result = Some(out.len());
             encode_evidence(result.unwrap_or(&evidence.result), evidence, out);
         }
         if let Some(lane) = self.lane {
@@ -456,6 +465,7 @@ impl Operation {
         put_varint(out, self.deliveries.len() as u64);
         for delivery in &self.deliveries {
             put_varint(out, delivery.partition.0);
+            starts.offset = out.len();
             put_varint(out, member.map_or(delivery.offset, |member| member.offset).0);
             put_varint(out, u64::from(delivery.count));
             out.extend_from_slice(&delivery.lease.0.to_le_bytes());
@@ -465,6 +475,7 @@ impl Operation {
                 Place::Passed => 2,
             });
         }
+        starts
     }
 
     /// Decodes an operation that fills `body` exactly.

@@ -61,6 +61,7 @@ pub mod checkpoint;
 pub(crate) mod compressed;
 pub mod contract;
 pub mod delta;
+pub(crate) mod digest;
 pub mod entry;
 pub(crate) mod envelope;
 mod field;
@@ -103,14 +104,8 @@ pub(crate) const FIRST_CLUSTER_VERSION: u16 = 3;
 /// The version that file, index and frame headers store: the last format version that changed their layout.
 const LAYOUT_VERSION: u16 = 1;
 
+pub(crate) use self::digest::sha256;
 pub use crate::types::BLOCK_BYTES;
-
-/// The SHA-256 of the concatenated parts. Without a processor's SHA extensions, `ring` takes 0.6 of the time of `sha2`.
-pub(crate) fn sha256(parts: &[&[u8]]) -> [u8; 32] {
-    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-    parts.iter().for_each(|part| context.update(part));
-    context.finish().as_ref().try_into().expect("a SHA-256 digest has 32 bytes")
-}
 
 /// The reason why stored bytes cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -43,7 +43,8 @@ EOF
 shopt -s nullglob nocaseglob
 {
     cat src/http/routes/console/assets/licenses.txt
-    cargo tree --locked -p combctl -p combload --edges normal,no-proc-macro --no-dedupe --prefix none --format '{p} {l}' | grep -Ev '^(comb(ctl|load)? |$)' | sort -u |
+    cargo tree --locked -p comb -p combctl -p combload --features comb/simd-sha256 --edges normal,no-proc-macro --no-dedupe \
+        --prefix none --format '{p} {l}' | grep -Ev '^(comb(ctl|load)? |$)' | sort -u |
         while read -r name version licence; do
             printf '\n==== %s %s: %s\n\n' "$name" "$version" "$licence"
             for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$name-${version#v}"/{,*/}{LICEN[CS]E,NOTICE}*; do

@@ -32,7 +32,7 @@ use super::lost_interval::waiting::{self, doubt_if_restored};
 use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
 use super::owners::{holds, owner_lives};
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
-use super::tokens::RecentTokens;
+use super::tokens::owner_token;
 use super::view::{record_bytes, view_of};
 use crate::broker::operation::steps::{Standing, Step as Taking, give_up, may_be_attempted};
 use crate::broker::operation::{failure_step, history, stale_commit, unresolved};
@@ -239,9 +239,7 @@ impl EvidenceKeeper {
                 && *seen.is_owner.get_or_insert_with(|| {
                     self.judge_step(cx, operation, &Taking::Reserve { lease: admit.lease }, None).is_ok()
                 });
-            let token = is_owner.then(|| {
-                self.tokens.get(cx.state.log(), (partition, message.offset), operation.id, operation.fence)
-            });
+            let token = is_owner.then(|| owner_token(cx.state, operation.id, operation.fence));
             done.push(admitted(operation, token, false));
             counted.extend(is_counted.then_some(group));
             if is_new && !is_counted && !has_past(operation) {
@@ -250,7 +248,7 @@ impl EvidenceKeeper {
                 let similar = rest.map_while(|((index, next), is_archived)| {
                     (!is_archived && details_at(index).admits_alike(details)).then_some(next)
                 });
-                if let Some(batch) = admit_copies(cx, &self.tokens, &model, similar, bytes, done, entering) {
+                if let Some(batch) = admit_copies(cx, &model, similar, bytes, done, entering) {
                     entering.pop(); // the model
                     bytes = bytes_before;
                     cx.stage_batch(batch);
@@ -360,7 +358,6 @@ fn is_unknown(state: &State, message: &Admission, entering: &Ahead) -> bool {
 /// The model is not in doubt after a seek or a restore, so no later message of its partition is.
 fn admit_copies<'a>(
     cx: &Staging<'_>,
-    tokens: &RecentTokens,
     model: &Operation,
     messages: impl Iterator<Item = &'a Admission>,
     mut bytes: u64,
@@ -386,7 +383,7 @@ fn admit_copies<'a>(
     let mut batch = Batch::new(model.clone(), 1 + copies.len());
     for &Admission { offset, intent: Intent { operation: id, fingerprint, .. }, .. } in copies {
         batch.push(id, fingerprint, offset, "");
-        let token = model.owner.map(|_| tokens.get(cx.state.log(), (partition, offset), id, model.fence));
+        let token = model.owner.map(|_| owner_token(cx.state, id, model.fence));
         done.push(Admitted { operation: id, ..admitted(model, token, false) });
     }
     Some(batch)

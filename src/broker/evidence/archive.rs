@@ -26,7 +26,7 @@ use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::rows::Row;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
-use crate::format::alike::OperationRef;
+use crate::format::alike::{OperationEncoder, OperationRef};
 use crate::format::delta::{Delta, PartitionDef, QueueDef};
 use crate::format::entry::Entry;
 use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
@@ -332,12 +332,10 @@ fn is_to_be_passed(state: &State, operation: &Operation) -> bool {
 pub(super) fn encode_archived(cx: &Staging<'_>, operations: &[(OperationId, OperationRef<'_>)]) -> Archived {
     let entries = Vec::with_capacity(operations.len() * ENTRY_BYTES);
     let mut archived = Archived { entries, ids: Vec::with_capacity(operations.len()) };
-    let (mut payload, now_us) = (Vec::new(), cx.ids.wall_us());
+    let (mut encoder, now_us) = (OperationEncoder::default(), cx.ids.wall_us());
     for (known_as, operation) in operations {
-        payload.clear();
-        operation.encode(&mut payload);
         let (id, hash) = (cx.ids.message_id_at(now_us), IdHash(known_as.0));
-        Entry::encode_unnamed(id, hash, &payload, &mut archived.entries);
+        Entry::encode_unnamed(id, hash, encoder.encode(*operation), &mut archived.entries);
         archived.ids.push((hash, id));
     }
     archived

@@ -11,7 +11,7 @@ use super::keeper::EvidenceKeeper;
 use super::owners::contract_for;
 use super::privacy;
 use super::stage::Ahead;
-use super::tokens::RecentTokens;
+use super::tokens::proved_fence;
 use super::view::batch_bytes;
 use crate::broker::operation::steps::{self, Context, Standing};
 use crate::broker::operation::{history, local_commit};
@@ -86,7 +86,7 @@ impl EvidenceKeeper {
             if (known.version, known.owner) != (first.version, first.owner) {
                 return None;
             }
-            operations.insert(known.id, confirmed(cx, &self.tokens, known, call, &context)?);
+            operations.insert(known.id, confirmed(cx, known, call, &context)?);
         }
         Some(operations)
     }
@@ -105,8 +105,7 @@ impl EvidenceKeeper {
             return None;
         }
         let context = self.step_context(cx, contract_for(cx.state, &known.first), &known.first, None);
-        let first =
-            Arc::unwrap_or_clone(confirmed(cx, &self.tokens, &known.first, calls.first()?, &context)?);
+        let first = Arc::unwrap_or_clone(confirmed(cx, &known.first, calls.first()?, &context)?);
         // A stored history names the result.
         let (shared, fence) = (first.evidence.clone().filter(|_| !note::HISTORY.is_on(&first))?, first.fence);
         let has_local_commit = calls.first()?.evidence.as_ref()?.has_local_commit();
@@ -115,8 +114,7 @@ impl EvidenceKeeper {
         {
             let sent =
                 call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|named| named == id))?;
-            let token = self.tokens.get(cx.state.log(), (partition, offset), id, fence);
-            sent.owner.filter(|owner| (owner.fence, owner.token) == (fence, token))?;
+            proved_fence(cx.state.log(), id, sent.owner.as_ref()?).filter(|proved| *proved == fence)?;
             let Evidence { result, source, observed, recorded: _ } = &sent.evidence;
             if (source, *observed, sent.has_local_commit())
                 != (&shared.source, shared.observed, has_local_commit)
@@ -136,7 +134,6 @@ impl EvidenceKeeper {
 /// The operation with the ack's evidence, if it has only this message accepts the evidence and awaits no local commit.
 fn confirmed(
     cx: &Staging<'_>,
-    tokens: &RecentTokens,
     known: &Operation,
     call: &AckItem,
     context: &Context<'_>,
@@ -159,9 +156,7 @@ fn confirmed(
         decided_by: known.decided_by.clone(),
         ..*known
     });
-    let owner = sent.owner.as_ref()?;
-    let token = tokens.get(cx.state.log(), (only.partition, only.offset), known.id, owner.fence);
-    let proved = (token == owner.token).then_some(owner.fence);
+    let proved = proved_fence(cx.state.log(), known.id, sent.owner.as_ref()?);
     steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;
     if requires_local_commit(cx.state, known) {
         local_commit::require(&mut next);

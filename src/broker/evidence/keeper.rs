@@ -7,7 +7,6 @@ use hashbrown::HashSet;
 
 use super::horizon::Backlogs;
 use super::pace::Pace;
-use super::tokens::RecentTokens;
 use crate::broker::state::cursors::CursorKey;
 use crate::format::attribute::lost_interval::Run;
 use crate::types::{GroupId, Offset, OperationId, WallTime};
@@ -28,7 +27,6 @@ pub(crate) struct EvidenceKeeper {
     /// The settled operation that was looked at last for the archive.
     pub(super) archived: (WallTime, OperationId),
     pub(super) pace: Pace,
-    pub(super) tokens: RecentTokens,
     /// The highest fence of those that left memory since the start. Their operations may begin anew, beyond their horizon.
     pub(super) fence_left: u64,
     pub(super) holding: Cell<HoldProgress>,

@@ -164,7 +164,7 @@ pub(in crate::broker) fn step_verdict(
 ) -> StepVerdict {
     StepVerdict {
         view: Some(Box::new(view_of(cx, operation))),
-        token: takes_ownership(request).then(|| owner_token(cx.state.log(), operation.id, operation.fence)),
+        token: takes_ownership(request).then(|| owner_token(cx.state, operation.id, operation.fence)),
         refusal: None,
     }
 }

@@ -123,16 +123,6 @@ impl<'a> OperationRef<'a> {
         }
     }
 
-    /// Appends the same bytes as `Operation::encode`.
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
-        match self {
-            OperationRef::Whole(operation) => operation.encode(out),
-            OperationRef::Member(batch, member) => {
-                batch.first.encode_as(Some((member, batch.result(member))), out)
-            }
-        }
-    }
-
     /// Returns the result id of the operation's evidence, or an empty string if it has no evidence.
     pub(crate) fn result(self) -> &'a str {
         match self {
@@ -176,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_and_its_members_are_encoded_like_their_operations() {
+    fn a_batch_is_encoded_like_its_operations() {
         let encoded = |encode: &dyn Fn(&mut Vec<u8>)| {
             let mut out = vec![7];
             encode(&mut out);
@@ -197,10 +187,6 @@ mod tests {
                 encoded(&|out| batch.encode_record(out)),
                 encoded(&|out| Delta::Ledger(batch.record()).encode(out))
             );
-            for (member, operation) in batch.members.iter().zip(&operations) {
-                let stored = OperationRef::Member(&batch, member);
-                assert_eq!(encoded(&|out| stored.encode(out)), encoded(&|out| operation.encode(out)));
-            }
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::canonical;
+use super::hashing::Admissions;
 use super::identity::Asking;
 use super::lookup::REPLAY_PREFIX;
 use super::reader::ActiveVersion;
@@ -30,6 +31,9 @@ use crate::types::Offset;
 
 /// Payload bytes that are hashed on the spot. More are hashed where they hold up no other request.
 const AT_ONCE_BYTES: u64 = 1 << 18;
+
+/// The same while other requests are waiting for the only HTTP thread.
+const AT_ONCE_BUSY_BYTES: u64 = 1 << 14;
 
 /// What the ledger said about the messages of a pop, in the order of its answer.
 #[derive(Debug, Default)]
@@ -86,7 +90,8 @@ pub(crate) async fn admit(
     for known in reply.claims.iter().flat_map(|claim| &claim.contract) {
         versions.push(service.active_version((known.queue, known.changed)).await?);
     }
-    let (messages, details) = if bytes <= AT_ONCE_BYTES {
+    let is_busy = service.config.http.workers == 1 && service.handle()?.is_busy();
+    let (messages, details) = if bytes <= if is_busy { AT_ONCE_BUSY_BYTES } else { AT_ONCE_BYTES } {
         admissions(service.keys(), &reply.claims, loaded, &versions)?
     } else {
         Box::pin(charge_fingerprints(service, &versions, loaded, permit)).await?;
@@ -202,7 +207,7 @@ fn admissions(
     versions: &[Arc<ActiveVersion>],
 ) -> Result<(Vec<Admission>, Vec<MessageDetails>), Error> {
     let count: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
-    let mut admissions = Vec::with_capacity(usize::try_from(count).unwrap_or(0));
+    let mut admissions = Admissions::with_capacity(usize::try_from(count).unwrap_or(0));
     let (mut all_details, mut versions) = (Vec::new(), versions.iter());
     let mut loaded = loaded.iter();
     for claim in claims {
@@ -216,19 +221,20 @@ fn admissions(
             read::entries(keys, piece, bytes, |offset, entry| {
                 let (partition, offset) = (claim.partition, Offset(offset));
                 let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
-                let (intent, mut details) =
-                    reader.read(&Asking { partition, offset, transaction_id, payload });
+                let (message, index) =
+                    (Asking { partition, offset, transaction_id, payload }, admissions.len());
+                let fields = admissions.add(&mut reader.asker, &message);
+                let mut details = reader.details(&message, fields);
                 if let Some(origin) = headers::pushed_again(entry.headers) {
                     details.get_or_insert_default().pushed_again = Some(origin);
                 }
                 if let Some(details) = details {
-                    all_details.resize_with(admissions.len(), MessageDetails::default);
+                    all_details.resize_with(index, MessageDetails::default);
                     all_details.push(details);
                 }
-                admissions.push(Admission { partition, offset, intent });
             })?;
         }
         reader.note_delivery();
     }
-    Ok((admissions, all_details))
+    Ok((admissions.finish(), all_details))
 }

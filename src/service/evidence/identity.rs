@@ -10,6 +10,7 @@
 //! - Nothing of a payload leaves this module but hashes.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use serde_json::value::RawValue;
 
@@ -51,6 +52,20 @@ pub(super) struct Fields {
     pub(super) are_lacking: bool,
 }
 
+/// Where a buffer has the inputs of a message's two hashes.
+pub(super) struct HashInputs {
+    pub(super) fingerprint: Range<usize>,
+    pub(super) operation: Range<usize>,
+    is_keyed: bool,
+}
+
+impl HashInputs {
+    /// The intent that follows from the hashes of these inputs.
+    pub(super) fn intent(&self, fingerprint: [u8; 32], operation: [u8; 32]) -> Intent {
+        Intent { operation: id_of(operation), is_keyed: self.is_keyed, fingerprint }
+    }
+}
+
 impl<'a> Asker<'a> {
     pub(super) fn new(version: &'a RetainedVersion) -> Asker<'a> {
         Asker::under(&version.origin, &version.queue, &version.def.contract)
@@ -72,32 +87,40 @@ impl<'a> Asker<'a> {
 
     /// Like `identify`, with the fields that the fingerprint covers.
     pub(super) fn examine(&mut self, message: &Asking<'_>) -> (Intent, Fields) {
-        let (mut key, mut text) = std::mem::take(&mut self.scratch);
-        key.clear();
+        let mut text = std::mem::take(&mut self.scratch.1);
         text.clear();
+        let (inputs, fields) = self.put_inputs(message, &mut text);
+        let (canonical, input) = text.split_at(inputs.fingerprint.end);
+        let intent = inputs.intent(sha256(&[canonical]), sha256(&[input]));
+        self.scratch.1 = text;
+        (intent, fields)
+    }
+
+    /// Appends what is hashed for a message's fingerprint, and then for its operation's id.
+    pub(super) fn put_inputs(&mut self, message: &Asking<'_>, text: &mut Vec<u8>) -> (HashInputs, Fields) {
+        let (mut key, start) = (std::mem::take(&mut self.scratch.0), text.len());
+        key.clear();
         let payload = simdutf8::basic::from_utf8(message.payload).unwrap_or_default();
         let payload = if payload.is_empty() { "null" } else { payload }; // as it is delivered
         let (has_key, fields) = self.look(payload, message.transaction_id, &mut key);
         text.push(b'[');
-        put_number(&mut text, u64::from(self.contract.fingerprint_version));
-        let mut clear = self.fields_into(&mut text, payload, &fields);
+        put_number(text, u64::from(self.contract.fingerprint_version));
+        let mut clear = self.fields_into(text, payload, &fields);
         let fields = self.coverage(&fields);
         if fields.are_lacking {
-            clear = clear.and_then(|()| self.substitute_into(&mut text, payload, message));
+            clear = clear.and_then(|()| self.substitute_into(text, payload, message));
         }
         text.push(b']');
         let (is_keyed, end) = (has_key && clear.is_ok(), text.len());
         match is_keyed {
-            true => self.put_input(&mut text, &[b"operation", &key]),
+            true => self.put_input(text, &[b"operation", &key]),
             false => {
                 let (partition, offset) = (message.partition.0.to_le_bytes(), message.offset.0.to_le_bytes());
-                self.put_input(&mut text, &[b"message", &partition, &offset]);
+                self.put_input(text, &[b"message", &partition, &offset]);
             }
         }
-        let (canonical, input) = text.split_at(end);
-        let (fingerprint, operation) = (sha256(&[canonical]), id_of(input));
-        self.scratch = (key, text);
-        (Intent { operation, is_keyed, fingerprint }, fields)
+        self.scratch.0 = key;
+        (HashInputs { fingerprint: start..end, operation: end..text.len(), is_keyed }, fields)
     }
 
     fn coverage(&self, places: &[Place<'_>]) -> Fields {
@@ -188,7 +211,7 @@ impl<'a> Asker<'a> {
     fn hash(&self, parts: &[&[u8]]) -> OperationId {
         let mut input = Vec::new();
         self.put_input(&mut input, parts);
-        id_of(&input)
+        id_of(sha256(&[&input]))
     }
 
     /// Appends what is hashed for an id.
@@ -199,8 +222,7 @@ impl<'a> Asker<'a> {
     }
 }
 
-fn id_of(input: &[u8]) -> OperationId {
-    let hash = sha256(&[input]);
+fn id_of(hash: [u8; 32]) -> OperationId {
     OperationId(hash.first_chunk().map_or(0, |half| u128::from_be_bytes(*half)))
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod canonical;
 pub(crate) mod contract;
 pub(crate) mod contracts;
 pub(crate) mod differing;
+mod hashing;
 mod identity;
 pub(super) mod late;
 pub(crate) mod lookup;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
-use super::identity::{Asker, Asking, scalar_at};
+use super::identity::{Asker, Asking, Fields, scalar_at};
 use crate::broker::evidence::catalog::Lineage;
 use crate::broker::evidence::details::MessageDetails;
 use crate::broker::protocol::evidence::{ContractView, Intent};
@@ -106,13 +106,18 @@ pub(super) struct MessageReader<'a> {
 }
 
 impl MessageReader<'_> {
-    /// The details are `None` if they have their default.
+    /// What a message asks for, and its `details`.
     pub(super) fn read(&mut self, message: &Asking<'_>) -> (Intent, Option<MessageDetails>) {
         let (intent, fields) = self.asker.examine(message);
+        (intent, self.details(message, fields))
+    }
+
+    /// `None` if they have their default. `fields` is the result of `asker` for this message.
+    pub(super) fn details(&mut self, message: &Asking<'_>, fields: Fields) -> Option<MessageDetails> {
         self.seen_fields |= fields.present;
         let RetainedVersion { queue, group, additions, def, .. } = &self.active.version;
         if !fields.are_lacking && self.former.is_empty() && additions.schema_pointer.is_none() {
-            return (intent, None);
+            return None;
         }
         let mut details = MessageDetails { lacks_fields: fields.are_lacking, ..MessageDetails::default() };
         for (contract, asker) in &mut self.former {
@@ -139,7 +144,7 @@ impl MessageReader<'_> {
             details.schema_version =
                 found.filter(|found| found.len() <= limit).map(SmolStr::new).unwrap_or_default();
         }
-        (intent, Some(details))
+        Some(details)
     }
 
     /// Notes which fingerprint fields the messages of a delivery had, and warns if the first delivery lacked some.

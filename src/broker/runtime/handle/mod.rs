@@ -238,9 +238,14 @@ impl Handle {
         self.run_as(None, PushWork::independent(groups, chosen))
     }
 
+    /// Whether recent requests have overlapped, so that others are likely to be waiting.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.relay().is_batching()
+    }
+
     /// Whether `push_combined` is available, and other pushes are likely to arrive.
     pub(crate) fn combines_pushes(&self) -> bool {
-        self.relay().is_batching() && self.runs_tasks()
+        self.is_busy() && self.runs_tasks()
     }
 
     /// Queues the single pushes of several requests as one task, and wakes the storage thread at once.
