@@ -107,7 +107,7 @@ mod tests {
             u64::MAX,
         ];
         for (number, offset) in (1_u8..).zip(offsets) {
-            let length = if has_evidence { [1, 1, 1, 1, 1, 200][usize::from(number).min(5)] } else { 0 };
+            let length = usize::from(has_evidence) * if number < 5 { 1 } else { 200 };
             let result = char::from(b'a' + number).to_string().repeat(length);
             batch.push(OperationId(u128::from(number) << 70), [number; 32], Offset(offset), &result);
         }
