@@ -1,7 +1,7 @@
 //! SHA-256, of one input or of several at once (`docs/adr/0048`).
 
 /// The number of inputs that `sha256_each` can hash in one pass.
-pub(crate) const HASHED_TOGETHER: usize = 16;
+pub(crate) const HASHED_TOGETHER: usize = 8;
 
 /// The SHA-256 of the concatenated parts. Without a processor's SHA extensions, `ring` takes 0.6 of the time of `sha2`.
 pub(crate) fn sha256(parts: &[&[u8]]) -> [u8; 32] {
@@ -15,7 +15,7 @@ pub(crate) fn sha256_each(inputs: &[&[u8]], digests: &mut [[u8; 32]]) {
     assert_eq!(inputs.len(), digests.len(), "each input has one digest");
     #[cfg(all(target_arch = "x86_64", any(test, feature = "simd-sha256")))]
     if lanes::are_faster(inputs) && *lanes::ARE_USABLE {
-        return tape_sha256::hash_many(inputs, digests);
+        return lanes::hash(inputs, digests);
     }
     inputs.iter().zip(digests).for_each(|(input, digest)| *digest = sha256(&[input]));
 }
@@ -42,6 +42,13 @@ mod lanes {
         agree
     });
 
+    /// The processor must have AVX2.
+    pub(super) fn hash(inputs: &[&[u8]], digests: &mut [[u8; 32]]) {
+        // The library compares the prefix once per input. At the dangling address of `&[]`, `memcmp` is very slow.
+        let (empty, _) = b" ".split_at(0);
+        tape_sha256::hash_many_prefixed(empty, inputs, digests);
+    }
+
     /// All lanes take as long as the longest, so at least half of their work must be useful.
     pub(super) fn are_faster(inputs: &[&[u8]]) -> bool {
         let blocks = inputs.iter().map(|input| (input.len() + 9).div_ceil(64));
@@ -53,7 +60,7 @@ mod lanes {
         let input = |lane: usize| (0..length + lane * step).map(|at| (at * 7 + lane * 31) as u8).collect();
         let inputs: Vec<Vec<u8>> = (0..count).map(input).collect();
         let mut digests = vec![[0; 32]; count];
-        tape_sha256::hash_many(&inputs.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut digests);
+        hash(&inputs.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut digests);
         inputs.iter().zip(digests).all(|(input, digest)| sha256(&[input]) == digest)
     }
 }
@@ -64,6 +71,7 @@ mod tests {
 
     #[test]
     fn lanes_give_the_same_digests_for_any_number_and_length_of_inputs() {
+        assert!(is_x86_feature_detected!("avx2"), "this test needs a processor with AVX2");
         for length in (0..=200).chain([4095, 4096]) {
             let (count, step) = (1 + length % HASHED_TOGETHER, length % 23);
             assert!(
@@ -76,8 +84,8 @@ mod tests {
     #[test]
     fn few_or_uneven_inputs_are_hashed_one_by_one() {
         let (short, long) = ([0; 100].as_slice(), [0; 5000].as_slice());
-        assert!(lanes::are_faster(&[short; 8]) && lanes::are_faster(&[long; 16]));
-        assert!(!lanes::are_faster(&[]) && !lanes::are_faster(&[short; 7]));
-        assert!(!lanes::are_faster(&[[short; 15].as_slice(), &[long]].concat()));
+        assert!(lanes::are_faster(&[short; 4]) && lanes::are_faster(&[long; 8]));
+        assert!(!lanes::are_faster(&[]) && !lanes::are_faster(&[short; 3]));
+        assert!(!lanes::are_faster(&[[short; 7].as_slice(), &[long]].concat()));
     }
 }
