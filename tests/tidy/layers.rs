@@ -10,6 +10,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("cache", &[]),
     ("chunked", &[]),
+    ("sharded", &[]),
     ("sorted", &[]),
     ("sync", &[]),
     ("tasks", &[]),
@@ -114,8 +115,8 @@ fn layers_use_only_what_is_below_them() {
             for used in used_layers(line) {
                 let is_module = known.contains(used.as_str());
                 // Every layer can report a problem, read the shard map, and use a collection, a mutex or a task.
-                let is_common =
-                    ["chunked", "problems", "shards", "sorted", "sync", "tasks"].contains(&used.as_str());
+                let is_common = ["chunked", "problems", "sharded", "shards", "sorted", "sync", "tasks"]
+                    .contains(&used.as_str());
                 if is_module && used != layer && !is_common && !below.contains(&used.as_str()) {
                     faults.push(format!("{}:{number}: {layer} uses {used}", source.path));
                 }
