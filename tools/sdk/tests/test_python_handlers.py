@@ -103,6 +103,46 @@ async def test_work_that_outlives_the_timeout_is_recorded_but_starts_nothing_new
     assert calls == ["ch_1"]
 
 
+async def test_a_lookup_that_catches_its_timeout_does_not_allow_another_attempt(shop: Shop) -> None:
+    worker, charged, late_lookups = Worker(shop.client), [], []
+
+    @worker.effect("orders", group="billing", timeout=0.3, grace=0.1, backoff=0.05)
+    async def charge(order: int, key: str) -> str:
+        charged.append(time.monotonic())
+        raise ConnectionError
+
+    @charge.lookup
+    async def find(key: str) -> list[str]:
+        # "Not found" counts only after the attempt's window, which is two seconds here.
+        if time.monotonic() > charged[0] + 2:
+            late_lookups.append(key)
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return []
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: len(late_lookups) > 1 or len(charged) > 1)
+    assert len(charged) == 1
+
+
+async def test_a_consumer_that_catches_its_timeout_has_failed_whatever_it_returns(shop: Shop) -> None:
+    worker, attempts = Worker(shop.client), []
+
+    @worker.consume("orders", group="mail", start="all", timeout=0.2, backoff=0.05)
+    async def send(message: Message) -> bool:
+        attempts.append(message.delivery_attempt)
+        if len(attempts) == 1:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        return len(attempts) > 1
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: len(attempts) == 2)
+    assert attempts == [1, 2]
+
+
 async def test_a_failed_task_group_does_not_make_a_later_cancellation_stop_the_worker(shop: Shop) -> None:
     worker, charged = Worker(shop.client), []
 

@@ -35,6 +35,7 @@ class Call:
         self.attempt = 1
         """The number of the effect's attempt, or of the delivery if no attempts are recorded."""
         self._deadline: float | None = None
+        self._is_effect = False
         self._is_in_doubt = False
         self._progress: Callable[[], None] = lambda: None
         self._record: Callable[[ResultId], None] | None = None
@@ -209,7 +210,7 @@ async def _in_own_task(start: Callable[[], Awaitable[T]]) -> T:
 async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T:
     """Awaits user code. A cancellation that comes from inside it is an ordinary failure.
 
-    Code that catches its own cancellation has not heard from the provider, so its None or `NoEffect` is discarded.
+    Code that catches its own cancellation has not heard from the provider, so only an effect's result counts after it.
     """
     timeout = handle.remaining
     task, scope = cast(asyncio.Task[Any], asyncio.current_task()), asyncio.timeout(timeout)
@@ -239,6 +240,6 @@ async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T
         # Unless the worker is stopping, a cancellation has become this call's failure.
         while task.cancelling() and not stopping.is_set():
             task.uncancel()
-    if result is None:
+    if result is None or not handle._is_effect:
         raise_if_interrupted()
     return result

@@ -496,6 +496,7 @@ class EffectRunner(Subscription):
                     loop.call_soon_threadsafe(late.put_nowait, step)
 
         handle._progress, handle._record = progress, None if self._requirements.handoff else record
+        handle._is_effect = True
         return handle
 
     async def _send_late_results(self, session: Session) -> None:
