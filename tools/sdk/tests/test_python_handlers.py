@@ -122,7 +122,7 @@ async def test_a_lookup_that_catches_its_timeout_does_not_allow_another_attempt(
 
     await shop.client.push("orders", 1)
     async with worker.running():
-        await until(lambda: len(late_lookups) > 1 or len(charged) > 1)
+        await until(lambda: len(late_lookups) > 3 or len(charged) > 1)
     assert len(charged) == 1
 
 
