@@ -1,6 +1,7 @@
 """Calls user code under a deadline."""
 
 import asyncio
+import concurrent.futures
 import inspect
 import time
 import types
@@ -12,6 +13,7 @@ from typing import Any, TypeVar, cast
 from ._errors import ConfigurationError
 from ._late import finish_later, is_at_last_await, work_behind
 from ._messages import Message, Push, ResultId
+from ._returns import awaitable, checked, is_failure, is_pending
 from ._threads import Job, Threads
 from ._transport import log
 
@@ -37,6 +39,7 @@ class Call:
         self._deadline: float | None = None
         self._is_effect = False
         self._is_in_doubt = False
+        self._has_cancelled_itself = False
         self._progress: Callable[[], None] = lambda: None
         self._record: Callable[[ResultId], None] | None = None
 
@@ -156,23 +159,33 @@ def _deadline_first(scope: asyncio.Timeout, work: Awaitable[T], handle: Call) ->
 async def call(
     stopping: asyncio.Event, threads: Threads, handle: Call, function: Callable[..., Any], *arguments: object
 ) -> Any:
-    """Calls user code, on a thread unless it is asynchronous. Raises `Overdue` if that thread exceeds the timeout."""
+    """Calls user code, on a thread unless it is asynchronous. Raises `Overdue` if that thread exceeds the timeout.
+
+    An awaitable or a future that the code returns is part of the call, and has the same deadline.
+    """
 
     def start() -> Any:
         handle.check()  # the thread may have been scheduled late
-        return function(*arguments)
+        result = function(*arguments)
+        # Its work cannot be cancelled either, so the thread stays until it ends.
+        while isinstance(result, concurrent.futures.Future):
+            result = result.result()
+        return checked(result)
 
     token = CURRENT.set(handle)
     try:
         if is_async(function):
-            return await _await(stopping, handle, function(*arguments))
-        job = threads.start(start)
-        if not await job.ends_within(handle.remaining):
-            raise Overdue(job)
-        if inspect.isawaitable(result := job.result()):  # for example from a lambda
-            handle.check()
-            return await _await(stopping, handle, result)
-        return result
+            result = await _await(stopping, handle, function(*arguments))
+        else:
+            job = threads.start(start)
+            if not await job.ends_within(handle.remaining):
+                raise Overdue(job)
+            result = job.result()
+        awaited = None
+        # The models and connections of some libraries are awaitables whose result is the object itself.
+        while is_pending(result) and result is not awaited:
+            awaited, result = result, await _await(stopping, handle, awaitable(result))
+        return checked(result)
     finally:
         CURRENT.reset(token)
 
@@ -224,7 +237,10 @@ async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T
     async def start() -> T:
         handle.check()  # another task may have blocked the event loop since this one was created
         async with scope:
-            return await _deadline_first(scope, work, handle)
+            result = await _deadline_first(scope, work, handle)
+        if cast(asyncio.Task[Any], asyncio.current_task()).cancelling():
+            handle._has_cancelled_itself = True
+        return result
 
     try:
         result = await _in_own_task(start)
@@ -240,6 +256,6 @@ async def _await(stopping: asyncio.Event, handle: Call, work: Awaitable[T]) -> T
         # Unless the worker is stopping, a cancellation has become this call's failure.
         while task.cancelling() and not stopping.is_set():
             task.uncancel()
-    if result is None or not handle._is_effect:
+    if result is None or not handle._is_effect or is_pending(result) or is_failure(result):
         raise_if_interrupted()
     return result

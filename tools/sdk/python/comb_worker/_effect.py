@@ -16,6 +16,7 @@ from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._pops import group_path
 from ._reconciler import INVALID_RESULT, Lookup, Reconciler
+from ._returns import returns_only_none
 from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
 from ._suspension import suspension
 from ._threads import Job
@@ -66,6 +67,12 @@ class Effect(Generic[T]):
         require_function(function, *(("key", "message") if takes_message(function) else ("key",)))
         if self._lookup:
             raise ConfigurationError(f"{self.__name__} already has a lookup; register only one")
+        if returns_only_none(function):
+            log.warning(
+                "the lookup of %s can only return None, which means that the effect did not happen, so every "
+                "unknown outcome repeats it; return the result id that the lookup finds",
+                self.__name__,
+            )
         self._lookup = function
         return function
 

@@ -171,6 +171,11 @@ class Reconciler:
             handle.attempt = 1
             found = await self._session.call(handle, self._lookup, *arguments)
             results = [] if found is None else found if isinstance(found, list | tuple) else [found]
+            if not results and handle._has_cancelled_itself:
+                raise RuntimeError(
+                    "the lookup found nothing after its own task was cancelled, so the provider may not have responded; "
+                    "raise an exception in that case, or else call `uncancel()` on the task"
+                )
             if 0 in results:
                 raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")
             return [self._terms.evidence(result) for result in results[:MAX_RESULTS]]

@@ -15,6 +15,7 @@ from ._errors import CombError, ConfigurationError, Failure, Rejected, check_sec
 from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
 from ._messages import Json, Message, ack_item
 from ._pops import pop_query
+from ._returns import doubt_about
 from ._shards import Route
 from ._threads import Threads
 from ._tracing import handling
@@ -30,6 +31,11 @@ REJECTED_SECONDS = 0.1
 STEPS_PATH = "/api/v1/operations/batch"
 # The next poll meets these errors too, and handles them.
 LEFT_TO_POLL = ("queue_not_configured", "wrong_shard", "no_contract")
+# This cannot be a failure: some libraries leave a cancellation behind after a timeout that the handler has dealt with.
+SELF_CANCELLED = (
+    "returned after its own task was cancelled, which counts as success; "
+    "raise an exception if the work is unfinished, or else call `uncancel()` on the task"
+)
 
 Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Receives the queue and the call of a handler, so that a test can inject a fault."""
@@ -81,7 +87,10 @@ class Session:
             return late_result(job)
 
         with handling(span, message, handle.attempt):
-            return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
+            result = await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
+        if not handle._is_effect and (doubt := SELF_CANCELLED if handle._has_cancelled_itself else doubt_about(result)):
+            self.transport.warn_once(f"a handler or step of {message.queue!r} {doubt}")
+        return result
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
         return await self.waiting(self.transport.request(method, path, body, retry_for=math.inf, route=self.route))

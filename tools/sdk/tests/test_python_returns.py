@@ -1,0 +1,156 @@
+"""Unfinished work or a failure that Python code returns must not count as success."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Awaitable, Callable, Generator
+from concurrent.futures import Future
+from typing import Any
+
+import pytest
+from comb_worker import DeadLetter, Message, NoEffect, Retry, Worker
+from shop import Shop, until
+
+pytestmark = pytest.mark.parametrize("language", ["python"])
+
+
+def returning(make: Callable[[], object]) -> Callable[..., Awaitable[Any]]:
+    async def function(*_: object) -> object:
+        return make()
+
+    return function
+
+
+async def catch_own_cancellation(*_: object) -> None:
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+
+
+async def test_a_returned_failure_or_unfinished_work_decides_the_outcome(shop: Shop) -> None:
+    async def fail() -> None:
+        raise DeadLetter("coroutine")
+
+    def future() -> Future[None]:
+        (failed := Future[None]()).set_exception(DeadLetter("future"))
+        return failed
+
+    results: dict[str, Callable[[], object]] = {
+        "coroutine": fail,
+        "future": future,
+        "TypeError": lambda: [fail()],
+        "dead": lambda: DeadLetter("dead"),
+        "busy": lambda: Retry("busy"),
+        "failed": lambda: Retry,
+    }
+    worker = Worker(shop.client)
+    for name, make in results.items():
+        for queue, handler in ((f"async-{name}", returning(make)), (f"plain-{name}", lambda _, make=make: make())):
+            worker.consume(queue, start="all", backoff=0)(handler)
+            await shop.client.push(queue, 1)
+    async with worker.running():
+        for name in results:
+            await shop.drained(queue=f"async-{name}")
+            await shop.drained(queue=f"plain-{name}")
+    assert [text.partition(":")[0] for text in await shop.dead_letters()] == sorted([*results] * 2)
+
+
+async def test_the_functions_of_an_effect_may_return_their_work_or_their_failure(shop: Shop) -> None:
+    worker, ran = Worker(shop.client), []
+
+    async def note(name: str) -> None:
+        ran.append(name)
+
+    @worker.effect("orders", group="billing", start="all")
+    async def charge(order: int, key: str) -> Any:
+        return asyncio.sleep(0, "ch_1") if order == 1 else NoEffect("declined", permanent=True)
+
+    charge.confirmed(returning(lambda: note("confirmed")))
+    charge.failed(returning(lambda: note("failed")))
+    for order in (1, 2):
+        await shop.client.push("orders", order)
+    async with worker.running():
+        await until(lambda: len(ran) == 2 or shop.operations("state=effect_indeterminate"))
+    assert ran == ["confirmed", "failed"]
+
+
+async def test_a_failure_that_is_returned_after_a_caught_timeout_is_an_unknown_outcome(shop: Shop) -> None:
+    @(worker := Worker(shop.client)).effect("orders", group="billing", start="all", timeout=0.2)
+    async def charge(order: int, key: str) -> Any:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return NoEffect(permanent=True)
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        (operation,) = await until(lambda: shop.operations("state=effect_indeterminate"))
+    assert "TimeoutError" in operation["reason"]
+
+
+async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    class Model:
+        def __await__(self) -> Generator[None, None, "Model"]:
+            yield
+            return self
+
+    worker = Worker(shop.client)
+    handlers = {
+        "returned the exception OSError": returning(OSError),
+        "returned a generator": lambda message: (each for each in [message]),
+        "own task was cancelled": catch_own_cancellation,
+        "model": returning(Model),
+    }
+    for number, handler in enumerate(handlers.values()):
+        worker.consume(f"q{number}", start="all")(handler)
+        await asyncio.gather(*(shop.client.push(f"q{number}", order) for order in (1, 2)))
+    async with worker.running():
+        for number in range(len(handlers)):
+            await shop.drained(queue=f"q{number}")
+    assert [caplog.text.count(text) for text in handlers] == [1, 1, 1, 0]
+    assert not await shop.dead_letters()
+
+
+async def test_a_lookup_that_catches_its_own_cancellation_has_failed(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker, charged = Worker(shop.client), []
+
+    @worker.effect("orders", group="billing", start="all", timeout=0.5, grace=0, backoff=0)
+    async def charge(order: int, key: str) -> str:
+        charged.append(key)
+        raise ConnectionError
+
+    charge.lookup(catch_own_cancellation)
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: "the lookup failed" in caplog.text or len(charged) > 1)
+    assert len(charged) == 1 and "own task was cancelled" in caplog.text
+
+
+def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pytest.LogCaptureFixture) -> None:
+    charges = dict[str, str]()
+
+    def forgets(key: str) -> None:
+        charges.get(key)
+
+    async def forgets_in_a_branch(key: str, message: Message) -> None:
+        if key:
+            return
+        await asyncio.sleep(0)
+
+    async def finds(key: str) -> str | None:
+        with contextlib.suppress(KeyError):
+            return charges[key]
+
+    def raises(key: str) -> None:
+        raise NotImplementedError
+
+    def is_logged(lookup: Any) -> bool:
+        caplog.clear()
+        Worker().effect("orders", group="billing")(lambda order, key: key).lookup(lookup)
+        return "can only return None" in caplog.text
+
+    decorated = functools.wraps(forgets)(lambda key: forgets(key))
+    assert all(map(is_logged, [forgets, forgets_in_a_branch, decorated, functools.partial(forgets)]))
+    valid = [finds, raises, charges.get, lambda key: charges.get(key) or None, lambda key: key if charges else None]
+    assert not any(map(is_logged, valid))
