@@ -24,9 +24,9 @@ from ._blocking import BlockingClaim, BlockingClient
 from ._calls import Call
 from ._claim import Claim
 from ._client import Client
-from ._effect import BlockingEffect, Effect
 from ._errors import CombError, ConfigurationError, DeadLetter, NoEffect, Rejected, Retry, Unavailable, WindowLost
 from ._messages import AckResult, Message, Push, PushResult
+from ._registered import BlockingEffect, Effect
 from ._worker import Worker
 
 __all__ = [

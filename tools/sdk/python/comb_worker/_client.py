@@ -24,8 +24,9 @@ from ._transport import AsyncTransport, Token, Transport, forget_closed_loops, l
 
 File = str | os.PathLike[str]
 
+FAILURES = ("failed", "retry", "dlq")
 # With the other names that the daemon has for "completed".
-ACK_STATUSES = ("completed", "failed", "retry", "dlq", "success", "acked", "ok", None)
+ACK_STATUSES = (*FAILURES, "completed", "success", "acked", "ok", None)
 
 
 def _tls_context(ca_file: File | None, cert_file: File | None, key_file: File | None) -> ssl.SSLContext | None:
@@ -244,6 +245,10 @@ class Client:
         if status not in ACK_STATUSES:
             self._transport.warn_once(
                 f"the unknown ack status {status!r} counts as 'failed'; use 'completed' for success"
+            )
+        elif error and status not in FAILURES:
+            self._transport.warn_once(
+                "an ack with an error still completes the message; pass the status 'failed' to report a failure"
             )
         body = {"consumerGroup": message.group, **ack_item(message, status, error)}
         (result,) = await self._post(Route(shard_of_partition(message.partition_id)), "/api/v1/ack", body)

@@ -1,14 +1,21 @@
 """At-least-once consumption without a contract."""
 
+import time
 from collections.abc import Callable
 
 from ._calls import Call, require_function
-from ._errors import ConfigurationError, Failure, check_seconds
-from ._messages import Message
+from ._errors import CombError, ConfigurationError, Failure, check_seconds
+from ._messages import DEFAULT_GROUP, Message
+from ._pops import group_path
 from ._subscription import Batch, Options, Session, Subscription
 from ._transport import log
 
 Handler = Callable[[Message], object]
+
+# The start of a worker waits this long for a daemon that is down, to register the groups that start at new messages.
+REGISTER_SECONDS = 2
+# With the other names that the daemon has for "new".
+NEW = ("new", "new-only", "new_only", "newonly", "now")
 
 
 class Consumer(Subscription):
@@ -18,9 +25,34 @@ class Consumer(Subscription):
         if timeout is not None:
             check_seconds("timeout", timeout, 0.001)
         self._handler, self._timeout = handler, timeout
+        self._skips_existing = str(options.start).strip().lower() in NEW
+        if self._skips_existing and options.group in ("", DEFAULT_GROUP):
+            self._skips_existing = False
+            log.warning(
+                "start='new' has no effect on %r, because the default group always starts at the first message; "
+                "name a group to skip the existing messages",
+                options.queue,
+            )
 
     def for_test(self, call_timeout: float) -> "Consumer":
         return Consumer(self.options.for_test(), self._handler, self._timeout)
+
+    async def prepare(self, session: Session) -> None:
+        """Registers the group. Its first pop would do so too late, and skip what the program has pushed by then."""
+        if not self._skips_existing:
+            return
+        queue, group = self.options.queue, self.options.group
+        seconds = max(0, session.started_at + REGISTER_SECONDS - time.monotonic())
+        try:
+            path = f"{group_path(queue, group)}/register"
+            await session.transport.request("POST", path, {"start": "new"}, retry_for=seconds, route=session.route)
+        except CombError as error:
+            # The first pop reports a rejection, unless the daemon only lacks this route.
+            if session.transport.may_resend(error):
+                session.transport.warn_once(
+                    f"the worker starts before the daemon has confirmed the group {group!r} of {queue!r}. If the group "
+                    "is new, it skips what is pushed until its first pop; start the daemon first, or pass start='all'"
+                )
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         if message.operation:

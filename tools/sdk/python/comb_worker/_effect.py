@@ -5,125 +5,27 @@ import contextlib
 import dataclasses
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, Self, TypeVar, cast
+from collections.abc import Callable, Coroutine
+from typing import Any, Self
 
 from ._breaker import Breaker
-from ._calls import Call, Overdue, is_async, late_result, require_function, takes_message
+from ._calls import Call, Overdue, is_async, late_result
 from ._contract import Requirements, Terms, check_provider_keys
 from ._errors import ConfigurationError, Failure, NoEffect, Rejected
 from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._pops import group_path
-from ._reconciler import INVALID_RESULT, Lookup, Reconciler
-from ._returns import returns_only_none
+from ._reconciler import INVALID_RESULT, Reconciler
+from ._registered import Effect
 from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
 from ._suspension import suspension
 from ._threads import Job
 from ._transport import log, segment
 from ._window import Window
 
-Confirmed = Callable[[Message, str], object]
-
-T = TypeVar("T")
-L = TypeVar("L", bound=Lookup)
-C = TypeVar("C", bound=Confirmed)
-
 CONTENTION_SECONDS = 0.5
 INVALID_PAYLOAD = "invalid payload"
 CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
-
-
-class Effect(Generic[T]):
-    """A function registered with `Worker.effect`. Calling it directly, as in a unit test, records nothing."""
-
-    def __init__(self, handler: Callable[[T, str], Awaitable[ResultId] | ResultId]) -> None:
-        require_function(handler, "data", "key")
-        self._handler = handler
-        self._lookup: Lookup | None = None
-        self._confirmed: Confirmed | None = None
-        self._failed: Confirmed | None = None
-        self.__name__: str = getattr(handler, "__name__", type(handler).__name__)
-
-    async def __call__(self, data: T, key: str) -> ResultId:
-        return await cast(Awaitable[ResultId], self._handler(data, key))
-
-    def lookup(self, function: L) -> L:
-        """Registers the function that resolves unknown outcomes.
-
-        It receives the key and returns the result id, returns None if the effect did not happen, or raises if it
-        cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
-        With a second parameter, it also receives the message.
-
-        One worker at a time repeats the lookup, at intervals from a second to a minute. The number 0 is not a usable
-        id. For a relay's attempt or a later recheck the message can be gone, and a lookup with two parameters then
-        counts as failed. While 32 lookup threads are overdue, no other starts.
-
-        None allows no attempt if the operation has no recorded attempt, has a contradicting result, was acknowledged
-        without evidence, is held after a restore, or is older than `providerDedupSeconds`. After a restore, None counts
-        once `timeout + grace` has passed since the restore. That wait counts neither as a failure nor towards
-        `pause_after`.
-        """
-        require_function(function, *(("key", "message") if takes_message(function) else ("key",)))
-        if self._lookup:
-            raise ConfigurationError(f"{self.__name__} already has a lookup; register only one")
-        if returns_only_none(function):
-            log.warning(
-                "the lookup of %s can only return None, which means that the effect did not happen, so every "
-                "unknown outcome repeats it; return the result id that the lookup finds",
-                self.__name__,
-            )
-        self._lookup = function
-        return function
-
-    def confirmed(self, function: C) -> C:
-        """Registers the function that commits a confirmed effect locally, for example by marking an order as paid.
-
-        It receives the message and the result id, whether the handler, a lookup or an operator confirmed the effect.
-        It is retried until it succeeds, so it must be idempotent. The effect is never repeated for it.
-
-        The worker creates its contract with `localCommit: "required"`, under which a worker without this step does not
-        start. Under another contract, the step covers only the operations that this worker attempts or looks up.
-
-        Once the step has killed its worker three times, it is skipped for 15 deliveries after each crash, and the
-        message moves to the review queue. A newly started worker tries it at once, unless it has crashed six times.
-
-        If the step may already have run before a restore, what it pushes through this library gets the header
-        `comb-in-doubt: step`. Tasks and threads outside its context do not add that header.
-        """
-        require_function(function, "message", "result_id")
-        if self._confirmed:
-            raise ConfigurationError(f"{self.__name__} already has a confirmed step; register only one")
-        self._confirmed = function
-        return function
-
-    def failed(self, function: C) -> C:
-        """Registers the function that acts on a failed operation, for example by cancelling an order.
-
-        It receives the message and the reason, whether the handler, a budget or an operator ended the operation, but
-        never if the effect may have happened. It is retried until it succeeds, so it must be idempotent. If it returns
-        a string or a UUID, that is recorded as the id of a compensation. A number, such as a row count, is not.
-
-        The reason is the text of the `NoEffect` or the operator's reason, or it begins with `attempts_exhausted` or
-        `postponement_expired`. The step does not run for a key that is reused with other data, a payload that `decode`
-        rejects, or a `repeatable` effect of which a run ended without `NoEffect`. It cannot be combined with `handoff`.
-
-        The worker creates its contract with `failureStep: "required"`. A worker without this step does not start under
-        that contract, and one that is already running returns these messages. Under another contract, the step covers
-        only this worker's operations, and a restore does not hold the cancelled work that a repeated step pushes.
-        """
-        require_function(function, "message", "reason")
-        if self._failed:
-            raise ConfigurationError(f"{self.__name__} already has a failed step; register only one")
-        self._failed = function
-        return function
-
-
-class BlockingEffect(Effect[T]):
-    """An effect whose handler is a plain function, and is called like one."""
-
-    def __call__(self, data: T, key: str) -> ResultId:  # type: ignore[override]
-        return cast(ResultId, self._handler(data, key))
 
 
 async def _flush(session: Session, batch: Batch) -> list[Json]:
@@ -181,7 +83,12 @@ class EffectRunner(Subscription):
 
     async def prepare(self, session: Session) -> None:
         options, effect = self.options, self._effect
-        session.intake.has_effects = True
+        session.intake.has_effects = effect._is_running = True
+        if missing := effect._missing():
+            session.transport.warn_once(
+                f"the effects made from {effect.__name__} do not share their functions, and the one on "
+                f"{options.queue!r} has no {' or '.join(missing)}; register that on it too, or stack the decorators"
+            )
         self._ledger = Ledger(session, options, effect._confirmed is not None, effect._failed is not None)
         self._late = asyncio.Queue()
         await self._ledger.detect()
@@ -194,6 +101,9 @@ class EffectRunner(Subscription):
             self._requirements.advise_on_grace(self._terms, options, self._ledger)
             self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup, self._decoded)
             await self._reconciler.check_permission()
+
+    def stopped(self) -> None:
+        self._effect._is_running = False
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         background = [self._ledger.follow_upgrade(), self._send_late_results(session)]
@@ -563,6 +473,8 @@ class EffectRunner(Subscription):
             return False
         except Exception as error:
             log.warning("operation %s: the outcome of %r is unknown", key, message.transaction_id, exc_info=True)
+            if isinstance(error, Failure):
+                session.transport.warn_once(self._explain(error))
             # The text of an exception may contain payload data, so only its type is recorded.
             kind = TimeoutError if isinstance(error, Overdue) else type(error)
             self._record_unknown(batch, message, f"the handler raised {kind.__name__}")
@@ -575,6 +487,19 @@ class EffectRunner(Subscription):
         self._breaker.known()
         batch.steps.append(step)
         return True
+
+    def _explain(self, failure: Failure) -> str:
+        """`Retry` and `DeadLetter` do not say whether the provider has acted, so they are like any other exception."""
+        if self._requirements.repeatable or self._terms.contract.get("retryWithinProviderWindow"):
+            sequel = "after the worker's backoff"
+        else:
+            sequel = f"if {'the lookup' if self._reconciler else 'an operator'} finds that the effect did not happen"
+        ignored, option = ("dead-letter", "permanent=True") if failure.permanent else ("delay", "retry_after=...")
+        return (
+            f"{type(failure).__name__} does not {ignored} the message in the effect on {self.options.queue!r}: the "
+            f"outcome is unknown, and the handler is called again {sequel}. If the provider certainly did nothing, "
+            f"raise NoEffect(reason, {option})"
+        )
 
     def _record_unknown(self, batch: Batch, message: Message, reason: str) -> None:
         operation, contract = message.operation, self._terms.contract

@@ -1,8 +1,11 @@
 """Errors that the library raises, and exceptions with which a handler reports an outcome."""
 
 import math
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+
+from ._flags import flag
 
 if TYPE_CHECKING:
     from ._messages import PushResult
@@ -54,12 +57,22 @@ class Rejected(CombError):
 class Failure(Exception):
     """A failure that ends in a negative ack."""
 
+    _mistakes: Sequence[str] = ()
+    """Mistakes in the arguments, for the log. Raising them would replace the outcome that the handler reports."""
+
     def __init__(self, reason: str, retry_after: float | timedelta | None = None, permanent: bool = False) -> None:
         super().__init__(reason)
+        self._mistakes = mistakes = list[str]()
+        self.permanent = flag("permanent", permanent, mistakes.append)
+        if retry_after is None and not self.permanent and isinstance(reason, int | float | timedelta):
+            # A number may also be a status code, so only a timedelta is certain to be a delay.
+            retry_after = reason if isinstance(reason, timedelta) else None
+            mistakes.append(f"the first argument of {type(self).__name__} is its reason; pass a delay as retry_after")
         if isinstance(retry_after, timedelta):
             retry_after = retry_after.total_seconds()
         self.retry_after = None if retry_after is None else min(max(0.0, float(retry_after)), MAX_SECONDS)
-        self.permanent = permanent
+        if retry_after is not None and float(retry_after) > MAX_SECONDS:
+            mistakes.append("retry_after is clamped to 7 days; pass seconds, or push a delayed message to wait longer")
 
 
 class NoEffect(Failure):

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from ._backoff import MAX_BACKOFF_SECONDS
 from ._calls import Call, Overdue, takes_message
 from ._contract import Terms
 from ._errors import ConfigurationError
 from ._ledger import Ledger
 from ._messages import Json, Message, ResultId, seconds_between
-from ._subscription import MAX_BACKOFF_SECONDS, Options, Session, log_rejected_steps
+from ._subscription import Options, Session, log_rejected_steps
 from ._threads import Job
 from ._transport import log
 

@@ -65,6 +65,7 @@ class ScheduledConsumer(Consumer):
         return session.route.shard == rule.shard(routing_key(self._name, "Default"))
 
     async def prepare(self, session: Session) -> None:
+        await super().prepare(session)
         if self._is_owner(session):
             await self._declare(session)
 

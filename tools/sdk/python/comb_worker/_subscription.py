@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import Any, Self, TypeVar
 
+from ._backoff import DEFAULT_BACKOFF, MAX_BACKOFF_SECONDS, overridden_option
 from ._calls import Call, Overdue, call, late_result
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
 from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
@@ -23,12 +24,12 @@ from ._transport import SHARD_0, Transport, is_transient, log, segment
 
 T = TypeVar("T")
 
-MAX_BACKOFF_SECONDS = 60
 # Without a rate limit, messages may start for this long after their pop or a permit.
 PERMIT_SECONDS = 0.25
 # The delay after a rejected ack, because the same batch may be rejected again.
 REJECTED_SECONDS = 0.1
 STEPS_PATH = "/api/v1/operations/batch"
+PREVIEW_PATH = "/api/v1/configure/preview"
 # The next poll meets these errors too, and handles them.
 LEFT_TO_POLL = ("queue_not_configured", "wrong_shard", "no_contract")
 # This cannot be a failure: some libraries leave a cancellation behind after a timeout that the handler has dealt with.
@@ -86,8 +87,13 @@ class Session:
             await job.wait_overdue(f"the call for {message.transaction_id!r} in {message.queue!r}")
             return late_result(job)
 
-        with handling(span, message, handle.attempt):
-            result = await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
+        try:
+            with handling(span, message, handle.attempt):
+                result = await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
+        except Failure as failure:
+            for mistake in failure._mistakes:
+                self.transport.warn_once(f"in the handler of {message.queue!r}, {mistake}")
+            raise
         if not handle._is_effect and (doubt := SELF_CANCELLED if handle._has_cancelled_itself else doubt_about(result)):
             self.transport.warn_once(f"a handler or step of {message.queue!r} {doubt}")
         return result
@@ -212,6 +218,7 @@ class Subscription(ABC):
     def __init__(self, options: Options) -> None:
         self.options = options
         self.batches_started = self.batches_ended = 0
+        self._may_override_queue = options.backoff is DEFAULT_BACKOFF
         start = options.start or "all"
         query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, start)
         self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}&hints=true"
@@ -235,6 +242,9 @@ class Subscription(ABC):
 
     async def prepare(self, session: Session) -> None:  # noqa: B027
         """Runs before the first pop from a shard."""
+
+    def stopped(self) -> None:  # noqa: B027
+        """Runs when the worker has ended."""
 
     def reported(self, batch: Batch) -> None:  # noqa: B027
         """Runs when the outcomes of a batch are durable."""
@@ -315,7 +325,7 @@ class Subscription(ABC):
     async def _is_near_limit(self, session: Session, message: Message) -> bool:
         """Whether this may be its last delivery. `delivery_attempt` omits one that it shared with earlier messages."""
         try:
-            queue = await session.request("POST", "/api/v1/configure/preview", {"queue": message.queue, "options": {}})
+            queue = await session.request("POST", PREVIEW_PATH, {"queue": message.queue, "options": {}})
         except Rejected:
             return True
         return bool(message.delivery_attempt + 1 >= queue["options"].get("maxDeliveries", math.inf))
@@ -351,6 +361,8 @@ class Subscription(ABC):
                     batch.hand_back(message)
                     break
                 if not await self.handle(session, batch, message):
+                    if self._may_override_queue and any(ack["status"] == "failed" for ack in batch.acks[-1:]):
+                        await self._warn_of_queue_backoff(session)
                     break
                 batch.acks.append(ack_item(message, "completed"))
                 await asyncio.sleep(0)  # lets the renewal run between handlers that never wait
@@ -358,6 +370,16 @@ class Subscription(ABC):
             # Without a contract, only an ack can end the lease.
             batch.acks = [] if self.reserves else [ack_item(batch.messages[0], "retry")]
             batch.steps, batch.crashed = [], True
+
+    async def _warn_of_queue_backoff(self, session: Session) -> None:
+        """Runs at the first failure, so that it costs a healthy worker nothing."""
+        self._may_override_queue, queue = False, self.options.queue
+        preview = await session.waiting(session.try_once(PREVIEW_PATH, {"queue": queue, "options": {}}))
+        if preview and (option := overridden_option(preview["options"])):
+            session.transport.warn_once(
+                f"the worker's default backoff of 1 s overrides the {option} of {queue!r}; "
+                "pass backoff=None to use the queue's, or a number to keep the worker's"
+            )
 
     async def renew(self, session: Session, lease: Lease) -> None:
         path, seconds = f"/api/v1/lease/{lease.id}/extend", self.options.lease

@@ -6,21 +6,25 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from datetime import timedelta, tzinfo
 from typing import Any, Literal, Protocol, TypeVar, overload
 
+from ._backoff import DEFAULT_BACKOFF
 from ._blocking import BlockingClient
 from ._calls import is_async
 from ._client import Client
 from ._consumer import Consumer, Handler
 from ._contract import Requirements
 from ._dispatcher import Dispatcher
-from ._effect import BlockingEffect, Effect, EffectRunner
+from ._effect import EffectRunner
 from ._errors import CombError, ConfigurationError, check_seconds
+from ._flags import flag
 from ._history import group_name
 from ._intake import Intake
 from ._messages import ResultId
 from ._recurring import ScheduledConsumer, content, timing
+from ._registered import SERIALS, BlockingEffect, Effect
 from ._signals import stop_on_signals
 from ._subscription import Intercept, Options, Session, Subscription
 from ._threads import report_blocked_loop
+from ._transport import log
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Handler)
@@ -66,7 +70,7 @@ class Worker:
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = 1,
+        backoff: float | None = DEFAULT_BACKOFF,
     ) -> Callable[[H], H]:
         """Registers `handler(message)`, which receives each message at least once.
 
@@ -110,7 +114,7 @@ class Worker:
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = 1,
+        backoff: float | None = DEFAULT_BACKOFF,
     ) -> Callable[[H], H]:
         """Like `consume`, and at its start the worker declares a schedule that pushes a message at each occurrence.
 
@@ -163,7 +167,7 @@ class Worker:
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = 1,
+        backoff: float | None = DEFAULT_BACKOFF,
     ) -> _EffectDecorator:
         """Registers `handler(data, key)`, which causes an effect and returns its result id.
 
@@ -205,12 +209,20 @@ class Worker:
             backoff: First retry delay in seconds; it doubles up to a minute. None uses the queue's retryBackoff.
         """
         options = Options(queue, group, concurrency, batch, lease, backoff)
+
+        def warn(text: str) -> None:
+            log.warning("in the effect on %r, %s", queue, text)
+
+        ordered, repeatable = flag("ordered", ordered, warn), flag("repeatable", repeatable, warn)
+        handoff, update_contract = flag("handoff", handoff, warn), flag("update_contract", update_contract, warn)
         requirements = Requirements(
             timeout, grace, source, ordered, repeatable or handoff, contract or {}, update_contract, start, handoff
         )
+        serial = next(SERIALS)
 
         def register(handler: Callable[[Any, str], Any]) -> Any:
             effect = Effect(handler) if is_async(handler) else BlockingEffect(handler)
+            effect._attach(serial, handoff)
             self._add(EffectRunner(options, effect, requirements, decode, pause_after))
             return effect
 
@@ -255,6 +267,7 @@ class Worker:
         still ends it, with SIGKILL after a second. Children of the `spawn` and `forkserver` methods have the default
         signal handlers.
         """
+        signals = flag("signals", signals, log.warning)
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
             async with self._session() as (session, dispatchers):
                 await self._serve(session, dispatchers)
@@ -300,6 +313,8 @@ class Worker:
                     yield session, dispatchers
         finally:
             session.threads.close()
+            for subscription in self._subscriptions:
+                subscription.stopped()
             self._loop, self._stopping = None, asyncio.Event()
             if self._owns_client:
                 await self.client.close()
