@@ -3,6 +3,7 @@
 import { show } from "./log.js";
 import type { Message, MessageHeaders, ResultId } from "./messages.js";
 import { type Call } from "./options.js";
+import { checked, isPending, settle } from "./returns.js";
 import { type Session } from "./session.js";
 import { Job, MAX_BACKOFF_SECONDS, now, onAbort } from "./time.js";
 import { handling } from "./tracing.js";
@@ -96,7 +97,8 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
     this.check();
     let result;
     try {
-      result = await work();
+      result = checked(await work());
+      if (isPending(result)) result = await settle(result);
     } catch (error) {
       throwIfInterrupted();
       throw error;

@@ -8,10 +8,11 @@ import { isDelayed, MAX_OPERATIONS, withdraw } from "./delays.js";
 import { withDoubt } from "./doubt.js";
 import { CombError, ConfigurationError, hasCode, withResults } from "./errors.js";
 import { uuid7 } from "./ids.js";
-import { type Json, stringify } from "./json.js";
+import { type Json } from "./json.js";
 import { type Logger, show } from "./log.js";
 import { ackItem } from "./messages.js";
 import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Push, PushResult } from "./messages.js";
+import { encodeData, warnOfUnit } from "./payloads.js";
 import { Popper } from "./popper.js";
 import { type Encoded, Producer } from "./producer.js";
 import { shardOfId, shardsInUse } from "./shards.js";
@@ -19,8 +20,9 @@ import { search } from "./spread.js";
 import { sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
+const FAILURES = ["failed", "retry", "dlq"];
 // With the other names that the daemon has for "completed".
-const ACK_STATUSES = ["completed", "failed", "retry", "dlq", "success", "acked", "ok", null];
+const ACK_STATUSES = [...FAILURES, "completed", "success", "acked", "ok", null];
 
 export interface ClientOptions {
   /** One daemon, or the nodes of a cluster. Default: COMB_URL, or the local daemon. */
@@ -82,6 +84,7 @@ export class Client {
   readonly #delayedProducer: Producer;
   readonly #popper: Popper;
   #hasWarnedOfRestore = false;
+  readonly #warn = (text: string) => this.transport.warnOnce(text);
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -97,6 +100,7 @@ export class Client {
       ),
     });
     this.transport = new Transport(options);
+    if (arguments.length > 1) this.#warn("the second argument is ignored; use new Client({ url, ...options })");
     this.#retryFor = options.retryForSeconds ?? 30;
     this.#producer = new Producer(this.transport, this.#retryFor, false);
     this.#delayedProducer = new Producer(this.transport, this.#retryFor, true);
@@ -128,11 +132,15 @@ export class Client {
   /**
    * Stores a message durably. Concurrent calls share requests, and those for one partition keep their order.
    *
-   * It rejects `NaN`, `Infinity`, a `Map`, a `Set` and a promise, which `JSON.stringify` would silently change. After
-   * an aborted `signal`, any part may have been stored.
+   * It rejects `NaN`, `Infinity`, a `Map`, a `Set` and a promise, which `JSON.stringify` would silently change. A value
+   * whose contents JSON omits, such as a `Blob` or an `Error`, is rejected if nothing else is left, and logged otherwise.
+   * After an aborted `signal`, any part may have been stored.
    */
   async push(queue: string, data: unknown, pushOptions: PushOptions = {}): Promise<PushResult> {
     const { signal, ...options } = this.#warnUnlessObject(pushOptions, "push(queue, data, { delaySeconds, at })");
+    if (arguments.length > 3) this.#warn("the fourth argument is ignored; use push(queue, data, options)");
+    if ("data" in options || "queue" in options)
+      this.#warn("the options data and queue are ignored; use push(queue, data, options)");
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
   }
 
@@ -149,8 +157,13 @@ export class Client {
       const { queue, data, partition = "Default", transactionId = uuid7(), headers, delaySeconds, at } = push;
       if (at && delaySeconds !== undefined)
         throw new ConfigurationError("delaySeconds and at are both set; pass only one");
+      warnOfUnit(at, this.#warn);
       // A copy, because the caller may change its objects as soon as this function returns its promise.
-      const copies = { data: stringify(data), headers: { ...withDoubt(headers) }, at: at && new Date(at) };
+      const copies = {
+        data: encodeData(queue, data, this.#warn),
+        headers: { ...withDoubt(headers) },
+        at: at && new Date(at),
+      };
       return { queue, partition, transactionId, hasGeneratedId: !push.transactionId, delaySeconds, ...copies };
     });
     if (!pushes.length) return [];
@@ -227,6 +240,8 @@ export class Client {
   ): Promise<AckResult> {
     if (!ACK_STATUSES.includes(status))
       this.transport.warnOnce(`the unknown ack status ${show(status)} counts as 'failed'; use 'completed' for success`);
+    else if (error && !FAILURES.includes(status))
+      this.#warn("an ack with an error still completes the message; pass the status 'failed' to report a failure");
     const body = { consumerGroup: message.group, ...ackItem(message, status, error) };
     checkOptions(options, { signal: is.signal });
     const limits = { ...options, retryFor: this.#retryFor, route: () => shardOfId(message.partitionId) };

@@ -1,12 +1,13 @@
 /** At-least-once consumption without a contract. */
 
 import { RunningCall } from "./calls.js";
-import { ConfigurationError, Failure } from "./errors.js";
+import { ConfigurationError, Failure, Rejected } from "./errors.js";
 import { warnOfHistory } from "./history.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
-import { type Message } from "./messages.js";
+import { DEFAULT_GROUP, type Message } from "./messages.js";
 import { type ConsumerOptions } from "./options.js";
 import { rethrowInterruption } from "./session.js";
+import { registerPath } from "./spread.js";
 import { type Batch, type Source, Subscription } from "./subscription.js";
 
 export class Consumer extends Subscription<ConsumerOptions> {
@@ -16,13 +17,31 @@ export class Consumer extends Subscription<ConsumerOptions> {
 
   static async prepare(source: Source, options: ConsumerOptions): Promise<Consumer> {
     const consumer = new Consumer(source, options);
-    // The default group always starts at the first message.
-    if (options.start === undefined || (options.start !== "all" && !options.group)) {
+    const isDefault = !options.group || options.group === DEFAULT_GROUP;
+    if (options.start === "new" && !isDefault) return consumer.#register(options.group!);
+    if (options.start === "new") {
+      source.background.run.transport.warnOnce(
+        `start: 'new' has no effect on ${show(source.queue)}, because the default group always starts at the first ` +
+          "message; name a group to skip the existing messages",
+      );
+    }
+    if (options.start !== "all") {
       // This waits for the daemon like a poll, but takes no message.
       await source.background.request("POST", consumer.path, { acknowledgments: [], pop: false });
       await warnOfHistory(source.background, source.queue, options.group);
     }
     return consumer;
+  }
+
+  /** The group's first pop would register it too late, and skip what other handlers have pushed by then. */
+  async #register(group: string): Promise<this> {
+    try {
+      await this.source.background.request("POST", registerPath(this.queue, group), { start: "new" });
+    } catch (error) {
+      // The first pop reports a rejection, unless the daemon only lacks this route or a URL cannot name the group.
+      if (!(error instanceof Rejected || error instanceof ConfigurationError)) throw error;
+    }
+    return this;
   }
 
   protected async handle(batch: Batch, message: Message): Promise<boolean> {
@@ -39,7 +58,7 @@ export class Consumer extends Subscription<ConsumerOptions> {
     }
     const call = new RunningCall(session, message, options.timeoutSeconds);
     try {
-      await call.deliver("process", () => options.handler(decoded, call));
+      this.warnOfResult(await call.deliver("process", () => options.handler(decoded, call)));
       return true;
     } catch (error) {
       rethrowInterruption(error, session);

@@ -239,7 +239,7 @@ export class Effect extends Subscription<EffectOptions> {
           throw new ConfigurationError("the operation requires a local commit; add a confirmed step");
         const call = new RunningCall(session, message, this.terms.timeout);
         const step = () => options.confirmed?.(this.decode(message), record.evidence?.resultId ?? "", call);
-        await call.deliver("confirm", record.stepInDoubt ? () => runInDoubt(step) : step);
+        this.warnOfResult(await call.deliver("confirm", record.stepInDoubt ? () => runInDoubt(step) : step));
       } catch (error) {
         rethrowInterruption(error, session);
         session.log.error(`operation ${record.id}: the confirmed step failed and will be repeated: ${stackOf(error)}`);
@@ -288,6 +288,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (!options.failed) throw new ConfigurationError("the operation requires a failure step; add a failed step");
       const call = new RunningCall<Message>(session, message, terms.timeout);
       result = await call.deliver("conclude", () => options.failed?.(decoded!, reason, call));
+      this.warnOfResult(result);
     } catch (error) {
       rethrowInterruption(error, session);
       if (decoded || !reason.startsWith("invalid payload")) {
@@ -355,6 +356,7 @@ export class Effect extends Subscription<EffectOptions> {
       session.log.warn(
         `operation ${operation.id}: the outcome of ${show(message.transactionId)} is unknown: ${stackOf(error)}`,
       );
+      if (error instanceof Failure) this.run.transport.warnOnce(this.#explain(error));
       // The text of an error may contain payload data, so only its type is recorded.
       return this.#recordUnknown(batch, message, `the handler raised ${typeOf(error)}`);
     } finally {
@@ -433,6 +435,19 @@ export class Effect extends Subscription<EffectOptions> {
     this.#deny(batch, message.operation, "no effect", attempted);
     batch.acks.push(this.nack(message, failure));
     return false;
+  }
+
+  /** `Retry` and `DeadLetter` do not say whether the provider has acted, so they are like any other error. */
+  #explain({ name, permanent }: Failure): string {
+    const sequel =
+      this.options.repeatable || this.terms.contract.retryWithinProviderWindow
+        ? "after the worker's backoff"
+        : `if ${this.reconciler ? "the lookup" : "an operator"} finds that the effect did not happen`;
+    const [ignored, option] = permanent ? ["dead-letter", "permanent: true"] : ["delay", "retryAfterSeconds"];
+    return (
+      `${name} does not ${ignored} the message in the effect on ${show(this.queue)}: the outcome is unknown, and the ` +
+      `handler is called again ${sequel}. If the provider certainly did nothing, throw new NoEffect(reason, { ${option} })`
+    );
   }
 
   #recordUnknown(batch: Batch, message: Delivery, reason: string): false {

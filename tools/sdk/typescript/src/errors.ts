@@ -4,6 +4,7 @@ import type { Directions } from "./deployment.js";
 import type { PushResult } from "./messages.js";
 
 export const MAX_SECONDS = 7 * 24 * 3600;
+const FALSE = /^(|0|f|false|n|no|off|none)$/i;
 
 /** Base class of the errors that the library throws. */
 export class CombError extends Error {
@@ -71,18 +72,22 @@ export function withResults(error: CombError, results: CombError["results"]): Co
 /** A failure that ends in a negative ack. */
 export class Failure extends Error {
   readonly retryAfterSeconds: number | undefined;
+  readonly permanent: boolean;
   /** @internal A mistake in the options, for the log. Throwing it would replace the outcome that the handler reports. */
   declare mistake?: string;
 
-  constructor(
-    reason: string,
-    retryAfterSeconds?: number,
-    readonly permanent = false,
-  ) {
+  constructor(reason: string, retryAfterSeconds?: number, permanent = false) {
     super(reason);
+    // Any text is truthy, but "false" from the environment must not dead-letter a message.
+    const given: unknown = permanent ?? false;
+    this.permanent = typeof given === "string" ? !FALSE.test(given.trim()) : Boolean(given);
+    if (typeof given !== "boolean" && typeof given !== "number")
+      this.mistake = `permanent has the type ${typeof given}, and is read as ${this.permanent}; pass true or false`;
     // A missing or unparsable Retry-After header falls back to the backoff.
     const seconds = Number(retryAfterSeconds ?? NaN);
     this.retryAfterSeconds = Number.isNaN(seconds) ? undefined : Math.min(Math.max(0, seconds), MAX_SECONDS);
+    if (seconds > MAX_SECONDS)
+      this.mistake = "retryAfterSeconds is clamped to 7 days; pass seconds, or push a delayed message to wait longer";
   }
 }
 
@@ -90,6 +95,8 @@ function noteMistake(failure: Failure, reason: unknown, options: unknown, known:
   const usage = `new ${failure.name}(reason, { ${known.join(", ")} })`;
   const isPlain = (reason as object | null)?.constructor === Object;
   if (isPlain || typeof options !== "object") failure.mistake = `an argument is ignored; use ${usage}`;
+  else if ((typeof reason === "number" || reason instanceof Date) && !failure.permanent && !failure.retryAfterSeconds)
+    failure.mistake = `the first argument is the reason, and not a delay; use ${usage}`;
   else {
     const unknown = Object.keys(options ?? {}).find((name) => !known.includes(name));
     if (unknown !== undefined) failure.mistake = `the option ${JSON.stringify(unknown)} is ignored; use ${usage}`;

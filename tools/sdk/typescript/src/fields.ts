@@ -49,7 +49,9 @@ function seconds(duration: string): number | undefined {
 
 function normal(name: string, value: unknown): string {
   if (name.endsWith("Seconds") && typeof value === "string") return stringify(seconds(value) ?? value);
-  return stringify(SETS.includes(name) && Array.isArray(value) ? [...new Set(value.map(stringify))].sort() : value);
+  return stringify(
+    SETS.includes(name) && Array.isArray(value) ? [...new Set(value.map((each) => stringify(each)))].sort() : value,
+  );
 }
 
 export function differences(stored: unknown, wanted: unknown, name = ""): string[] {

@@ -1,6 +1,7 @@
 /** JSON that keeps large integers exact. Producers in other languages use them as ids and amounts. */
 
 import { randomUUID } from "node:crypto";
+import { types } from "node:util";
 import { ConfigurationError } from "./errors.js";
 
 export type Json = Record<string, unknown>;
@@ -22,13 +23,29 @@ export function parse(text: string): unknown {
   );
 }
 
-/** Accepts bigints, and rejects values that `JSON.stringify` would turn into `null` or `{}`. */
-export function stringify(document: unknown): string {
-  return JSON.stringify(document, (key, value: unknown) => {
+/** The type of an object whose contents `JSON.stringify` cannot see, such as a `Blob`, an `Error` or an iterator. */
+function hiddenType(value: object): string | undefined {
+  if (Array.isArray(value) || Object.getPrototypeOf(value) === Object.prototype) return undefined;
+  if (value instanceof Error) return Object.keys(value).includes("message") ? undefined : "Error";
+  const type = Object.prototype.toString.call(value).slice("[object ".length, -1);
+  const isVisible = type === "Object" || types.isBoxedPrimitive(value) || types.isTypedArray(value);
+  return isVisible || Object.keys(value).length ? undefined : type;
+}
+
+/**
+ * Accepts bigints, and rejects `NaN`, `Infinity`, maps, sets and promises, which `JSON.stringify` would turn into `null`
+ * or `{}`. `onLoss` receives the type of any other value that loses its contents.
+ */
+export function stringify(document: unknown, onLoss?: (type: string) => void): string {
+  return JSON.stringify(document, function (this: Json, key, value: unknown) {
     const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise;
     if (isOpaque || (typeof value === "number" && !Number.isFinite(value))) {
       const what = isOpaque ? `a ${value.constructor.name}` : value;
       throw new ConfigurationError(`${JSON.stringify(key)} is ${what}, which JSON cannot represent; convert it first`);
+    }
+    if (onLoss && typeof value === "object") {
+      const type = value ? hiddenType(value) : types.isDate(this[key]) && "invalid Date";
+      if (type) onLoss(type);
     }
     return typeof value === "bigint" ? `${MARK}${value}` : value;
   }).replace(MARKED, "$1");

@@ -22,7 +22,7 @@ export function show(value: unknown): string {
   return inspect(value, { breakLength: Infinity });
 }
 
-function isError(value: unknown): value is Error {
+export function isError(value: unknown): value is Error {
   return value instanceof Error || types.isNativeError(value);
 }
 

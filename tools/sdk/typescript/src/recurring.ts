@@ -7,6 +7,7 @@ import { type Json, parse, stringify } from "./json.js";
 import { show } from "./log.js";
 import { type MessageHeaders, query } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
+import { encodeData, type Warn } from "./payloads.js";
 import { type Session } from "./session.js";
 import { type KnownMap, ownerOfKey, tag } from "./shards.js";
 import { secondsBetween } from "./time.js";
@@ -60,6 +61,7 @@ export class Recurring {
   constructor(
     private readonly queue: string,
     options: ScheduleOptions,
+    warn: Warn,
   ) {
     is.checkOptions(options, CHECKS);
     const path = `/api/v1/schedules/${is.segment(queue)}`;
@@ -72,7 +74,7 @@ export class Recurring {
     this.#name = name;
     this.#path = `${path}/${is.segment(name)}`;
     this.#label = `the schedule ${show(name)} of ${show(queue)}`;
-    const message = { payload: data, headers: options.headers, partition };
+    const message = { payload: parse(encodeData(queue, data, warn)), headers: options.headers, partition };
     this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
   }
 

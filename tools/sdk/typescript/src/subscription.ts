@@ -1,6 +1,7 @@
 /** What consumers and effects share: handling a batch and renewing its lease. */
 
 import { setImmediate } from "node:timers/promises";
+import { DEFAULT_BACKOFF_SECONDS, overriddenOption, type QueueOptions } from "./backoff.js";
 import { segment } from "./checks.js";
 import { Cancelled, type Failure, hasCode, isTransient, Rejected } from "./errors.js";
 import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
@@ -17,6 +18,7 @@ import {
 } from "./messages.js";
 import { type SubscriptionOptions } from "./options.js";
 import { popQuery } from "./popper.js";
+import { doubtAbout } from "./returns.js";
 import { type Run, type Session, SimulatedCrash } from "./session.js";
 import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 
@@ -28,6 +30,7 @@ const PERMIT_SECONDS = 0.25;
 // The delay after a rejected ack, because the same batch may be rejected again.
 export const REJECTED_SECONDS = 0.1;
 export const DEFAULT_LEASE_SECONDS = 30;
+const PREVIEW_PATH = "/api/v1/configure/preview";
 
 export interface Report {
   steps: StepResult[];
@@ -116,6 +119,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   readonly concurrency: number;
   readonly batchSize: number;
   readonly #lease: number;
+  #mayOverrideQueue: boolean;
 
   constructor(
     readonly source: Source,
@@ -136,6 +140,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     this.concurrency = concurrency;
     this.batchSize = batch;
     this.#lease = leaseSeconds;
+    this.#mayOverrideQueue = options.backoffSeconds === undefined;
   }
 
   /** Processes a message and adds its outcome to the batch. Returns whether the next message may follow. */
@@ -171,13 +176,19 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     }
   }
 
+  /** Takes the result of a consumer or a step. */
+  protected warnOfResult(result: unknown): void {
+    const doubt = doubtAbout(result);
+    if (doubt) this.run.transport.warnOnce(`a handler or step of ${show(this.queue)} ${doubt}`);
+  }
+
   protected nack(message: Message, failure: Failure): Json {
     if (failure.permanent) return ackItem(message, "dlq", failure.message);
     return ackItem(message, "failed", failure.message, failure.retryAfterSeconds ?? this.backoff(message));
   }
 
   protected backoff(message: Message): number | undefined {
-    const { backoffSeconds: first = 1 } = this.options;
+    const { backoffSeconds: first = DEFAULT_BACKOFF_SECONDS } = this.options;
     if (first === null) return undefined;
     return Math.min(first * 2 ** Math.min(message.deliveryAttempt - 1, 16), Math.max(first, MAX_BACKOFF_SECONDS));
   }
@@ -254,7 +265,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     type Preview = { options: { maxDeliveries?: number } };
     try {
       const body = { queue: this.queue, options: {} };
-      const { options } = await this.session.request<Preview>("POST", "/api/v1/configure/preview", body);
+      const { options } = await this.session.request<Preview>("POST", PREVIEW_PATH, body);
       return message.deliveryAttempt + 1 >= (options.maxDeliveries ?? Infinity);
     } catch (error) {
       if (error instanceof Rejected) return true;
@@ -295,7 +306,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
           await this.#sendAcks(batch);
         }
         if (!mayContinue() || batch.lease.isEnding) return batch.handBack(message);
-        if (!(await this.handle(batch, message))) return;
+        if (!(await this.handle(batch, message))) {
+          if (this.#mayOverrideQueue && batch.acks.at(-1)?.status === "failed") await this.#warnOfQueueBackoff(batch);
+          return;
+        }
         batch.acks.push(ackItem(message, "completed"));
         await setImmediate(); // lets the renewal run between handlers that never wait
       }
@@ -306,6 +320,19 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       batch.steps = [];
       batch.crashed = true;
     }
+  }
+
+  /** Runs at the first failure, so that it costs a healthy worker nothing. */
+  async #warnOfQueueBackoff(batch: Batch): Promise<void> {
+    this.#mayOverrideQueue = false;
+    const body = { queue: this.queue, options: {} };
+    const preview = await batch.waitFor(this.session.tryOnce<{ options: QueueOptions }>(PREVIEW_PATH, body));
+    const option = preview && overriddenOption(preview.options);
+    if (!option) return;
+    this.run.transport.warnOnce(
+      `the worker's default backoff of 1 s overrides the ${option} of ${show(this.queue)}; ` +
+        "set backoffSeconds to null to use the queue's, or to a number to keep the worker's",
+    );
   }
 
   /** Starts to renew a lease. */

@@ -157,7 +157,11 @@ export class Transport {
     return this.send(
       method,
       path,
-      document === undefined || document === null ? undefined : stringify(document),
+      document === undefined || document === null
+        ? undefined
+        : stringify(document, (type) =>
+            this.warnOnce(`JSON cannot represent the ${type} in a request, so its contents are lost; convert it first`),
+          ),
       limits,
     );
   }

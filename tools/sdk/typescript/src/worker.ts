@@ -164,6 +164,7 @@ export class Worker {
   /** Registers a handler that receives each message at least once. */
   consume<T = unknown>(queue: string, options: ConsumerOptions<T>): this {
     is.checkOptions(options, CONSUMER_CHECKS);
+    this.#warnOfExtra(arguments.length, "consume");
     return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
   }
 
@@ -173,7 +174,8 @@ export class Worker {
    * The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
    */
   schedule<T = unknown>(queue: string, options: ScheduleOptions<T>): this {
-    const schedule = new Recurring(queue, options as ScheduleOptions);
+    const schedule = new Recurring(queue, options as ScheduleOptions, (text) => this.client.transport.warnOnce(text));
+    this.#warnOfExtra(arguments.length, "schedule");
     const consumer = is.copy<ConsumerOptions<T>>(options, CONSUMER_CHECKS) as ConsumerOptions;
     return this.#add({ kind: "consumer", queue, options: consumer, schedule });
   }
@@ -181,10 +183,16 @@ export class Worker {
   /** Registers a handler whose call must not be repeated or skipped unnoticed. */
   effect<T = unknown>(queue: string, options: EffectOptions<T>): this {
     is.checkOptions(options, EFFECT_CHECKS);
+    this.#warnOfExtra(arguments.length, "effect");
     const effect = is.copy(options, EFFECT_CHECKS) as EffectOptions;
     effect.repeatable ||= effect.handoff;
     checkRequirements(effect);
     return this.#add({ kind: "effect", queue, options: effect });
+  }
+
+  #warnOfExtra(count: number, method: string): void {
+    if (count > 2)
+      this.client.transport.warnOnce(`the third argument is ignored; use ${method}(queue, { handler, ...options })`);
   }
 
   #add(registration: Registration): this {

@@ -6,8 +6,10 @@ import * as is from "../checks.js";
 import { withDoubt } from "../doubt.js";
 import { ConfigurationError } from "../errors.js";
 import { uuid7 } from "../ids.js";
-import { type Json, stringify } from "../json.js";
+import { type Json } from "../json.js";
+import { standardError } from "../log.js";
 import type { MessageHeaders } from "../messages.js";
+import { encodeData, warnOfUnit } from "../payloads.js";
 import { creating } from "../tracing.js";
 import { isPool, KEY_PREFIX, type Queryable, statements } from "./sql.js";
 
@@ -75,6 +77,16 @@ const ADD = {
   ),
 };
 
+const MAX_WARNINGS = 256;
+const warned = new Set<string>();
+
+/** These functions have no `Client`, and so no logger of the application. */
+function warnOnce(text: string): void {
+  if (warned.size >= MAX_WARNINGS || warned.has(text)) return;
+  warned.add(text);
+  standardError.warn(text);
+}
+
 function checkNames(queue: string, transactionId: string, partition = "Default"): void {
   is.checkOptions({ queue, transactionId }, { queue: is.required(name), transactionId: is.required(name) });
   if (!fits(queue + partition, MAX_NAME_BYTES))
@@ -124,6 +136,8 @@ async function insert(client: Queryable, table: string | undefined, row: Columns
 /** Adds a message to the client's transaction, and returns its transaction id. A `Relay` publishes it. */
 export async function add(client: Queryable, queue: string, data: unknown, options: AddOptions = {}): Promise<string> {
   is.checkOptions(options, ADD);
+  if (arguments.length > 4) warnOnce("the fifth argument is ignored; use add(client, queue, data, options)");
+  warnOfUnit(options.at, warnOnce);
   const { table, partition = "Default", transactionId = uuid7(), delaySeconds, at } = options;
   const headers = withDoubt(options.headers);
   checkNames(queue, transactionId, partition);
@@ -131,7 +145,7 @@ export async function add(client: Queryable, queue: string, data: unknown, optio
     throw new ConfigurationError("data must be a JSON value, such as null");
   // Python's relay sends ASCII, and the size of a message must not depend on the relay.
   const escape = (unit: string) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
-  const payload = stringify(data).replace(/[^ -~]/g, escape);
+  const payload = encodeData(queue, data, warnOnce).replace(/[^ -~]/g, escape);
   let row: Columns = { queue, key: partition, transactionId, payload, headers: JSON.stringify(headers) };
   if (at || delaySeconds !== undefined) {
     if (at && delaySeconds !== undefined)

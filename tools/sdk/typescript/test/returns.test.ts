@@ -1,0 +1,52 @@
+/** Unfinished work or a failure that a function returns must not count as success. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { DeadLetter, NoEffect, Retry } from "comb-worker";
+import { shop, until } from "./support.js";
+
+test("a returned failure or a list of promises decides the outcome, and a doubtful success is logged", async (t) => {
+  const { comb, worker, operation, log } = await shop(t);
+  const handlers = {
+    dead: () => Promise.reject(new Error("dead")).catch((error: Error) => new DeadLetter(error.message)),
+    busy: () => new Retry("busy"),
+    list: () => [Promise.resolve(), Promise.reject(new DeadLetter("list"))],
+    error: () => new RangeError("swallowed"),
+    generator: () => (function* () {})(),
+  };
+  for (const [queue, handler] of Object.entries(handlers)) {
+    worker.consume(queue, { handler });
+    await comb.client.push(queue, 1);
+  }
+  let steps = 0;
+  worker.effect("orders", {
+    group: "billing",
+    handler: () => new NoEffect("declined", { permanent: true }) as never,
+    failed: () => (++steps === 1 ? new Retry() : undefined),
+  });
+  await comb.runUntilIdle(worker);
+  const { messages } = await comb.client.request<{ messages: { errorMessage: string }[] }>("GET", "/api/v1/dlq");
+  assert.deepEqual(messages.map((each) => each.errorMessage).sort(), ["busy", "dead", "declined", "list"]);
+  assert.deepEqual([(await operation())?.verdict, steps], ["failed", 2]);
+  assert.match(log(), /'error' returned the error RangeError/);
+  assert.match(log(), /'generator' returned a generator/);
+});
+
+test("the log explains a failure that does something else than it says", async (t) => {
+  const { comb, worker, log } = await shop(t);
+  assert.equal(new NoEffect("busy", { permanent: "false" as never }).permanent, false);
+  const failures = {
+    "DeadLetter does not dead-letter .* an operator .* NoEffect": new DeadLetter("fraud"),
+    "Retry does not delay .* NoEffect": new Retry("busy", { retryAfterSeconds: 3600 }),
+    "permanent has the type string, and is read as true": new NoEffect("no", { permanent: "true" as never }),
+    "the first argument is the reason": new NoEffect(60 as never),
+  };
+  for (const [number, failure] of Object.values(failures).entries()) {
+    worker.effect(`q${number}`, { group: "billing", handler: () => Promise.reject(failure) });
+    await comb.client.push(`q${number}`, 1);
+  }
+  const running = worker.run({ processSignals: false });
+  await until(() => Object.keys(failures).every((text) => new RegExp(text).test(log())));
+  worker.stop();
+  await running;
+});
