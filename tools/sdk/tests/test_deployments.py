@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 from aiohttp import web
 from comb_worker import BlockingClient, Client, NoEffect, Worker
-from doubles import DECLINED, Behaviour, Proxy, serve
+from doubles import BROKEN, DECLINED, Behaviour, Proxy, busy, serve
 from recurring import NAME, SCHEDULES
 from shop import CONTRACT, QUEUE, Shop, exit_status, until
 
@@ -61,6 +61,27 @@ async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, bef
     await until(lambda: len(shop.provider.calls) == 8)
     assert shop.log().count("is new in") == 1 and "will handle 2 message(s)" in shop.log()
     assert "`combctl groups rename` before you deploy" in shop.log()
+    assert shop.log().count("the default group always starts at the first message") == ("start" in after)
+
+
+async def test_a_group_that_starts_at_new_messages_is_registered_before_any_pop(shop: Shop, proxy: Proxy) -> None:
+    def paths() -> list[str]:
+        return [path for path, _ in proxy.requests if path.endswith("/register") or "/ack-and-pop/" in path]
+
+    shop.worker(consume=True, start="new")
+    assert (await until(paths))[0].endswith("/register")
+
+
+@pytest.mark.parametrize("option", [{"retryBackoff": {"initialMs": 30_000}}, {"retryDelay": 30_000}])
+async def test_a_retry_delay_that_does_not_apply_is_logged(shop: Shop, option: dict[str, Any]) -> None:
+    await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": option})
+    shop.provider.script |= {"a": [busy(30 * 24 * 3600)], "b": [BROKEN]}
+    for order in "ab":
+        await shop.push(order, partition=order)
+    shop.worker(consume=True)
+    await until(lambda: "b" in shop.provider.calls and "clamped to 7 days" in shop.log())
+    await until(lambda: f"overrides the {next(iter(option))} of" in shop.log())
+    assert shop.log().count("default backoff") == 1
 
 
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:

@@ -9,13 +9,15 @@ use reqwest::Method;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
 
+use crate::backoff::warn_if_clamped;
 use crate::call::Call;
 use crate::error::{Error, Failure};
 use crate::history::warn_of_history;
 use crate::message::{Ack, Delivery, Message};
 use crate::pool;
 use crate::recurring::Schedule;
-use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
+use crate::spread::register_path;
+use crate::subscription::{Batch, DEFAULT_GROUP, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::telemetry::Span;
 
 /// Decodes a message, and returns the call to its handler without starting it.
@@ -62,7 +64,7 @@ impl Consumer {
         Consumer { timeout, ..self }
     }
 
-    /// Makes a new group skip the messages that already exist.
+    /// Makes a new group skip the messages that already exist. It has no effect on the default group.
     pub fn start_at_new(mut self) -> Consumer {
         (self.subscription.new_only, self.has_start) = (true, true);
         self
@@ -88,12 +90,23 @@ impl Consumer {
             let consumer = Arc::clone(&consumer);
             async move {
                 let subscription = &consumer.subscription;
+                let Subscription { queue, group, new_only, .. } = subscription;
+                let is_default = group.is_empty() || group == DEFAULT_GROUP;
+                if *new_only && is_default {
+                    session.transport.warn_once(&format!(
+                        "start_at_new has no effect on {queue:?}, because the default group always starts at the first \
+                         message; name a group to skip the existing messages"
+                    ));
+                } else if *new_only && let Ok(path) = register_path(queue, group) {
+                    // The first pop would register the group too late, and skip what other handlers have pushed by
+                    // then. That pop reports a rejection, unless the daemon only lacks this route.
+                    let _ = session.request::<IgnoredAny>(Method::POST, &path, json!({"start": "new"})).await;
+                }
                 let declaration = match &consumer.schedule {
-                    Some(schedule) => schedule.declare(&session, &subscription.queue).await?,
+                    Some(schedule) => schedule.declare(&session, queue).await?,
                     None => None,
                 };
-                // The default group always starts at the first message.
-                if !consumer.has_start || (subscription.new_only && subscription.group.is_empty()) {
+                if !consumer.has_start || (*new_only && is_default) {
                     // This waits for the daemon like a poll, but takes no message.
                     let body = json!({"acknowledgments": [], "pop": false});
                     session.request::<IgnoredAny>(Method::POST, &subscription.path()?, body).await?;
@@ -148,6 +161,7 @@ impl Handler for Consumer {
             reason = failure.reason,
             "a handler failed"
         );
+        warn_if_clamped(session, &failure);
         Ok(batch.end_with(options.nack(message, &failure)))
     }
 }

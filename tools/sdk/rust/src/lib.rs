@@ -40,6 +40,7 @@
 //! The library runs on Tokio and logs through `tracing`. The feature `opentelemetry` adds spans, and [`testing`]
 //! runs handlers against a real daemon. The manual is `docs/libraries/RUST.md` in Comb's repository.
 
+mod backoff;
 mod breaker;
 mod call;
 mod claim;

@@ -8,6 +8,7 @@ use reqwest::Method;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
+use crate::backoff::warn_if_clamped;
 use crate::breaker::Breaker;
 use crate::call::Call;
 use crate::contract::Terms;
@@ -369,6 +370,9 @@ impl EffectRunner {
         call.record = if ignores_late { Arc::new(drop) } else { self.late_recorder(operation) };
         let span = Span::process(message, &self.subscription().group, call.attempt);
         let result = call.run_in(span, fault, EffectError::name, work).await;
+        if let Ok(Err(EffectError::NoEffect(NoEffect(failure)))) = &result {
+            warn_if_clamped(session, failure);
+        }
         Ok(self.record(batch, message, operation, result.map_err(|aborted| aborted.reason)))
     }
 

@@ -201,6 +201,10 @@ impl Transport {
     }
 }
 
+pub(crate) fn register_path(queue: &str, group: &str) -> Result<String, Error> {
+    Ok(format!("/api/v1/consumer-groups/{}/queues/{}/register", segment(group)?, segment(queue)?))
+}
+
 /// Registers a group on the session's shard. All shards get the same start, so that a late one skips no messages.
 pub(crate) async fn register(
     session: &Session,
@@ -208,11 +212,7 @@ pub(crate) async fn register(
     requested: &str,
     agreed: &OnceCell<String>,
 ) -> Result<(), Error> {
-    let path = format!(
-        "/api/v1/consumer-groups/{}/queues/{}/register",
-        segment(group)?,
-        segment(&session.placement.queue)?
-    );
+    let path = register_path(&session.placement.queue, group)?;
     let start = agreed.get_or_try_init(|| agree_on_start(session, &path, requested)).await?;
     session.request::<Value>(Method::POST, &path, json!({"start": start})).await.map(drop)
 }

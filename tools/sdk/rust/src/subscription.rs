@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -15,6 +15,7 @@ use tokio::sync::{Barrier, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::backoff::{DEFAULT_BACKOFF, warn_of_queue_backoff};
 use crate::breaker::Breaker;
 use crate::contract::was_deleted;
 use crate::error::{Error, Failure};
@@ -43,6 +44,8 @@ pub struct Options {
     pub(crate) batch: u32,
     pub(crate) lease: Duration,
     pub(crate) backoff: Option<Duration>,
+    /// The program has chosen the backoff.
+    pub(crate) has_backoff: bool,
 }
 
 impl Default for Options {
@@ -51,7 +54,8 @@ impl Default for Options {
             concurrency: 8,
             batch: 10,
             lease: Duration::from_secs(30),
-            backoff: Some(Duration::from_secs(1)),
+            backoff: Some(DEFAULT_BACKOFF),
+            has_backoff: false,
         }
     }
 }
@@ -75,7 +79,7 @@ impl Options {
     /// Sets the first retry delay, which doubles up to a minute; a second by default. `None` uses the queue's
     /// `retryBackoff`.
     pub fn backoff(self, backoff: Option<Duration>) -> Options {
-        Options { backoff, ..self }
+        Options { backoff, has_backoff: true, ..self }
     }
 
     pub(crate) fn nack(&self, message: &Delivery, failure: &Failure) -> Ack {
@@ -99,11 +103,19 @@ pub(crate) struct Subscription {
     pub(crate) group: String,
     pub(crate) options: Options,
     pub(crate) new_only: bool,
+    /// A message has failed under the default backoff.
+    pub(crate) has_failed: Arc<AtomicBool>,
 }
 
 impl Subscription {
     pub(crate) fn new(queue: String, group: String) -> Subscription {
-        Subscription { queue, group, options: Options::default(), new_only: false }
+        Subscription {
+            queue,
+            group,
+            options: Options::default(),
+            new_only: false,
+            has_failed: Arc::default(),
+        }
     }
 
     /// Validates the options and returns the path of the ack-and-pop request.
@@ -597,6 +609,9 @@ async fn handle_each<H: Handler>(
             break;
         }
         if handler.handle(session, batch, message).await? == Flow::EndBatch {
+            if batch.acks.last().is_some_and(|ack| matches!(ack.status, Status::Failed)) {
+                warn_of_queue_backoff(session, handler.subscription()).await;
+            }
             break;
         }
         batch.acks.push(message.ack(Status::Completed));

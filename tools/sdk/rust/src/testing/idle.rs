@@ -29,9 +29,11 @@ pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
         consumer.subscription.new_only = false;
         consumer.has_start = true;
         consumer.subscription.options.backoff = Some(Duration::ZERO);
+        consumer.subscription.options.has_backoff = true;
     }
     for effect in &mut worker.effects {
         effect.subscription.options.backoff = Some(Duration::ZERO);
+        effect.subscription.options.has_backoff = true;
         effect.pause_after = 0;
         effect.requirements.start = Some("all");
         effect.requirements.grace = Some(Duration::ZERO);
