@@ -1,13 +1,15 @@
 """An argument in Python does what it says, or is rejected or logged."""
 
 import asyncio
+import enum
 import functools
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
 import pytest
-from comb_worker import BlockingClient, Client, ConfigurationError, DeadLetter, Message, NoEffect, Retry, Worker
+from comb_worker import BlockingClient, Client, ConfigurationError, DeadLetter, Message, NoEffect, Push, Retry, Worker
 from shop import Shop, kill, until
 
 pytestmark = pytest.mark.parametrize("language", ["python"])
@@ -119,3 +121,26 @@ async def test_a_new_group_does_not_keep_a_program_waiting_for_the_daemon(
         (worker := Worker(client)).consume("mail", group="sender", start="new")(print)
         async with worker.running():
             assert "skips what is pushed until its first pop" in caplog.text
+
+
+async def test_a_group_that_is_not_the_one_meant_is_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    await shop.client.pop("mail", group=None)
+    assert "names the group 'None'" in caplog.text
+    Worker().consume("mail", group=enum.StrEnum("Group", {"SENDER": "sender"}).SENDER)
+    assert "an Enum" not in caplog.text
+    Worker().consume("mail", group=enum.Enum("Group", {"SENDER": "sender"}, type=str).SENDER)
+    assert "names the group 'Group.SENDER', and not 'sender'" in caplog.text
+
+
+async def test_a_copied_push_that_is_dropped_is_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    async def is_logged(*calls: list[Push]) -> bool:
+        caplog.clear()
+        async with Client(shop.url) as client:
+            for pushes in calls:
+                await client.push_many(pushes)
+        return "a copy of a Push" in caplog.text
+
+    resent, template = Push("mail", {"to": "ann"}), Push("mail", None)
+    assert not await is_logged([resent], [resent], [Push("mail", 1, transaction_id="chosen")] * 2)
+    assert await is_logged([replace(template, data="ann")], [replace(template, data="bob")])
+    assert await is_logged([Push("mail", "tick")] * 2)

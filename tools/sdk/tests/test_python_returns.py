@@ -154,3 +154,15 @@ def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pyt
     assert all(map(is_logged, [forgets, forgets_in_a_branch, decorated, functools.partial(forgets)]))
     valid = [finds, raises, charges.get, lambda key: charges.get(key) or None, lambda key: key if charges else None]
     assert not any(map(is_logged, valid))
+
+
+async def test_a_result_that_may_mean_failure_is_rejected_or_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    worker = Worker(shop.client)
+    worker.effect("orders", group="billing")(lambda order, key: str({"error": "declined"})).lookup(lambda key: -1)
+    worker.effect("refunds", group="billing", decode=lambda data: asyncio.Future())(lambda order, key: -1)
+    for queue in ("orders", "refunds"):
+        await shop.client.push(queue, 1)
+    expected = ["converted to text", "lookup returned -1", "-1, which confirms it", "decode returned an awaitable"]
+    async with worker.running():
+        await until(lambda: all(text in caplog.text for text in expected))
+    assert [each["queue"] for each in await shop.operations("state=effect_indeterminate")] == ["orders"]

@@ -23,6 +23,27 @@ async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> 
     assert "rejected" not in shop.log()
 
 
+async def test_unrelated_daemons_in_one_list_are_logged(shop: Shop, proxy: Proxy) -> None:
+    (directory := shop.directory / "other").mkdir()
+    other = Shop(directory, shop.language)
+    try:
+        await other.client.request("GET", "/health")
+        same = f"{proxy.url},http://127.0.0.1:{shop.port}"
+        for urls in (same, f"{proxy.url},{other.url}"):
+            shop.worker({"COMB_URL": urls}, consume=True, group=str(urls == same), start="all")
+
+        async def is_logged() -> bool:
+            # A client compares the daemons when it sends a request.
+            for each in (shop, other):
+                await each.push("a")
+            return f"{other.url} are not one cluster" in shop.log()
+
+        await until(is_logged)
+        assert shop.log().count("are not one cluster") == 1
+    finally:
+        await other.close()
+
+
 async def test_tokens_and_mutual_tls(shop: Shop) -> None:
     authority, secret, token_file = trustme.CA(), "0123456789abcdef" * 4, shop.directory / "token"
     ca, pem = str(shop.directory / "ca.pem"), str(shop.directory / "identity.pem")

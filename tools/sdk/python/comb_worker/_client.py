@@ -14,7 +14,7 @@ from ._calls import with_doubt
 from ._claim import Claim
 from ._delays import MAX_OPERATIONS, is_delayed, withdraw
 from ._errors import CombError, ConfigurationError, Rejected, check_seconds
-from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, generated_id
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, generated_id, loses_copies
 from ._pops import Pops
 from ._producer import AsyncProducer, Producer, Stored
 from ._shards import Route, shard_of_partition
@@ -219,7 +219,12 @@ class Client:
             if error := next((each for each in outcomes if isinstance(each, CombError)), None):
                 error.results = results
                 raise error
-        return cast(list[PushResult], results)
+        if loses_copies(pushes, stored := cast(list[PushResult], results)):
+            self._transport.warn_once(
+                "a copy of a Push has the generated transaction id of its original, and was dropped as a duplicate; "
+                "call Push(...) for each message"
+            )
+        return stored
 
     def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Stored]]:
         producers = self._producers[delayed := is_delayed(pushes[0])]

@@ -22,7 +22,8 @@ from ._transport import log, segment
 
 DEFAULT_GRACE_SECONDS = 30
 # What a missing field becomes when it is converted to text.
-PLACEHOLDERS = ("", "none", "null", "undefined", "false")
+PLACEHOLDERS = ("", "none", "null", "undefined", "false", "nan")
+PYTHON_DOCUMENT = r"(?s)\{'.*': .*\}|\[(\{'.*\}|'.*')\]"
 WRITE_STATUS = r"(?i)ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
 
 
@@ -74,6 +75,8 @@ class Terms:
             raise ValueError(f"the result id must have 1 to {limit} bytes (privacy.maxValueBytes)")
         if text.strip().strip('"').lower() in PLACEHOLDERS:
             raise ValueError(f"the result {text!r} stands for a missing value; return the provider's id")
+        if re.fullmatch(PYTHON_DOCUMENT, text.strip()):
+            raise ValueError("the result is a dict or list that was converted to text; return only the provider's id")
         if text.lstrip().startswith(("{", "[")):
             try:
                 json.loads(text)

@@ -184,6 +184,11 @@ class EffectRunner(Subscription):
             self._deny(batch, operation, INVALID_PAYLOAD, attempted=False)
             batch.acks.append(ack_item(message, "dlq", f"{INVALID_PAYLOAD} ({type(error).__name__})"))
             return False
+        if inspect.isawaitable(data):
+            session.transport.warn_once(
+                f"decode returned an awaitable, which the handler of {self.options.queue!r} receives in place of the "
+                "data; convert the data synchronously"
+            )
 
         # A decision allowed this attempt, and the provider may have shown the earlier one since.
         reconciler = self._reconciler if "attempt" in operation else None
@@ -484,6 +489,11 @@ class EffectRunner(Subscription):
         if not (step := self._confirmation(operation, result)):
             self._record_unknown(batch, message, f"{INVALID_RESULT}: the handler returned no usable result id")
             return False
+        if result in (0, -1):
+            session.transport.warn_once(
+                f"the effect on {self.options.queue!r} returned {result}, which confirms it; "
+                "raise an exception to report a failure, or return such an id as a string"
+            )
         self._breaker.known()
         batch.steps.append(step)
         return True

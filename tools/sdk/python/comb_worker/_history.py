@@ -1,12 +1,13 @@
 """Warns when a new consumer group is about to repeat the messages that another group has finished."""
 
 import contextlib
+from enum import Enum
 from typing import Any
 from urllib.parse import urlencode
 
 from ._errors import CombError
 from ._messages import DEFAULT_GROUP
-from ._pops import group_path
+from ._pops import NONE_AS_GROUP, group_path
 from ._subscription import Options, Session
 from ._transport import log, segment
 
@@ -18,7 +19,10 @@ def _label(group: str) -> str:
 def group_name(group: object) -> str:
     """A released worker with `group=None` consumes as the group "None". Moving it to another would repeat its work."""
     if group is None:
-        log.warning("group=None names the group 'None'; write group='None' to keep it, or '' for the default group")
+        log.warning(NONE_AS_GROUP)
+    elif isinstance(group, Enum) and str(group) != group.value:
+        text = "an Enum names the group %r, and not %r; pass that string, or rename the group and pass .value"
+        log.warning(text, str(group), group.value)
     return str(group)
 
 

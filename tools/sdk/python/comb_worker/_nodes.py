@@ -48,6 +48,9 @@ class Nodes:
         self.urls = list(dict.fromkeys(map(_base_url, urls)))
         self.current = self.urls[0]
         self.is_chosen = len(self.urls) == 1
+        self.leaders: list[str] = []
+        """The URLs that claimed to lead in the latest probe."""
+        self.is_compared = False
         self._connections = Connections(tls)
         self._by_process: dict[int, _Activity] = {}
 
@@ -121,6 +124,7 @@ class Nodes:
             probe.join(max(0, deadline - time.monotonic()))
         if not (terms := responses.copy()):
             return
+        self.leaders = [url for url in self.urls if terms.get(url, NOT_LEADER) != NOT_LEADER]
         # A leader that is cut off can still claim its old term.
         self.current = best = max(terms, key=lambda url: (terms[url], url == self.current))
         if terms[best] != NOT_LEADER:

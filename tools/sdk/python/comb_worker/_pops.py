@@ -18,6 +18,7 @@ ROUND_SECONDS = 0.25
 MAX_GROUPS = 1024
 # With a delay, a returned delivery does not count towards `maxDeliveries`.
 RETURN_SECONDS = 0.001
+NONE_AS_GROUP = "group=None names the group 'None'; write group='None' to keep it, or '' for the default group"
 
 
 def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, start: str = "all") -> str:
@@ -49,6 +50,8 @@ class Pops:
     async def pop(self, queue: str, group: str, batch: int, wait: float, lease: int, reserve: bool) -> Any:
         """Skips a shard that is slow or unavailable, unless all are."""
         transport, started, rounds = self._transport, time.monotonic(), 0
+        if group is None:
+            transport.warn_once(NONE_AS_GROUP)
 
         async def ask(route: Route, seconds: float, retry_for: float) -> Any:
             path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, seconds, lease, reserve)}"

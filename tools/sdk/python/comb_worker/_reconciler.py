@@ -174,10 +174,10 @@ class Reconciler:
             results = [] if found is None else found if isinstance(found, list | tuple) else [found]
             if not results and handle._has_cancelled_itself:
                 raise RuntimeError(
-                    "the lookup found nothing after its own task was cancelled, so the provider may not have responded; "
-                    "raise an exception in that case, or else call `uncancel()` on the task"
+                    "the lookup found nothing after its own task was cancelled, so the provider may not have "
+                    "responded; raise an exception in that case, or else call `uncancel()` on the task"
                 )
-            if 0 in results:
+            if 0 in results or -1 in results:
                 raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")
             return [self._terms.evidence(result) for result in results[:MAX_RESULTS]]
         except Exception as error:

@@ -16,6 +16,8 @@ from ._transport import encode, log, segment
 
 WATCH_SECONDS = 5
 LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600
+# If one of these changes, the schedule may have belonged to another program.
+IDENTITY = ("cron", "timezone", "everySeconds", "payload")
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
@@ -66,8 +68,18 @@ class ScheduledConsumer(Consumer):
 
     async def prepare(self, session: Session) -> None:
         await super().prepare(session)
-        if self._is_owner(session):
-            await self._declare(session)
+        if not self._is_owner(session):
+            return
+        previous = None
+        with contextlib.suppress(Rejected):
+            previous = await session.request("GET", self._schedule_path)
+        await self._declare(session)
+        if previous and self._seen and (changed := [it for it in IDENTITY if previous.get(it) != self._seen.get(it)]):
+            log.warning(
+                "this worker has changed the %s of %s; if another program still needs the previous schedule, "
+                "give each its own queue",
+                *(", ".join(changed), self._label),
+            )
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         return [session.until_stopped(self._watch(session))] if self._is_owner(session) and not self._is_test else []

@@ -68,7 +68,7 @@ class Effect(Generic[T]):
         """The effects that get a step. A handoff further down the stack cannot have one."""
         effects = [each for each in self._stack() if each is self or not each._is_handoff]
         if any(each._is_running for each in effects):
-            raise ConfigurationError(f"the worker is running; register the {step} of {self.__name__} before starting it")
+            raise ConfigurationError(f"the worker is running; register the {step} of {self.__name__} before the start")
         return effects
 
     def _functions(self) -> set[str]:
@@ -87,8 +87,8 @@ class Effect(Generic[T]):
         cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
         With a second parameter, it also receives the message.
 
-        One worker at a time repeats the lookup, at intervals from a second to a minute. The number 0 is not a usable
-        id. For a relay's attempt or a later recheck the message can be gone, and a lookup with two parameters then
+        One worker at a time repeats the lookup, at intervals from a second to a minute. 0 and -1 are not usable
+        ids. For a relay's attempt or a later recheck the message can be gone, and a lookup with two parameters then
         counts as failed. While 32 lookup threads are overdue, no other starts.
 
         None allows no attempt if the operation has no recorded attempt, has a contradicting result, was acknowledged

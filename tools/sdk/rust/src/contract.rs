@@ -294,7 +294,7 @@ impl Requirements {
 pub(crate) fn check_result_id(result_id: &str) -> Result<(), String> {
     // What a missing field becomes when it is converted to text.
     let bare = result_id.trim().trim_matches('"');
-    if ["", "none", "null", "undefined", "false"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
+    if ["", "none", "null", "undefined", "false", "nan"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
         return Err(format!("the result {result_id:?} stands for a missing value; return the provider's id"));
     }
     if result_id.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(result_id).is_ok()

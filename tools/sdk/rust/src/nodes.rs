@@ -3,12 +3,14 @@
 //! Requests start the probes, so an idle client sends nothing. Followers forward requests, so a wrong choice only
 //! costs time.
 
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,6 +27,17 @@ struct Health {
 struct Raft {
     role: String,
     term: u64,
+}
+
+#[derive(Deserialize)]
+struct Identity {
+    id: String,
+    map: Option<Deployment>,
+}
+
+#[derive(Deserialize)]
+struct Deployment {
+    deployment: String,
 }
 
 /// The result of probing a node, from worst to best.
@@ -47,6 +60,7 @@ pub(crate) struct Nodes {
     /// The start of the last probe. It is locked while one runs.
     probed_at: Arc<Mutex<Option<Instant>>>,
     has_chosen: watch::Sender<bool>,
+    is_compared: AtomicBool,
 }
 
 impl Nodes {
@@ -57,6 +71,7 @@ impl Nodes {
             nodes: urls.into_iter().map(|url| Node { url, replaced: Notify::new() }).collect(),
             current: AtomicUsize::new(0),
             probed_at: Arc::default(),
+            is_compared: AtomicBool::new(false),
         })
     }
 
@@ -115,13 +130,17 @@ impl Nodes {
             *probed_at = Some(Instant::now());
             let (nodes, token) = (Arc::clone(self), token.map(str::to_owned));
             tokio::spawn(async move {
-                nodes.probe(token.as_deref()).await;
+                let leaders = nodes.probe(token.as_deref()).await;
                 drop(probed_at);
+                if leaders.len() > 1 && !nodes.is_compared.swap(true, Ordering::Relaxed) {
+                    nodes.warn_if_unrelated(&leaders, token.as_deref()).await;
+                }
             });
         }
     }
 
-    async fn probe(&self, token: Option<&str>) {
+    /// Returns the URLs that claim to lead.
+    async fn probe(&self, token: Option<&str>) -> Vec<&str> {
         let standings = join_all((0..self.count()).map(|index| async move {
             let standing = self.standing(index, token).await.unwrap_or(Standing::Silent);
             if standing > Standing::Responds && !*self.has_chosen.borrow() {
@@ -132,12 +151,33 @@ impl Nodes {
         .await;
         let current = self.current();
         let best = standings.iter().enumerate().max_by_key(|&(index, standing)| (standing, index == current));
-        let Some((index, &best)) = best else { return };
+        let Some((index, &best)) = best else { return Vec::new() };
         self.select(index);
-        for (node, standing) in self.nodes.iter().zip(standings) {
+        for (node, &standing) in self.nodes.iter().zip(&standings) {
             if standing == Standing::Silent && best > Standing::Responds {
                 node.replaced.notify_waiters();
             }
+        }
+        self.urls()
+            .zip(standings)
+            .filter(|(_, standing)| *standing > Standing::Responds)
+            .map(|(url, _)| url)
+            .collect()
+    }
+
+    /// Several URLs may lead if they belong to one log, or to the shards of one deployment.
+    async fn warn_if_unrelated(&self, leaders: &[&str], token: Option<&str>) {
+        let responses = join_all(leaders.iter().map(|url| self.read(url, "/api/v1/shards", token))).await;
+        let known: Vec<Identity> = responses.into_iter().filter_map(|response| response.ok()?).collect();
+        let logs: HashSet<_> = known.iter().map(|each| &each.id).collect();
+        let deployments: HashSet<_> =
+            known.iter().map(|each| each.map.as_ref().map_or(&each.id, |map| &map.deployment)).collect();
+        if logs.len() > 1 && deployments.len() > 1 {
+            tracing::warn!(
+                "{} are not one cluster or deployment, so a failover between them strands messages and can repeat \
+                 effects; list only URLs that belong together",
+                leaders.join(", ")
+            );
         }
     }
 
@@ -148,14 +188,24 @@ impl Nodes {
         self.has_chosen.send_replace(true);
     }
 
-    async fn standing(&self, index: usize, token: Option<&str>) -> reqwest::Result<Standing> {
-        let mut request = self.http.get(format!("{}/health", self.url(index))).timeout(PROBE_TIMEOUT);
+    /// Returns `None` for a response that is not a `T`.
+    async fn read<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        path: &str,
+        token: Option<&str>,
+    ) -> reqwest::Result<Option<T>> {
+        let mut request = self.http.get(format!("{url}{path}")).timeout(PROBE_TIMEOUT);
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
+        Ok(serde_json::from_slice(&request.send().await?.bytes().await?).ok())
+    }
+
+    async fn standing(&self, index: usize, token: Option<&str>) -> reqwest::Result<Standing> {
         // A leader with a full disk responds with 503, and still serves consumers.
-        Ok(match serde_json::from_slice(&request.send().await?.bytes().await?) {
-            Ok(Health { raft: Raft { role, term } }) if role == "leader" => Standing::Leads { term },
+        Ok(match self.read(self.url(index), "/health", token).await? {
+            Some(Health { raft: Raft { role, term } }) if role == "leader" => Standing::Leads { term },
             _ => Standing::Responds,
         })
     }

@@ -13,6 +13,8 @@ use crate::transport::{escape, segment};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_INTERVAL_SECONDS: u32 = 366 * 24 * 3600;
+/// If one of these changes, the schedule may have belonged to another program.
+const IDENTITY: [&str; 4] = ["cron", "timezone", "everySeconds", "payload"];
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +46,8 @@ struct Declared {
     next_runs: Vec<String>,
     #[serde(default)]
     warnings: Vec<String>,
+    #[serde(flatten)]
+    fields: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
@@ -144,8 +148,25 @@ impl Schedule {
         let path = format!("/api/v1/schedules/{}/{}", segment(queue)?, segment(&name)?);
         let (queue, fields) = (queue.to_owned(), self.fields.clone());
         let mut declaration = Declaration { queue, name, label, path, fields, seen: None, created: None };
+        let previous = session.request::<Declared>(Method::GET, &declaration.path, ()).await;
         declaration.store(session).await?;
-        Ok(session.test.is_none().then_some(declaration))
+        if session.test.is_some() {
+            return Ok(None);
+        }
+        if let (Ok(previous), Some(seen)) = (previous, &declaration.seen) {
+            let changed = Vec::from_iter(
+                IDENTITY.into_iter().filter(|&it| previous.fields.get(it) != seen.fields.get(it)),
+            );
+            if !changed.is_empty() {
+                tracing::warn!(
+                    "this worker has changed the {} of {}; if another program still needs the previous schedule, give \
+                     each its own queue",
+                    changed.join(", "),
+                    declaration.label
+                );
+            }
+        }
+        Ok(Some(declaration))
     }
 }
 

@@ -58,6 +58,20 @@ export function checkOptions<T extends object>(options: T, checks: Record<keyof 
   }
 }
 
+/** Finds a method of a class that resembles a missing option. It may also be a helper, so it cannot be rejected. */
+export function misspeltMethod(options: object, known: string[]): [string, string] | undefined {
+  const stem = (key: string) => key.toLowerCase().replace(/^on_?|_|(ed|ation|ure)$/g, "");
+  const missing = known.filter((key) => !(key in options));
+  let owner = Object.getPrototypeOf(options) as object | null;
+  for (; owner && owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object | null) {
+    for (const method of Object.getOwnPropertyNames(owner)) {
+      const meant = missing.find((key) => stem(key) === stem(method));
+      if (meant) return [method, meant];
+    }
+  }
+  return undefined;
+}
+
 /** A name as one segment of a path. */
 export function segment(value: string): string {
   if (typeof value !== "string" || /^\.{0,2}$|\p{Cs}/u.test(value)) {

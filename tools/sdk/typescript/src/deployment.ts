@@ -20,6 +20,7 @@ type Headers = Record<string, string>;
 
 /** What a daemon says about shards, in a 421 or at MAP_PATH. */
 export interface Directions {
+  id?: string;
   shard?: number | null;
   active?: boolean;
   map?: ShardMap | null;
@@ -118,6 +119,14 @@ export class Deployment {
     }
     for (const urls of presentShards(this.map).values()) if (urls.join() !== url && !(await rejects(urls))) return true;
     return false;
+  }
+
+  /** Several URLs may lead if they belong to one log, or to the shards of one deployment. */
+  async areUnrelated(leaders: string[], headers: Headers): Promise<boolean> {
+    const responses = await Promise.allSettled(leaders.map((url) => this.#read(url, headers, CONFIRM_SECONDS)));
+    const known = responses.flatMap((response) => (response.status === "fulfilled" ? (response.value ?? []) : []));
+    const differ = (values: unknown[]) => new Set(values).size > 1;
+    return differ(known.map(({ id }) => id)) && differ(known.map(({ id, map }) => map?.deployment ?? id));
   }
 
   #readAny(urls: string[], headers: Headers): Promise<Directions> {

@@ -365,6 +365,12 @@ export class Effect extends Subscription<EffectOptions> {
     const step = this.#confirmation(operation, result);
     if (!step)
       return this.#recordUnknown(batch, message, `${INVALID_RESULT}: the handler returned no usable result id`);
+    if (result === 0 || result === -1) {
+      this.run.transport.warnOnce(
+        `the effect on ${show(this.queue)} returned ${result}, which confirms it; ` +
+          "throw an error to report a failure, or return such an id as a string",
+      );
+    }
     this.breaker.known();
     batch.steps.push(step);
     return true;

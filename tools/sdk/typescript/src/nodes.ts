@@ -22,6 +22,9 @@ function baseUrl(text: string): string {
 export class Nodes {
   readonly urls: string[];
   current: string;
+  /** The URLs that claimed to lead in the latest probe. */
+  leaders: string[] = [];
+  isCompared = false;
   readonly #chosen = new Latch();
   readonly #inFlight = new Map<AbortController, string>();
   #probedAt = -Infinity;
@@ -84,6 +87,7 @@ export class Nodes {
     this.#probedAt = now();
     const terms = new Map<string, number>();
     await Promise.allSettled(this.urls.map((url) => this.#probe(url, terms)));
+    this.leaders = this.urls.filter((url) => (terms.get(url) ?? NOT_LEADER) !== NOT_LEADER);
     // A leader that is cut off can still claim its old term.
     const best = Math.max(...terms.values());
     this.current = this.#next(this.urls.filter((url) => terms.get(url) !== best));

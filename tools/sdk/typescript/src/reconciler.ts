@@ -151,7 +151,7 @@ export class Reconciler {
       const found = await call.run(() => this.lookup(operation.providerKey, call));
       const results: unknown[] = found === null ? [] : Array.isArray(found) ? found : [found];
       // A missing `return` or a misspelt property must not allow another attempt.
-      if (results.some((result) => !result)) {
+      if (results.some((result) => !result || result === -1)) {
         throw new TypeError(`the lookup returned ${show(found)}; return null for no result, or the id as a string`);
       }
       return results.slice(0, MAX_RESULTS).map((result) => this.terms.evidence(result));

@@ -1,5 +1,6 @@
 /** Declares the recurring schedule of a consumer. */
 
+import { isDeepStrictEqual } from "node:util";
 import * as is from "./checks.js";
 import { PUSH_CHECKS } from "./client.js";
 import { ConfigurationError, hasCode, Rejected } from "./errors.js";
@@ -14,6 +15,8 @@ import { secondsBetween } from "./time.js";
 
 const WATCH_SECONDS = 5;
 const LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600;
+// If one of these changes, the schedule may have belonged to another program.
+const IDENTITY = ["cron", "timezone", "everySeconds", "payload"];
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -47,7 +50,7 @@ const CHECKS: Record<keyof ScheduleOptions, is.Check> = {
   skipIfUnfinished: is.flag,
 };
 
-type Declared = { paused: boolean; createdAt: string; nextRuns: string[]; warnings?: string[] };
+type Declared = Json & { paused: boolean; createdAt: string; nextRuns: string[]; warnings?: string[] };
 
 /** @internal */
 export class Recurring {
@@ -154,6 +157,24 @@ export class Recurring {
       session.run.transport.warnOnce(`${error.message}; it was deleted with its queue, and the worker keeps trying`);
       return lost;
     }
+  }
+
+  /** Declares the schedule at the start of a worker. */
+  async takeOver(session: Session): Promise<Declared> {
+    const previous = await this.#atOwner(session)
+      .request<Declared>("GET", this.#path)
+      .catch((error: unknown) => {
+        if (!(error instanceof Rejected)) throw error;
+      });
+    const declared = await this.declare(session);
+    const changed = IDENTITY.filter((field) => previous && !isDeepStrictEqual(previous[field], declared[field]));
+    if (changed.length) {
+      session.log.warn(
+        `this worker has changed the ${changed.join(", ")} of ${this.#label}; if another program still needs the ` +
+          "previous schedule, give each its own queue",
+      );
+    }
+    return declared;
   }
 
   async declare(session: Session): Promise<Declared> {

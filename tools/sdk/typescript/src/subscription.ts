@@ -163,7 +163,14 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const { decode } = this.options;
     // A handler may change its data, and the confirmed step must not depend on whether the handler ran.
     const data = this.reserve ? structuredClone(message.data) : message.data;
-    return { ...message, data: decode ? decode(data) : data };
+    const decoded = decode ? decode(data) : data;
+    if (decoded instanceof Promise) {
+      this.run.transport.warnOnce(
+        `decode returned a promise, which the handler of ${show(this.queue)} receives in place of the data; ` +
+          "convert the data synchronously",
+      );
+    }
+    return { ...message, data: decoded };
   }
 
   protected decodeOrDeadLetter(batch: Batch, message: Message): Message | undefined {

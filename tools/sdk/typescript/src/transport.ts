@@ -189,6 +189,7 @@ export class Transport {
       try {
         const bearer = token ?? (await this.token(signal));
         if (bearer !== undefined) common.Authorization = `Bearer ${bearer}`;
+        if (!nodes.isCompared && nodes.leaders.length > 1) void this.#warnIfUnrelated(nodes, common);
         const expected = map ? `${map.shards[shard]!.id}/${map.version}` : "none";
         const headers = { ...common };
         if (path !== "/health" && path !== MAP_PATH) {
@@ -294,6 +295,16 @@ export class Transport {
   warnOnce(text: string): void {
     if (this.#warned.size >= MAX_WARNINGS || this.#warned.has(text)) return;
     this.log.warn(this.#warned.add(text).size < MAX_WARNINGS ? text : `${text}; further warnings are not logged`);
+  }
+
+  async #warnIfUnrelated(nodes: Nodes, headers: Record<string, string>): Promise<void> {
+    const { leaders } = nodes;
+    nodes.isCompared = true;
+    if (!(await this.deployment.areUnrelated(leaders, headers))) return;
+    this.warnOnce(
+      `${leaders.join(", ")} are not one cluster or deployment, so a failover between them strands messages and can ` +
+        "repeat effects; list only URLs that belong together",
+    );
   }
 
   mayResend(error: unknown): boolean {

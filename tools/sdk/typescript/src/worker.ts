@@ -135,7 +135,7 @@ export async function subscribe(run: Run, registrations: Registration[]): Promis
     const { schedule } = registration;
     if (schedule) {
       await prepare(async () => {
-        run.spawn(schedule.watch(run.background, await schedule.declare(run.background)));
+        run.spawn(schedule.watch(run.background, await schedule.takeOver(run.background)));
       });
     }
     const dispatcher = new Dispatcher(run, (add) => join(run, registration, add));
@@ -164,7 +164,7 @@ export class Worker {
   /** Registers a handler that receives each message at least once. */
   consume<T = unknown>(queue: string, options: ConsumerOptions<T>): this {
     is.checkOptions(options, CONSUMER_CHECKS);
-    this.#warnOfExtra(arguments.length, "consume");
+    this.#warnOfIgnored("consume", arguments.length, options, CONSUMER_CHECKS);
     return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
   }
 
@@ -175,7 +175,7 @@ export class Worker {
    */
   schedule<T = unknown>(queue: string, options: ScheduleOptions<T>): this {
     const schedule = new Recurring(queue, options as ScheduleOptions, (text) => this.client.transport.warnOnce(text));
-    this.#warnOfExtra(arguments.length, "schedule");
+    this.#warnOfIgnored("schedule", arguments.length, options, CONSUMER_CHECKS);
     const consumer = is.copy<ConsumerOptions<T>>(options, CONSUMER_CHECKS) as ConsumerOptions;
     return this.#add({ kind: "consumer", queue, options: consumer, schedule });
   }
@@ -183,16 +183,21 @@ export class Worker {
   /** Registers a handler whose call must not be repeated or skipped unnoticed. */
   effect<T = unknown>(queue: string, options: EffectOptions<T>): this {
     is.checkOptions(options, EFFECT_CHECKS);
-    this.#warnOfExtra(arguments.length, "effect");
+    this.#warnOfIgnored("effect", arguments.length, options, EFFECT_CHECKS);
     const effect = is.copy(options, EFFECT_CHECKS) as EffectOptions;
     effect.repeatable ||= effect.handoff;
     checkRequirements(effect);
     return this.#add({ kind: "effect", queue, options: effect });
   }
 
-  #warnOfExtra(count: number, method: string): void {
-    if (count > 2)
-      this.client.transport.warnOnce(`the third argument is ignored; use ${method}(queue, { handler, ...options })`);
+  #warnOfIgnored(method: string, count: number, options: object, checks: object): void {
+    const { transport } = this.client;
+    if (count > 2) transport.warnOnce(`the third argument is ignored; use ${method}(queue, { handler, ...options })`);
+    const [found, meant] = is.misspeltMethod(options, Object.keys(checks)) ?? [];
+    if (found)
+      transport.warnOnce(
+        `the worker does not use ${options.constructor.name}.${found}; if it should, name it ${meant}`,
+      );
   }
 
   #add(registration: Registration): this {

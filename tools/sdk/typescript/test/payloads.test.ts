@@ -31,6 +31,13 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
   await client.push("mail", 1, { at: new Date(Math.floor(Date.now() / 1000)) });
   await client.ack((await client.pop("orders"))[0]!, undefined, { error: "down" });
   (worker.consume as Untyped).call(worker, "mail", { handler }, { concurrency: 1 });
+  class Billing {
+    group = "billing";
+    handler = () => "ch_1";
+    charge() {}
+    confirm() {}
+  }
+  worker.effect("orders", new Billing());
   const warnings: string[] = [];
   const logger = { info: handler, warn: (text: string) => warnings.push(text), error: handler };
   Reflect.construct(Client, [{ url: comb.url, logger }, { retryForSeconds: 1 }]);
@@ -43,6 +50,7 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
     /1970/,
     /still completes/,
     /third argument/,
+    /Billing.confirm; if it should, name it confirmed/,
     /second argument/,
   ];
   const lines = [...log().split("\n"), ...warnings];

@@ -50,3 +50,16 @@ test("the log explains a failure that does something else than it says", async (
   worker.stop();
   await running;
 });
+
+test("-1 from a lookup confirms nothing, and a doubtful result or a promise from decode is logged", async (t) => {
+  const { comb, worker, operation, log } = await shop(t);
+  worker.effect("orders", { group: "billing", handler: () => Promise.reject(new Error("lost")), lookup: () => -1 });
+  worker.effect("refunds", { group: "billing", decode: (data) => Promise.resolve(data), handler: () => -1 });
+  await comb.client.push("refunds", 1);
+  const running = worker.run({ processSignals: false });
+  const expected = [/the lookup returned -1/, /returned -1, which confirms it/, /decode returned a promise/];
+  await until(() => expected.every((text) => text.test(log())));
+  worker.stop();
+  await running;
+  assert.equal((await operation())?.state, "effect_indeterminate");
+});
