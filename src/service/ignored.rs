@@ -21,6 +21,9 @@ pub(crate) enum Place {
     Object(&'static str),
     /// Not in the request: the name says what the counts of the response leave out, because it cannot be read.
     Unreadable,
+    /// A known name whose value probably does not do what the client expects. The text continues the name, and a remedy
+    /// follows a semicolon.
+    Value(&'static str),
 }
 
 /// A name without an effect.
@@ -55,6 +58,12 @@ impl IgnoredNames {
 #[cold]
 pub(crate) fn note(place: Place, known: &[(&'static str, bool)], name: &str) {
     account::with_ignored(|ignored| ignored.add(place, known, name));
+}
+
+/// Records that the value of a known name is probably a mistake.
+#[cold]
+pub(crate) fn advise(name: &str, advice: &'static str) {
+    note(Place::Value(advice), &[], name);
 }
 
 /// The unknown keys of one JSON object, until all of its known keys have been read.

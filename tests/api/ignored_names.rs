@@ -125,6 +125,23 @@ async fn usual_and_misplaced_names_get_the_right_remedy() {
         ("post", "push", push_with("repeat", json!({"every": 5})), "/api/v1/schedules"),
         ("post", "timers", json!([repeated]), "/api/v1/schedules"),
         ("get", "pop/queue/q?partition=eu", Value::Null, "/partition/NAME"),
+        ("get", "pop/queue/q?fromBeginning=true", Value::Null, r#"use "subscriptionMode""#),
+        ("get", "pop/queue/q?subscriptionMode=new", Value::Null, "without a group"),
+        ("get", "pop/queue/q?subscriptionFrom=now", Value::Null, "without a group"),
+        ("get", "pop/queue/q?consumerGroup=late&subscriptionFrom=2100-01-01", Value::Null, "in the future"),
+        (
+            "post",
+            "ack-and-pop/queue/q?consumerGroup=late&subscriptionFrom=2100-01-01",
+            json!({}),
+            "in the future",
+        ),
+        ("post", "configure", json!({"queue": "c", "options": {"dedupWindowSeconds": -1}}), "turns it off"),
+        (
+            "post",
+            "operations/00000000-0000-4000-8000-000000000001/reconcile",
+            json!({"outcome": "did_not_happen", "resultId": "ch_1", "reconciler": "on-call"}),
+            "allows another attempt",
+        ),
         ("get", "pop/queue/q?start=all", Value::Null, r#"use "subscriptionMode""#),
         ("get", "pop/queue/q", json!({"consumerGroup": "g"}), "the body is ignored"),
         ("post", "ack", json!({"acknowledgments": [ack], "error": "why"}), "on each element"),
@@ -146,6 +163,7 @@ async fn an_ack_that_suggests_a_failure_without_a_status_completes_with_a_warnin
         ("nack", json!(true)),
         ("requeue", json!(true)),
         ("ok", json!(false)),
+        ("completed", json!(false)),
     ] {
         for shape in ["single", "batch", "transaction"] {
             probe.send("post", "/api/v1/push", &push_with("partition", "p")).await;

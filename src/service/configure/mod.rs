@@ -308,7 +308,14 @@ impl Fields {
 
     /// A number that is moved into its range instead of being refused; the answer shows what became of it.
     fn clamped(&self, key: &'static str, max: u32) -> Result<Patch<u32>, Error> {
-        Ok(match self.number(key)? {
+        let number = self.number(key)?;
+        if matches!(number, Patch::Set(..0)) {
+            super::ignored::advise(
+                key,
+                "is negative, which turns it off and does not mean unlimited; use 0 or a duration",
+            );
+        }
+        Ok(match number {
             Patch::Keep => Patch::Keep,
             Patch::Reset => Patch::Reset,
             Patch::Set(number) => Patch::Set(u32::try_from(number.clamp(0, i64::from(max))).unwrap_or(max)),

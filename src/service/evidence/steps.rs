@@ -24,6 +24,7 @@ use crate::config::Limits;
 use crate::format::ledger::Evidence;
 use crate::format::note::{Event, EventKind};
 use crate::service::error::clip;
+use crate::service::ignored::advise;
 use crate::service::json::schema::{Timestamp, to_value};
 use crate::service::json::{Count, Items, Text, envelope, given};
 use crate::service::names::uuid;
@@ -279,7 +280,16 @@ impl Reader<'_, '_> {
             StepKind::Reconcile => {
                 let happened = match given(&asked.outcome) {
                     Some("happened") => Some(self.evidence()?),
-                    Some("did_not_happen") => None,
+                    Some("did_not_happen") => {
+                        if given(&asked.result).is_some() {
+                            advise(
+                                "resultId",
+                                "is ignored with did_not_happen, which allows another attempt; if you found the effect, \
+                                 send the outcome happened",
+                            );
+                        }
+                        None
+                    }
                     _ => return Err(self.refuse("outcome must be happened or did_not_happen")),
                 };
                 Step::Reconcile {

@@ -100,6 +100,7 @@ fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
     }
     let WorkerQuery { retry_per_message, hints, starting, probe, poll_id } = WorkerQuery::read(&query)?;
     warnings::check_query(request, &query);
+    super::subscription::check_time(&request.app, asked.pop.start);
     let Ok(probe @ ..=100) = u8::try_from(probe.unwrap_or(0)) else {
         return Err(ApiError::bad_request("probe must be from 0 to 100"));
     };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 
-use super::subscription::start;
+use super::subscription::{check_time, start};
 use crate::config::Config;
 use crate::encryption::Keyring;
 use crate::http::App;
@@ -177,7 +177,9 @@ impl Asked {
     /// Validates the parameters without claiming anything.
     pub(super) fn read(app: &App, target: PopTarget, query: &Query<'_>) -> Result<Asked, ApiError> {
         app.check_ready()?;
-        Asked::parse(target, query, &app.config).map_err(ApiError::of_pop)
+        Asked::parse(target, query, &app.config)
+            .inspect(|it| check_time(app, it.pop.start))
+            .map_err(ApiError::of_pop)
     }
 
     pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {

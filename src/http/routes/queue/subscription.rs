@@ -4,7 +4,9 @@
 
 use super::pop::PopQuery;
 use crate::config::Subscription;
+use crate::service::Service;
 use crate::service::error::clip;
+use crate::service::ignored::advise;
 use crate::service::pop::StartRequest;
 use crate::service::time::instant;
 use crate::types::QUEUE_MODE_GROUP;
@@ -21,6 +23,18 @@ pub(super) fn start(
             .into());
     }
     if group == QUEUE_MODE_GROUP {
+        let starts_later =
+            |text: &str| !text.trim().is_empty() && keyword(text.trim()) != Some(StartRequest::All);
+        for (name, value) in
+            [("subscriptionMode", query.subscription_mode.0), ("subscriptionFrom", query.subscription_from)]
+        {
+            if value.is_some_and(starts_later) {
+                advise(
+                    name,
+                    "is ignored without a group, so all retained messages are delivered; set \"consumerGroup\"",
+                );
+            }
+        }
         return Ok(StartRequest::All);
     }
     let from = query.subscription_from.map(str::trim).filter(|text| !text.is_empty());
@@ -33,6 +47,20 @@ pub(super) fn start(
             .ok_or_else(|| format!("subscriptionMode is {:?}, it must be new or all", clip(text, 100)))?,
     };
     Ok(from.unwrap_or(mode))
+}
+
+/// Warns about a start in the future, which is usually a local time without its offset.
+#[inline]
+pub(super) fn check_time(service: &Service, start: StartRequest) {
+    const CLOCK_SKEW_US: u64 = 60_000_000;
+    if let StartRequest::From(time) = start
+        && service.wall_time().is_ok_and(|now| time.0 > now.0 + CLOCK_SKEW_US)
+    {
+        advise(
+            "subscriptionFrom",
+            "is in the future, so a new group skips all messages until then; write a local time with its UTC offset",
+        );
+    }
 }
 
 fn position(text: &str) -> Result<StartRequest, String> {

@@ -43,7 +43,7 @@ const HARMLESS: [(&[&str], &str); 2] = [
 
 /// Names with which a client may try to say that a message has failed.
 const OUTCOMES: &str = "fail* isfail* nack* nak requeue* reject* retry abandon* release redeliver dlq deadletter* error* err \
-                        exception reason ok isok success* issuccess* succeeded state result outcome action";
+                        exception reason ok isok success* issuccess* succeeded state result outcome action type completed done";
 
 /// Names that a pop's query lacks, and for which the most similar parameter would be the wrong advice.
 const POP_OPTIONS: [(&str, &str); 2] = [
@@ -52,7 +52,7 @@ const POP_OPTIONS: [(&str, &str); 2] = [
         "to pop one partition, end the path with /queue/QUEUE/partition/NAME",
     ),
     (
-        "start startat startfrom startposition from position",
+        "start startat startfrom startposition from position frombeginning",
         "use \"subscriptionMode\" for all or new, or \"subscriptionFrom\" for a time",
     ),
 ];
@@ -158,6 +158,9 @@ fn explain(router: &Router, route: &Route, ignored: &IgnoredName) -> Option<Stri
         return Some(format!(
             "some {what} cannot be read, so the counts are a minimum; see `combctl status`"
         ));
+    }
+    if let Place::Value(advice) = ignored.place {
+        return Some(format!("\"{}\" {advice}", ignored.name));
     }
     if ignored.place == UNREAD_BODY {
         return Some(
