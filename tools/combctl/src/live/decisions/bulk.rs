@@ -154,6 +154,17 @@ impl Selected {
                     "operation {id} is listed with a result id, which contradicts this decision; remove it from the list"
                 )));
             }
+            if let Some(word) = named.placeholder() {
+                return Err(Failure::Plain(format!(
+                    "operation {id} is listed with the result id {word:?}, which looks like no result; remove it from the list, \
+                     or decide it alone with --result-id"
+                )));
+            }
+            if named.happened.is_some_and(|happened| happened != step.takes_result()) {
+                return Err(Failure::Plain(format!(
+                    "operation {id} is listed with an outcome that contradicts this decision; use one list for each outcome"
+                )));
+            }
             match seen.insert(named.id, named) {
                 Some(earlier) if earlier == named => {}
                 Some(_) => {

@@ -15,6 +15,25 @@ pub(super) struct Named {
     pub(super) attempt: Option<String>,
     pub(super) fence: Option<u64>,
     pub(super) result_id: Option<String>,
+    /// Whether the entry itself says that the effect happened.
+    pub(super) happened: Option<bool>,
+}
+
+/// What people write in a column of results where there is none.
+const NO_RESULT: &str =
+    "- -- ? 0 n/a #n/a na nan nil no none null false missing notfound unknown undefined failed didnothappen";
+
+fn plain(word: &str) -> String {
+    word.trim().to_lowercase().replace(['_', ' '], "")
+}
+
+impl Named {
+    /// Its result id, if that is a word for "no result".
+    pub(super) fn placeholder(&self) -> Option<&str> {
+        let is_listed =
+            |word: String| NO_RESULT.split(' ').any(|it| it == word || it == word.replace('-', ""));
+        self.result_id.as_deref().filter(|id| is_listed(plain(id)))
+    }
 }
 
 /// Reads lines of text, or the JSON that `operations list`, `operations export` or a dry run prints.
@@ -84,7 +103,12 @@ fn of_entry(entry: &Value) -> Option<Named> {
         id: entry.as_str().unwrap_or(text(&entry["id"])).trim().parse().ok()?,
         attempt: optional(entry.get("attemptId").unwrap_or(&entry["attempt"]["id"]), string)?,
         fence: optional(&entry["fence"], Value::as_u64)?,
-        result_id: optional(&entry["resultId"], string)?,
+        result_id: optional(entry.get("resultId").unwrap_or(&entry["result_id"]), string)?,
+        happened: match plain(text(&entry["outcome"])).replace('-', "").as_str() {
+            "happened" => Some(true),
+            "didnothappen" => Some(false),
+            _ => entry["happened"].as_bool(),
+        },
     })
 }
 
@@ -113,7 +137,7 @@ mod tests {
             id: ID.parse().expect("valid"),
             attempt: Some("a".into()),
             fence: Some(2),
-            result_id: None,
+            ..Named::default()
         }];
         for json in [
             format!(r#"{{"id":"{ID}","attempt":{{"id":"a"}},"fence":2}}"#),

@@ -78,6 +78,14 @@ async fn a_list_is_decided_as_far_as_possible_and_rejections_fail_the_command() 
     cli.fails(&format!("{happened} {a} {b} --result-id ch_1"), 2, "exactly one operation");
     let denial = "operations reconcile --by on-call --outcome did-not-happen --yes -f -";
     assert!(cli.feed(denial, format!("{a} ch_1"), 2).error.contains("contradicts"));
+    for entry in [json!({"id": a, "result_id": "ch_1"}), json!({"id": a, "outcome": "happened"})] {
+        assert!(cli.feed(denial, entry.to_string(), 2).error.contains("contradicts"));
+    }
+    let contrary = json!({"id": a, "outcome": "did_not_happen", "resultId": "checked"}).to_string();
+    assert!(cli.feed(&format!("{happened} -f -"), contrary, 2).error.contains("contradicts"));
+    for word in ["#N/A", "not_found", "-"] {
+        assert!(cli.feed(&format!("{happened} -f -"), format!("{a},{word}"), 2).error.contains("no result"));
+    }
     assert!(cli.feed(&format!("{happened} -f -"), format!("{a} ch_1\n{a} ch_2"), 2).error.contains("twice"));
 
     let list = format!("\u{feff}{a},ch_1\r\n{b}\r\n{a},ch_1\r\n{}\r\n", uuid::Uuid::max());
