@@ -316,10 +316,15 @@ pub(super) fn take_turn(
         return Ok(Ok(Turn::Advanced(schedule.row_for(cx, first, now))));
     };
     let time = calendar.missed(first, now.wall, if rule.catch_up == CatchUp::All { CATCH_UP_MAX } else { 1 });
-    if time > first && rule.catch_up == CatchUp::All && rule.skips_unfinished {
-        // The count is bounded, so it is too low after a long downtime.
-        let count = calendar.count(first, WallTime(time.0 - 1)) as u64;
-        schedule.skip(cx, count, &format!("more than {CATCH_UP_MAX} occurrences were waiting"));
+    // The count is bounded, so it is too low after a long downtime. With `one`, the last occurrence stands for the others.
+    let is_dropping = time > first && rule.catch_up != CatchUp::One;
+    let dropped = if is_dropping { calendar.count(first, WallTime(time.0 - 1)) as u64 } else { 0 };
+    let why_dropped = || match rule.catch_up {
+        CatchUp::All => format!("more than {CATCH_UP_MAX} occurrences were waiting"),
+        _ => "it was missed, and catchUp is none".to_owned(),
+    };
+    if is_dropping && rule.catch_up == CatchUp::All && rule.skips_unfinished {
+        schedule.skip(cx, dropped, &why_dropped());
         return Ok(Ok(Turn::Advanced(schedule.row_for(cx, Some(time), now))));
     }
     let uptime_us = now.timer_us.saturating_sub(opened_us);
@@ -327,7 +332,7 @@ pub(super) fn take_turn(
     let next = schedule.first_after(&calendar, time);
     // A skipped occurrence is not marked, so it runs if the clock was wrong and comes to its time again.
     let reason = if is_missed && rule.catch_up == CatchUp::None {
-        "it was missed, and catchUp is none".to_owned()
+        why_dropped()
     } else if let Some(reason) = schedule.unfinished(cx)? {
         if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, uptime_us) {
             return Ok(Ok(Turn::Postponed(wait_us)));
@@ -338,9 +343,13 @@ pub(super) fn take_turn(
         // A missed occurrence may have run in an interval that a restore has lost.
         let since = WallTime(if is_missed { 0 } else { time.0 });
         let id = occurrence_id(schedule.timer.key, time);
-        return Ok(schedule.store(cx, uses, (&id, since), next, now)?.map(Turn::Advanced));
+        let stored = schedule.store(cx, uses, (&id, since), next, now)?;
+        if is_dropping && stored.is_ok() {
+            schedule.skip(cx, dropped, &why_dropped());
+        }
+        return Ok(stored.map(Turn::Advanced));
     };
-    schedule.skip(cx, 1, &reason);
+    schedule.skip(cx, dropped + 1, &reason);
     Ok(Ok(Turn::Advanced(schedule.row_for(cx, next, now))))
 }
 

@@ -112,6 +112,17 @@ impl Task for DeclareSchedule {
             queue_on_use(cx, queue);
             timers.put_schedule(cx, row.clone());
             timers.update_reservation(cx, queue);
+            if let Some(mut old) = old.filter(|old| old.next() != time)
+                && let Some(due) = old.next().filter(|due| *due <= now.wall)
+                && let Ok(calendar) = Calendar::of(&old.recurrence.rule)
+            {
+                old.recurrence.skipped = 0;
+                old.skip(
+                    cx,
+                    calendar.count(due, now.wall) as u64,
+                    "its times were changed while it was waiting",
+                );
+            }
         }
         Ok(Ok((if old.is_some() { "updated" } else { "created" }, timers.pending(cx, &row))))
     }

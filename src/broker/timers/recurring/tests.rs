@@ -142,6 +142,20 @@ fn missed_occurrences_follow_the_catch_up_option() {
 }
 
 #[test]
+fn every_dropped_occurrence_is_counted() {
+    for (catch_up, new_cron, dropped) in
+        [(CatchUp::All, None, 20), (CatchUp::None, None, 101), (CatchUp::All, Some("0 0 * * *"), 100)]
+    {
+        let mut bench = bench();
+        declare(&mut bench, "s", "* * * * *", |task| task.catch_up = catch_up);
+        let mut bench = crash(bench, 120 * MINUTE + SECOND);
+        new_cron.inspect(|cron| _ = declare(&mut bench, "s", cron, |_| ()));
+        pass(&mut bench, 0);
+        assert_eq!(bench.core.shared.meters.all.timers.skipped.get(), dropped, "{catch_up:?} {new_cron:?}");
+    }
+}
+
+#[test]
 fn a_repeated_declaration_writes_nothing_and_keeps_a_pause() {
     let mut bench = bench();
     assert_eq!(declare(&mut bench, "s", "* * * * *", |_| ()), "created");
