@@ -19,6 +19,7 @@ mod peers;
 mod reload;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +49,9 @@ use crate::io::deletion::WatchedDirectory;
 use crate::io::keep_large_blocks_apart;
 use crate::io::origin::{Renewal, renew};
 use crate::log::files::Layout;
+use crate::log::files::UNFINISHED_SALVAGE;
 use crate::tasks;
+use crate::types::FileNumber;
 
 /// A key or certificate is invalid.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -107,9 +110,9 @@ enum DaemonError {
     #[error("the storage startup thread exited unexpectedly")]
     Lost,
     #[error(
-        "the data directory was deleted while the daemon was running, so its data is lost; restore it from a backup or the archive"
+        "{0} was deleted while the daemon was running, so its data is lost; restore a backup or the archive, or run `combctl salvage`"
     )]
-    Deleted,
+    Deleted(String),
 }
 
 /// Runs the daemon to its end.
@@ -165,6 +168,13 @@ struct Prepared {
 impl Prepared {
     /// Logs its errors.
     fn load(settings: &Settings) -> Option<Prepared> {
+        if settings.config.data.join(UNFINISHED_SALVAGE).exists() {
+            let data = settings.config.data.display();
+            error!(
+                "{data} holds an unfinished salvage, which lacks messages; empty it, and run `combctl salvage` again"
+            );
+            return None;
+        }
         let key_files = KeyFiles::new(settings);
         let archive =
             archive::Options::load(settings).inspect_err(|error| error!(%error, "invalid archive settings"));
@@ -209,7 +219,7 @@ fn run_to_end(config: &Config, life: impl Future<Output = Result<Ended, DaemonEr
             error!(%cause, "storage failed; acknowledged writes are durable, and the outcome of writes in flight is unknown");
             ExitCode::from(EXIT_POISONED)
         }
-        Err(error @ DaemonError::Deleted) => {
+        Err(error @ DaemonError::Deleted(_)) => {
             error!(%error, "storage failed");
             ExitCode::from(EXIT_POISONED)
         }
@@ -282,7 +292,7 @@ where
             );
         }
     }
-    let segments = WatchedDirectory::open(&Layout::new(&settings.config.data).dir(FileKind::Segment));
+    let data = WatchedDirectory::open(&settings.config.data);
     app.ready(handle);
     if settings.encryption_key_file().is_some() {
         tasks::spawn(reload_encryption_keys(
@@ -305,10 +315,10 @@ where
             let _ = tokio::time::timeout(LAST_ANSWERS, serving).await;
             return Ok(ended);
         }
-        () = deletion(segments) => {
-            status.poison("the data directory was deleted");
+        what = deletion(data, &status) => {
+            status.poison(&format!("{what} was deleted"));
             notifier.report();
-            return Err(DaemonError::Deleted);
+            return Err(DaemonError::Deleted(what));
         }
         () = signals.next() => {}
     }
@@ -340,10 +350,27 @@ where
     }
 }
 
-/// Resolves when the directory has been deleted.
-async fn deletion(directory: Option<WatchedDirectory>) {
-    while !directory.as_ref().is_some_and(WatchedDirectory::is_deleted) {
+/// Resolves when the data directory has been deleted, or a file in it that receives commits. It returns which.
+async fn deletion(directory: Option<WatchedDirectory>, status: &Status) -> String {
+    let (layout, Some(directory)) = (Layout::new(Path::new("")), directory) else {
+        return std::future::pending().await;
+    };
+    let written = || {
+        let [segment, cursors] =
+            status.meters().written_files.each_ref().map(|number| FileNumber(number.get()));
+        let files = [(FileKind::Segment, segment), (FileKind::Cursor, cursors)].into_iter();
+        files.filter(|(_, number)| number.0 > 0).map(|(kind, number)| layout.path(kind, number))
+    };
+    loop {
         tokio::time::sleep(DELETION_INTERVAL).await;
+        if directory.is_deleted() || directory.lacks(&layout.dir(FileKind::Segment)) {
+            return "the data directory".to_owned();
+        }
+        // The second look excludes a file that the engine has finished and removed since the first.
+        if let Some(path) = written().find(|path| directory.lacks(path) && written().any(|now| now == *path))
+        {
+            return format!("{} of the data directory", path.display());
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Internals for the tools in this repository. They need the feature `unstable`, and can change in any release.
 
+pub use crate::archive::reader::Tolerance;
 pub use crate::archive::tiering::offline::{
     CheckOptions, CopyCheck, Damage, Dependency, RemoteSegments, reencode_stub,
 };
@@ -7,6 +8,7 @@ pub use crate::archive::tiering::offline::{
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
+pub use crate::broker::state::gap_replay::{GapRepairs, GapReplay};
 pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, other_shards,
     timer_prefix,
@@ -112,4 +114,34 @@ pub fn set_open_indexes_max<F: crate::io::Fs>(
 #[must_use]
 pub fn frame_copy(body: &[u8]) -> Option<(crate::format::frame::MessageRef, &[u8])> {
     crate::cursor::read_copy(body)
+}
+
+/// Like `Archive::download`. It also returns the missing and corrupt objects that the tolerance has let pass.
+pub fn download_damaged(
+    archive: &crate::archive::Archive,
+    (point, tolerance): (crate::archive::Point, Tolerance),
+    directory: &std::path::Path,
+    progress: &dyn Fn(u64, u64),
+) -> Result<(crate::archive::Downloaded, Vec<crate::archive::ArchiveError>), crate::archive::ArchiveError> {
+    let mut downloaded = archive.download_with(point, directory, tolerance, progress)?;
+    let damaged = std::mem::take(&mut downloaded.damaged);
+    Ok((downloaded, damaged))
+}
+
+/// The start of the name of a download from an archive. No daemon creates a log beside such a directory.
+pub const DOWNLOAD_PREFIX: &str = crate::log::files::DOWNLOAD_PREFIX;
+
+/// No daemon starts on a directory that has an entry with this name.
+pub const UNFINISHED_SALVAGE: &str = crate::log::files::UNFINISHED_SALVAGE;
+
+/// Whether a start would find corruption in the Raft log, also among the entries that the data has applied.
+#[must_use]
+pub fn has_corrupt_entries(tail: &crate::replication::RaftTail) -> bool {
+    tail.has_corruption
+}
+
+/// Whether the directory is that of a member which knows that its cluster has removed it.
+#[must_use]
+pub fn is_removed_member(data: &std::path::Path) -> bool {
+    crate::io::removal_marker::exists(data)
 }

@@ -64,6 +64,36 @@ impl Store {
         Ok(fs.rename(&temporary, path)?)
     }
 
+    /// Like `download_copy` for a copy whose receipt is lost. It finds the objects by their names, and leaves their
+    /// verification to the checksums in the file.
+    pub(super) fn download_without_receipt(
+        &self,
+        name: &str,
+        half: Half,
+        fs: &OsFs,
+        path: &Path,
+    ) -> Result<()> {
+        let prefix = format!("{name}.{}.", if half == Half::Index { "idx" } else { "seg" });
+        let number = |object: &str| object.strip_prefix(&prefix)?.split_once('.')?.0.parse::<usize>().ok();
+        let listed = self.names(FOLDER, Some(name)).collect::<Result<Vec<_>>>()?;
+        let objects: SortedSet<_> = listed.into_iter().filter_map(|it| Some((number(&it)?, it))).collect();
+        // Two nodes can have uploaded different objects with one number.
+        if objects.is_empty() || !objects.iter().map(|it| it.0).eq(0..objects.len()) {
+            return Err(ArchiveError::Missing(name.to_owned()));
+        }
+        let temporary = path.with_extension("tmp");
+        remove_if_there(fs, &temporary)?;
+        let (file, mut position) = (fs.open(&temporary, OpenMode::Create)?, 0);
+        for (_, data) in self.get_all(objects.into_iter().map(|it| it.1)) {
+            let mut data = AlignedBuf::from(&*data?);
+            data.pad_to_block();
+            file.write_at(position, &data)?;
+            position += data.len() as u64;
+        }
+        file.sync_data()?;
+        Ok(fs.rename(&temporary, path)?)
+    }
+
     /// Deletes the copies of the segments that are not needed, unless they are held. Reports the holds that kept any.
     pub(super) fn sweep_copies(&self, is_needed: impl Fn(FileNumber) -> bool) -> Result<Vec<Problem>> {
         let is_unused = |name: &String| segment_in(name).is_some_and(|segment| !is_needed(segment));

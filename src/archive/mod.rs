@@ -21,7 +21,7 @@ mod location;
 mod memo;
 mod object;
 mod panics;
-mod reader;
+pub(crate) mod reader;
 mod retention;
 mod segment;
 mod shipper;

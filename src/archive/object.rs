@@ -251,4 +251,15 @@ impl Part {
         contents.resize(part.bytes.min(PART_BYTES) as usize, 0);
         Ok(contents)
     }
+
+    /// What is left of a part that is corrupt or missing. `rest` is the size of its file from the part's position on.
+    pub(super) fn remains(object: Option<Bytes>, rest: u64) -> Vec<u8> {
+        let bytes = rest.min(PART_BYTES);
+        // Zeros would pass for the end of a log file.
+        let Some(object) = object else { return vec![0xFF; bytes as usize] };
+        let header = serde_json::to_vec(&Part { bytes }).map_or(0, |header| header.len());
+        let mut contents = object.get(ENVELOPE_BYTES + header..).unwrap_or_default().to_vec();
+        contents.resize(bytes as usize, 0);
+        contents
+    }
 }

@@ -168,6 +168,20 @@ pub struct Downloaded {
     pub archived_time: WallTime,
     /// The highest epoch that the archive is known to contain.
     pub epoch: Epoch,
+    /// The missing and corrupt objects that a `Tolerance` has let pass.
+    #[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "only combctl has such a tolerance"))]
+    pub(crate) damaged: Vec<ArchiveError>,
+}
+
+/// Which damage a download accepts if no snapshot is complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tolerance {
+    /// Only lost objects of offloaded segments, which stay in the archive.
+    Offloaded,
+    /// Also damaged parts of files. They are written as they are, so the checksums in each file show what is lost.
+    Files,
+    /// Also damaged log objects. The directory lacks their commits, so only a salvage can read it.
+    Commits,
 }
 
 /// An archive that is open for reading. A daemon may be writing to it.
@@ -288,11 +302,16 @@ impl Archive {
         let entries = snapshots.iter().map(|id| id.entry).min().unwrap_or(end)..end;
         let total = parts.len() as u64 + (entries.end - entries.start.min(end));
         for (name, data) in self.store.get_all(parts) {
-            audit.check(&name, data, "the snapshots that contain this file", |_: Part, _| Ok(()))?;
+            audit.check(
+                &name,
+                data,
+                "the damaged part of this file, unless another snapshot has it",
+                |_: Part, _| Ok(()),
+            )?;
             progress(audit.objects, total);
         }
         for (name, data) in self.store.get_all(entries.map(Entry::name)) {
-            let cost = "the restore points from its commits to the next snapshot";
+            let cost = "the restore points from its commits to the next snapshot; `combctl salvage --from` loses only its commits";
             let entry = audit
                 .check(&name, data, cost, |entry: Entry, body| batch::decode(&entry, body).map(|_| entry))?;
             let gap = entry.filter(Entry::is_gap);
@@ -330,6 +349,16 @@ impl Archive {
     /// # Errors
     /// No usable snapshot precedes the point, or the store or the directory cannot be accessed.
     pub fn download(&self, point: Point, directory: &Path, progress: Progress<'_>) -> Result<Downloaded> {
+        self.download_with(point, directory, Tolerance::Offloaded, progress)
+    }
+
+    pub(crate) fn download_with(
+        &self,
+        point: Point,
+        directory: &Path,
+        tolerance: Tolerance,
+        progress: Progress<'_>,
+    ) -> Result<Downloaded> {
         let (snapshots, head, end) = self.survey()?;
         let precedes = |id: &&SnapshotId| match point {
             Point::Latest => true,
@@ -344,10 +373,12 @@ impl Archive {
             [false, true].into_iter().flat_map(|it| candidates.clone().zip(repeat(it)))
         {
             let lost = skipped.get(newer).and_then(ArchiveError::damaged_object);
-            if accepts_loss && lost.and_then(segment_in).is_none() {
+            let is_part = tolerance >= Tolerance::Files && lost.is_some_and(|name| name.starts_with(FILES));
+            if accepts_loss && lost.and_then(segment_in).is_none() && !is_part {
                 continue;
             }
-            let (mut rebuild, manifest) = match self.import(id, directory, accepts_loss, progress) {
+            let (accepted, mut damaged) = (accepts_loss.then_some(tolerance), Vec::new());
+            let (mut rebuild, manifest) = match self.import(id, directory, accepted, &mut damaged, progress) {
                 Err(error) if error.damaged_object().is_some() => {
                     skipped.push(error);
                     continue;
@@ -355,7 +386,9 @@ impl Archive {
                 imported => imported?,
             };
             skipped.truncate(newer);
-            let obstacle = match self.replay(&mut rebuild, &manifest, id.entry..end, point, progress) {
+            let passed = (tolerance == Tolerance::Commits).then_some(&mut damaged);
+            let obstacle = match self.replay(&mut rebuild, &manifest, id.entry..end, point, passed, progress)
+            {
                 Err(error) if error.damaged_object().is_none() && !matches!(error, ArchiveError::Gap(_)) => {
                     return Err(error);
                 }
@@ -373,6 +406,7 @@ impl Archive {
                 archived_seq: Seq(head.map_or(0, |head| head.last_seq).max(newest.seq)),
                 archived_time: WallTime(head.map_or(0, |head| head.time_us).max(newest.time_us)),
                 epoch: Epoch(head.map_or(0, |head| head.epoch)),
+                damaged,
             });
         }
         Err(skipped.into_iter().next().unwrap_or_else(|| {
@@ -386,12 +420,14 @@ impl Archive {
         }))
     }
 
-    /// With `accepts_loss`, a segment or index whose copy has lost an object becomes a stub.
+    /// With a tolerance, a segment or index whose copy has lost an object becomes a stub. `damaged` receives the damaged
+    /// parts that it accepts.
     fn import(
         &self,
         id: &SnapshotId,
         directory: &Path,
-        accepts_loss: bool,
+        tolerance: Option<Tolerance>,
+        damaged: &mut Vec<ArchiveError>,
         progress: Progress<'_>,
     ) -> Result<(Rebuild<OsFs>, Manifest)> {
         let (manifest, superblock) = self.store.manifest(id)?;
@@ -407,11 +443,16 @@ impl Archive {
             let half = if file.is_index() { Half::Index } else { Half::Messages };
             match self.store.download_copy(name, half, &fs, &kept(file)) {
                 Err(error)
-                    if accepts_loss && error.damaged_object().is_some_and(|object| object != *name) =>
+                    if tolerance.is_some()
+                        && error.damaged_object().is_some_and(|object| object != *name) =>
                 {
                     let mut stub = Receipt::decode(name, &self.store.get(name)?)?.stub(half).clone();
                     stub.header.copy.archive.clone_from(&self.url);
                     stubs.insert(&file.name, stub);
+                }
+                Err(error) if tolerance >= Some(Tolerance::Files) && error.damaged_object() == Some(name) => {
+                    self.store.download_without_receipt(name, half, &fs, &kept(file))?;
+                    damaged.extend((half == Half::Messages).then_some(error));
                 }
                 result => result?,
             }
@@ -428,37 +469,70 @@ impl Archive {
         }
         let parts: Vec<String> = wanted.iter().flat_map(|file| file.parts().map(|(name, _)| name)).collect();
         let total = parts.len() as u64;
+        let mut last_damaged = None;
         for ((name, data), done) in self.store.get_all(parts).zip(1..) {
-            let contents = Part::contents(&name, data?)?;
             let (index, position) =
                 import.wanted().ok_or_else(|| ArchiveError::corrupt(&name, "it is too long"))?;
+            let accepts_damage = tolerance >= Some(Tolerance::Files);
+            let found = data.as_ref().ok().filter(|_| accepts_damage).cloned();
+            let contents = match data.and_then(|data| Part::contents(&name, data)) {
+                Err(error) if accepts_damage && error.damaged_object().is_some() => {
+                    damaged.push(error);
+                    last_damaged = Some(index);
+                    Part::remains(found, wanted.get(index).map_or(0, |file| file.bytes - position))
+                }
+                contents => contents?,
+            };
             import.write(index, position, &contents)?;
             let complete = wanted.get(index).filter(|file| position + contents.len() as u64 == file.bytes);
-            if let Some(file) = complete.filter(|file| file.is_finished_in(&manifest)) {
+            if let Some(file) =
+                complete.filter(|file| file.is_finished_in(&manifest) && last_damaged != Some(index))
+            {
                 // On a file system without hard links, a later attempt downloads it again.
                 let _ = link_new(&directory.join(&file.name), &kept(file));
             }
             progress(done, total);
         }
         import.finish(&superblock)?;
-        Ok((Rebuild::open(fs, layout, FileNumber(manifest.last_segment))?, manifest))
+        // It needs the headers of the files that receive the later commits.
+        let mut rebuild = Rebuild::open(fs, layout, FileNumber(manifest.last_segment))
+            .map_err(|error| last_damaged.and_then(|_| damaged.pop()).unwrap_or_else(|| error.into()))?;
+        if last_damaged.is_some() {
+            manifest.files.iter().for_each(|file| rebuild.keep(&file.image_file()));
+        }
+        Ok((rebuild, manifest))
     }
 
+    /// With `damaged`, it passes over damaged objects and adds them to that list.
     fn replay(
         &self,
         rebuild: &mut Rebuild<OsFs>,
         manifest: &Manifest,
         numbers: std::ops::Range<u64>,
         point: Point,
+        mut damaged: Option<&mut Vec<ArchiveError>>,
         progress: Progress<'_>,
     ) -> Result<()> {
         let last = if let Point::Seq(seq) = point { seq } else { Seq(u64::MAX) };
         let total = numbers.end.saturating_sub(numbers.start);
+        let mut follows_damage = false;
         for ((name, data), done) in self.store.get_all(numbers.map(Entry::name)).zip(1..) {
             if rebuild.seq >= last {
                 break;
             }
-            let (entry, body): (Entry, _) = object::decode(&name, &data?)?;
+            let (entry, body): (Entry, _) =
+                match (data.and_then(|it| object::decode(&name, &it)), &mut damaged) {
+                    (Err(error), Some(damaged)) if error.damaged_object().is_some() => {
+                        damaged.push(error);
+                        follows_damage = true;
+                        continue;
+                    }
+                    (decoded, _) => decoded?,
+                };
+            // If the damaged object was a gap, the commits after it may be those of another history.
+            if std::mem::take(&mut follows_damage) && entry.lineage == manifest.lineage && !entry.is_gap() {
+                rebuild.seq = rebuild.seq.max(Seq(entry.first_seq.saturating_sub(1)));
+            }
             entry.check_follows(manifest, rebuild.seq.0)?;
             for group in batch::decode(&entry, body)? {
                 if group.seq > rebuild.seq && group.seq <= last {

@@ -77,6 +77,9 @@ pub(super) struct Snapshots<'a> {
     offloaded_due: u64,
     /// The corrupt file that stopped the last snapshot. The next one checks it before it uploads anything.
     suspect: Option<String>,
+    /// `Control::changed_seq` at the first step.
+    first_change: Option<u64>,
+    has_taken: bool,
 }
 
 impl<'a> Snapshots<'a> {
@@ -95,6 +98,8 @@ impl<'a> Snapshots<'a> {
             swept_us: shared.clock.boot_us(),
             offloaded_due: u64::MAX,
             suspect: None,
+            first_change: None,
+            has_taken: false,
         }
     }
 
@@ -136,14 +141,22 @@ impl<'a> Snapshots<'a> {
             self.check(store, head)?;
         }
         let limits = &self.shared.options.limits;
+        // A clone that has changed nothing must leave the archive to its original.
+        let has_written =
+            control.changed_seq > *self.first_change.get_or_insert(control.changed_seq) || self.has_taken;
         let is_due = match self.usable() {
             Some((id, manifest)) if id.entry > head.base => {
                 let age = Duration::from_micros(self.shared.clock.wall_us().abs_diff(id.time_us));
                 let is_large = head.log_bytes.saturating_sub(manifest.log_bytes) >= limits.snapshot_bytes;
                 let is_large = is_large || self.shared.status.tier.highest() >= self.offloaded_due;
                 let has_changed = control.changed_seq > id.seq || self.corruption().is_some();
+                // A second snapshot stands in if the manifest, the checkpoint or an unfinished file of the first is damaged.
+                let is_alone = has_written
+                    && self.listed.iter().filter(|it| it.entry > head.base).count() == 1
+                    && limits.retention >= limits.snapshot_interval;
                 !control.is_finishing
-                    && ((has_changed && age >= limits.snapshot_interval)
+                    && (is_alone
+                        || (has_changed && age >= limits.snapshot_interval)
                         || (head.last_seq > id.seq && is_large))
             }
             _ => true,
@@ -151,6 +164,7 @@ impl<'a> Snapshots<'a> {
         if is_due {
             self.next_list_us = 0;
             self.take(store, head)?;
+            self.has_taken = true;
             self.list(store)?;
         }
         Ok(())

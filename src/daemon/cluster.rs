@@ -34,6 +34,7 @@ use crate::http::App;
 use crate::http::app::profile;
 use crate::http::app::security::Security;
 use crate::http::server::cluster::{Gateway, Peers, Term, serve_clients};
+use crate::io::removal_marker;
 use crate::replication::{
     ArchivedSegments, Change, Event, Exit, Leadership, Node, NodeId, NodeSettings, Role,
 };
@@ -109,6 +110,7 @@ pub(super) async fn live(
         leading: None,
         unscrubbed: None,
         last_leader: None,
+        was_removed: false,
         copied,
     };
     let exit = {
@@ -266,6 +268,7 @@ struct Roles {
     /// A directory whose scrub starts when it is recovered.
     unscrubbed: Option<Arc<Status>>,
     last_leader: Option<(NodeId, u64)>,
+    was_removed: bool,
     copied: CopiedMember,
 }
 
@@ -349,6 +352,12 @@ impl Roles {
         }
         if self.gateway.app().status.phase().serves() {
             self.copied.observe(&status, &self.gateway.app());
+        }
+        if status.role == Role::Removed
+            && !std::mem::replace(&mut self.was_removed, true)
+            && let Err(error) = removal_marker::write(&self.settings.config.data)
+        {
+            warn!(%error, "a backup of this removed member will not know that it is outdated");
         }
         self.gateway.set_weaknesses(&status.weaknesses);
         // A storage thread that is stuck reports the end of its leadership late.

@@ -8,7 +8,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::engine::export::{invalid, open_walk};
+use crate::engine::export::{ImageFile, invalid, open_walk};
 use crate::engine::{Layout, superblock};
 use crate::format::delta::{Delta, Deltas};
 use crate::format::file_header::{FileHeader, FileKind};
@@ -16,7 +16,7 @@ use crate::format::frame::{FrameKind, MessageRef, frame_bytes};
 use crate::format::record::Record;
 use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
-use crate::log::appender::{Appender, Frame, Stamp, empty_body};
+use crate::log::appender::{Appender, Frame, Resume, Stamp, empty_body};
 use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};
 use crate::types::{Epoch, FileNumber, LogTime, Seq};
@@ -118,6 +118,16 @@ impl<F: Fs> Rebuild<F> {
             layout,
             superblock,
         })
+    }
+
+    /// Moves past the contents of an imported file. After an invalid frame in it, appends would overwrite the later ones.
+    pub(crate) fn keep(&mut self, file: &ImageFile) {
+        for Output { header, appender, .. } in [&mut self.segment, &mut self.cursors] {
+            if file.identity() == Some((header.kind, header.number)) && appender.position() < file.bytes {
+                let resume = Resume { position: file.bytes, chain: 0, frames: 0, last_seq: self.seq };
+                *appender = Appender::new(header, Vec::new(), resume);
+            }
+        }
     }
 
     /// Appends a commit, which must be the one after `self.seq`.

@@ -1,8 +1,11 @@
-//! Notices that a directory has been deleted. Writes to its open files still succeed, but are lost with the process.
+//! Notices that a directory or a file in it has been deleted. Writes to open files still succeed, but are lost with the process.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+
+use rustix::fs::{AtFlags, statat};
+use rustix::io::Errno;
 
 /// An open directory. Renaming it, or mounting over it, is no deletion.
 pub(crate) struct WatchedDirectory(File);
@@ -15,5 +18,10 @@ impl WatchedDirectory {
 
     pub(crate) fn is_deleted(&self) -> bool {
         self.0.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
+    }
+
+    /// Whether a path below it certainly does not exist.
+    pub(crate) fn lacks(&self, relative: &Path) -> bool {
+        matches!(statat(&self.0, relative, AtFlags::empty()), Err(Errno::NOENT))
     }
 }

@@ -36,6 +36,7 @@ mod progress;
 mod reclaim;
 mod released;
 pub(crate) mod remote;
+pub(crate) mod removal_marker;
 pub(crate) mod schedule;
 pub(crate) mod shard_marker;
 #[cfg(any(test, feature = "sim"))]

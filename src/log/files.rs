@@ -14,6 +14,12 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, remove_if_t
 use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, Seq};
 
+/// The start of the name of a directory that `combctl` keeps in a target while it restores an archive there.
+pub(crate) const DOWNLOAD_PREFIX: &str = ".combctl-download-";
+
+/// An empty directory that is in the target of `combctl salvage` until all of its result is written.
+pub(crate) const UNFINISHED_SALVAGE: &str = ".combctl-unfinished-salvage";
+
 /// The size of one write while a file is filled with zeros.
 const FILL_BYTES: usize = 1 << 20;
 
@@ -173,7 +179,7 @@ impl Layout {
         self.superblock().exists() || self.dir(FileKind::Segment).is_dir() || self.raft_dir().is_dir()
     }
 
-    /// Fails if a start would create a log directly above or below another one, or in an archive.
+    /// Fails if a start would create a log directly above or below another one, in an archive, or in an unfinished restore.
     pub(crate) fn check_location(&self) -> io::Result<()> {
         let root = std::path::absolute(self.root())?;
         let has_log = |path: &Path| Layout::new(path).superblock().is_file();
@@ -190,6 +196,9 @@ impl Layout {
         let entries = OsFs::buffered().list(&root).unwrap_or_default();
         let mut nearby = usual.chain(entries.iter().map(|entry| root.join(&entry.name)));
         let problem = match nearby.find(|path| has_log(path)) {
+            _ if entries.iter().any(|entry| entry.name.starts_with(DOWNLOAD_PREFIX)) => {
+                "holds an unfinished restore from an archive; repeat that command to resume it".to_owned()
+            }
             Some(other) => format!(
                 "holds no log, but {0} does; use --data {0}, or an empty directory elsewhere for a new log",
                 other.display()

@@ -287,6 +287,8 @@ pub struct Meters {
     pub rolled_back: Number,
     /// Times that a pop or fetch met an unreadable message.
     pub(crate) corrupt_reads: Number,
+    /// The numbers of the segment and the cursor file to which the last frames went, or 0 before the first.
+    pub(crate) written_files: [Number; 2],
     /// Polls that wait.
     pub parked: Number,
     /// Commands that storage took and did not answer, parked polls and fetches excepted.
@@ -340,6 +342,7 @@ impl Default for Meters {
             flow: Flow::default(),
             corrupt_reads: Number::default(),
             steps: Steps { duration_us: times(), lookups: Number::default(), index_pages: Number::default() },
+            written_files: Default::default(),
             rolled_back: Number::default(),
             policies: policies::PolicyMeters::default(),
             scrub: scrub::ScrubMeters::default(),

@@ -30,6 +30,9 @@ pub struct RaftTail {
     pub last_seq: Seq,
     /// Why later commits that the member had may be missing.
     pub problem: Option<String>,
+    /// Something unreadable precedes an entry.
+    #[cfg(feature = "unstable")]
+    pub(crate) has_corruption: bool,
     /// Each with its term.
     commits: Vec<(u64, Commit)>,
     geometry: Option<Geometry>,
@@ -48,8 +51,12 @@ impl RaftTail {
     pub fn read(data: &Path, seq: Seq, log_time: LogTime) -> io::Result<RaftTail> {
         let ids = IdSource::system(Clock::system());
         let place = Place { fs: OsFs::uncached(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
-        let mut found: Vec<Found> = Vec::new();
+        let (mut found, mut tail) = (Vec::<Found>::new(), RaftTail { last_seq: seq, ..RaftTail::default() });
         let scanned = place.scan(|mut entry, follows_corruption| {
+            #[cfg(feature = "unstable")]
+            {
+                tail.has_corruption |= follows_corruption;
+            }
             if let Payload::Commit(commit) = &mut entry.payload
                 && commit.mark.seq <= seq
             {
@@ -58,7 +65,6 @@ impl RaftTail {
             found.truncate(found.partition_point(|earlier| earlier.entry.index < entry.index));
             found.push(Found { entry, follows_corruption });
         });
-        let mut tail = RaftTail { last_seq: seq, ..RaftTail::default() };
         let Some(log) = scanned.map_err(io::Error::other)? else {
             let problem = Some("no file of the Raft log is readable".to_owned());
             return Ok(RaftTail { problem, ..tail });

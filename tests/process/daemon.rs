@@ -396,3 +396,15 @@ fn a_daemon_whose_data_directory_is_deleted_exits_with_74() {
     let error = daemon.line("storage failed");
     assert!(error["fields"]["error"].as_str().unwrap().contains("data directory was deleted"), "{error}");
 }
+
+#[test]
+fn a_daemon_whose_log_files_are_deleted_exits_with_74() {
+    for file in ["segments/0000000000000001.seg", "cursors/0000000000000001.wal"] {
+        let mut daemon = Daemon::start();
+        assert_eq!(daemon.call("POST", "/api/v1/push", r#"{"items":[{"queue":"q","payload":1}]}"#).0, 201);
+        std::fs::remove_file(daemon.home.path().join("data").join(file)).unwrap();
+        assert_eq!(daemon.exit_code(), Some(74));
+        let error = daemon.line("storage failed");
+        assert!(error["fields"]["error"].as_str().unwrap().contains(file), "{error}");
+    }
+}

@@ -241,6 +241,7 @@ def damage(site: Site) -> str:
     for number in range(3):
         daemon.await_archived()
         daemon.push(str(number))
+    wait_for("the second snapshot", lambda: len(site.objects("damage/snapshots")) == 2)
     daemon.stop()
     site.ctl("damage", "verify")
     for name in (site.objects("damage/log")[-2], site.objects("damage/files")[0]):
@@ -250,11 +251,14 @@ def damage(site: Site) -> str:
             site.filer(method, name, body)
             findings = json.loads(site.ctl("damage", "verify", status=1).stdout)["findings"]
             require([finding["object"] for finding in findings] == [short], f"verify found {findings}")
+            if short.startswith("files/"):
+                site.ctl("damage", "restore", site.home / f"despite-{method}")
+                continue
             error = site.ctl("damage", "restore", site.home / "never", status=2).stderr
             require(f"{short} {problem}" in error, f"restore said {error}")
         site.filer("PUT", name, original)
     site.ctl("damage", "verify")
-    return "verify and restore name a corrupt and a missing log object and snapshot file"
+    return "verify names corrupt and missing objects, and restore names a log object and does without a snapshot file"
 
 
 def two_writers(site: Site) -> str:

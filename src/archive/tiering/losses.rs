@@ -21,6 +21,8 @@ use crate::sorted::SortedMap;
 pub struct Damage {
     /// Describes each object that is missing or corrupt.
     pub objects: Vec<String>,
+    /// One of those objects exists, so some of its bytes may be valid.
+    pub is_corrupt: bool,
     /// The ranges of the uncompressed file that a daemon cannot read.
     unreadable: Vec<Range<u64>>,
 }
@@ -137,6 +139,7 @@ impl Examiner {
                 }
             }
             if damage.unreadable.len() > before {
+                damage.is_corrupt |= found.is_some();
                 let state = if found.is_some() { "corrupt" } else { "missing" };
                 damage.objects.push(format!("the archive object {name} is {state} in {url}"));
             }

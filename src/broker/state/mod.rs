@@ -13,6 +13,8 @@ pub(crate) mod attributes;
 pub(super) mod audiences;
 pub(super) mod consumers;
 pub(crate) mod cursors;
+#[cfg(feature = "unstable")]
+pub(crate) mod gap_replay;
 mod graveyard;
 mod groups;
 #[cfg(feature = "unstable")]

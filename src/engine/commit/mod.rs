@@ -352,6 +352,13 @@ impl<R: Ring> Engine<R> {
         true
     }
 
+    /// Publishes which files are active, so that the daemon notices their deletion.
+    fn publish_files(&self) {
+        let [segment, cursors] = &self.meters.written_files;
+        segment.set(self.segments.active.number().0);
+        cursors.set(self.cursors.active.number().0);
+    }
+
     /// The header fields of a frame that is written now. A commit's cursor frame may record a higher watermark.
     fn stamp(&self) -> Stamp {
         Stamp { log: self.log, epoch: self.epoch, watermark: self.written(), log_time: self.frame_time() }
@@ -397,6 +404,7 @@ impl<R: Ring> Engine<R> {
         }
         // On a single node, message frames that wait in a batch have copies in the cursor file, so their commits count.
         let stamp = Stamp { watermark: self.recoverable(), ..stamp };
+        self.publish_files();
         let frame = self.cursors.active.commit(seq, commit.records, stamp, body);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
         self.reasons.note_frame(seq, self.cursors.active.number(), &frame, &commit.deltas);
@@ -499,6 +507,7 @@ impl<R: Ring> Engine<R> {
             let frame = self.segments.active.noop(stamp, seq);
             write_and_sync(&mut self.ring, self.segments.active.slot(0), &frame, ticket);
         }
+        self.publish_files();
         let frame = self.cursors.active.noop(stamp, seq);
         self.checkpointing.cursor_bytes += frame.data.len() as u64;
         write_and_sync(&mut self.ring, self.cursors.active.slot(0), &frame, ticket);

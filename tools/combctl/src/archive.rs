@@ -1,4 +1,4 @@
-//! The `--from URL` forms of `inspect`, `verify`, `restore`, `export` and `replay`.
+//! The `--from URL` forms of `inspect`, `verify`, `restore`, `salvage`, `export` and `replay`.
 //!
 //! A state is downloaded into a work directory, and the command then treats that like any other data directory.
 
@@ -12,18 +12,22 @@ use crate::remote::{Offloaded, Store};
 use clap::Args;
 use comb::archive::{Archive, ArchiveError, Downloaded, Location, Point};
 use comb::engine::Layout;
+use comb::format::file_header::FileKind;
 use comb::http::wire_time;
 use comb::io::{Clock, Fs as _, IdSource, OsFs};
 use comb::types::{Epoch, Seq, WallTime};
+use comb::unstable::{Tolerance, download_damaged};
 use serde_json::{Value, json};
 
 use crate::copy::{self, Moment};
 use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
+use crate::keys::KeySource;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
 use crate::partitions::has_replacement;
 use crate::progress::Progress;
+use crate::salvage::{self, Download};
 use crate::table::{self, Table};
 
 /// The archive to read instead of a data directory.
@@ -35,7 +39,7 @@ pub(crate) struct Source {
     pub(crate) from: Option<String>,
     #[command(flatten)]
     store: Store,
-    /// Where to put the temporary download [default: the target of a restore, otherwise TMPDIR].
+    /// Where to put the temporary download [default: the target of a restore or salvage, otherwise TMPDIR].
     #[arg(long, value_name = "DIR", requires = "from", value_parser = crate::arguments::path())]
     work_dir: Option<PathBuf>,
 }
@@ -60,11 +64,14 @@ impl From<ArchiveError> for Failure {
 struct WorkDir {
     path: PathBuf,
     is_kept: bool,
+    /// If it is not in the target: an empty directory there, which keeps a daemon from starting on the target.
+    marker: Option<PathBuf>,
     _lock: File,
 }
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
+        self.marker.iter().filter(|_| !self.is_kept).for_each(|marker| drop(fs::remove_dir(marker)));
         if !self.is_kept
             && let Err(error) = fs::remove_dir_all(&self.path)
             && self.path.exists()
@@ -112,6 +119,13 @@ impl MessageSource {
     }
 }
 
+/// Makes the fences, key versions and lock tokens of a state exceed those of the archive's last commit, even if this
+/// machine's clock is behind.
+pub(crate) fn pass_later_commits(directory: &mut Directory, time: WallTime, epoch: Epoch) {
+    directory.epoch = Epoch(directory.epoch.max(epoch).0 + copy::EPOCH_MARGIN);
+    directory.state.last_stamp = directory.state.last_stamp.max(time);
+}
+
 /// An open archive.
 pub(crate) struct Remote<'a> {
     archive: Archive,
@@ -149,27 +163,80 @@ impl Remote<'_> {
         if superblock.exists() {
             fs::remove_file(superblock)?;
         }
-        Ok(WorkDir { path, is_kept: false, _lock: lock })
+        Ok(WorkDir { path, is_kept: false, marker: None, _lock: lock })
     }
 
-    fn download(&self, point: Point, work: &WorkDir) -> Result<Downloaded, ArchiveError> {
+    /// Also returns the damaged objects whose remains it has used.
+    fn download(
+        &self,
+        point: Point,
+        work: &WorkDir,
+    ) -> Result<(Downloaded, Vec<ArchiveError>), ArchiveError> {
         let progress = Progress::new("downloading");
-        self.archive.download(point, &work.path, &|done, total| progress.set(done, total))
+        download_damaged(&self.archive, (point, Tolerance::Files), &work.path, &|done, all| {
+            progress.set(done, all)
+        })
+    }
+
+    /// Runs `salvage`.
+    pub(crate) fn salvage(&self, target: &Path, keys: &KeySource, output: &Output) -> Result<bool, Failure> {
+        let (work, progress) = (self.work_dir_in(target)?, Progress::new("downloading"));
+        let wanted = (Point::Latest, Tolerance::Commits);
+        let (downloaded, damaged) =
+            download_damaged(&self.archive, wanted, &work.path, &|done, all| progress.set(done, all))?;
+        drop(progress);
+        downloaded.skipped.iter().for_each(|error| warn(&format!("{error}; using an older snapshot")));
+        let named =
+            |error: &ArchiveError| (error.damaged_object().unwrap_or("log/").to_owned(), error.to_string());
+        let download = Download {
+            damaged: damaged.iter().chain(&downloaded.obstacle).map(named).collect(),
+            end: Some((downloaded.archived_seq, downloaded.archived_time, downloaded.epoch)),
+        };
+        salvage::run((&work.path, &download), target, keys, output)
+    }
+
+    /// Creates the work directory for a target, and removes what an interrupted run has written after its download.
+    fn work_dir_in(&self, target: &Path) -> Result<WorkDir, Failure> {
+        comb::io::create_data_dir(target)?;
+        let (mut id, layout) = (DefaultHasher::new(), Layout::new(target));
+        target.canonicalize()?.hash(&mut id);
+        let inside = target.join(format!("{}{:032x}", copy::WORK_DIR_PREFIX, id.finish()));
+        if !inside.is_dir() || layout.superblock().exists() {
+            copy::require_empty(target)?;
+        }
+        let mut work = self.work_dir(target, id.finish().into())?;
+        let folders =
+            [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind));
+        for path in folders.into_iter().chain([layout.spare_dir(), target.join("ORIGIN")]) {
+            let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+        }
+        work.is_kept = true;
+        copy::require_empty(target)?;
+        OsFs::buffered().create_dir(&inside)?;
+        (work.is_kept, work.marker) = (false, Some(inside).filter(|inside| *inside != work.path));
+        Ok(work)
     }
 
     /// Recovers a downloaded state. An obstacle remains in the result only if it kept that state from being reached.
     fn recover(
         point: Point,
         work: &WorkDir,
-        mut downloaded: Downloaded,
+        (mut downloaded, damaged): (Downloaded, Vec<ArchiveError>),
     ) -> Result<(Directory, Downloaded), Failure> {
+        damaged.iter().for_each(|error| warn(&format!("{error}; using what is left of its file")));
         for error in &downloaded.skipped {
             warn(&format!("{error}; using an older snapshot"));
         }
         let directory = match point {
-            Point::Time(time) => crate::timeline::open_at(&work.path, time)?,
-            _ => Directory::open(&work.path)?,
+            Point::Time(time) => crate::timeline::open_at(&work.path, time),
+            _ => Directory::open(&work.path),
         };
+        let directory = directory.map_err(|failure| match failure {
+            Failure::Refused { why, .. } => Failure::Plain(format!(
+                "the archived files are damaged, so use `combctl salvage --from`: {why}"
+            )),
+            other => other,
+        })?;
         downloaded.obstacle.take_if(|_| directory.last_seq < downloaded.seq);
         Ok((directory, downloaded))
     }
@@ -182,15 +249,11 @@ impl Remote<'_> {
         offloaded: Offloaded,
         output: &Output,
     ) -> Result<bool, Failure> {
-        copy::require_empty(target)?;
-        comb::io::create_data_dir(target)?;
         let point = match (moment.to_seq, moment.to_time) {
             (Some(seq), _) => Point::Seq(Seq(seq)),
             (None, time) => time.map_or(Point::Latest, Point::Time),
         };
-        let mut id = DefaultHasher::new();
-        target.canonicalize()?.hash(&mut id);
-        let mut work = self.work_dir(target, id.finish().into())?;
+        let mut work = self.work_dir_in(target)?;
         let downloaded = self.download(point, &work).map_err(|error| {
             work.is_kept =
                 matches!(error, ArchiveError::Store(_)) && copy::contents(&work.path).next().is_some();
@@ -201,7 +264,12 @@ impl Remote<'_> {
         let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
         if let Some(obstacle) = &downloaded.obstacle {
             return Err(Failure::Plain(format!(
-                "{obstacle}; --to-seq {seq} restores the commits before that"
+                "{obstacle}; --to-seq {seq} restores the commits before that{}",
+                if obstacle.damaged_object().is_some() {
+                    ", and `combctl salvage --from` also those after it"
+                } else {
+                    ""
+                }
             )));
         }
         if let Some(wanted) = moment.to_seq.filter(|wanted| *wanted > seq.0) {
@@ -215,9 +283,7 @@ impl Remote<'_> {
             ));
         }
         let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
-        directory.epoch = Epoch(directory.epoch.max(downloaded.epoch).0 + copy::EPOCH_MARGIN);
-        // Versions of keys and tokens of locks must exceed those of later commits, even if this machine's clock is behind.
-        directory.state.last_stamp = directory.state.last_stamp.max(archived_time);
+        pass_later_commits(&mut directory, archived_time, downloaded.epoch);
         copy::write_restored(&mut directory, &lost, target, offloaded, output)
     }
 
@@ -263,6 +329,7 @@ impl Remote<'_> {
                 output.text(&format!("\nHolds\n{}", Table::of(&["object", "copy"], &holds).text()))?;
             }
             output.text(&crate::inspect::missing_objects(&document))?;
+            output.text("\nThis is from the list of objects; `combctl verify --from` also finds corrupt ones and gaps.\n")?;
         }
         Ok(missing.map(|_| is_restorable)?)
     }
@@ -281,6 +348,15 @@ impl Remote<'_> {
                 ));
             }
         }
+        let work = self.temporary_dir()?;
+        let downloaded = self.download(Point::Latest, &work).map(|(downloaded, damaged)| {
+            for error in damaged {
+                if audit.damaged.iter().all(|(known, _)| known.damaged_object() != error.damaged_object()) {
+                    audit.damaged.push((error, "what the check of the latest state names".to_owned()));
+                }
+            }
+            downloaded
+        });
         let (mut text, mut findings) = (String::new(), Vec::new());
         for (error, cost) in &audit.damaged {
             let _ = writeln!(text, "DAMAGED   {error}\n          lost: {cost}");
@@ -292,8 +368,7 @@ impl Remote<'_> {
         let size = table::size(audit.bytes);
         let _ =
             writeln!(text, "{} valid objects, {size}; {} missing or corrupt", audit.objects, findings.len());
-        let work = self.temporary_dir()?;
-        let (latest, is_restorable) = match self.download(Point::Latest, &work) {
+        let (latest, is_restorable) = match downloaded {
             Ok(Downloaded { obstacle: None, seq, .. }) => {
                 let report = crate::verify::examine(&work.path)?;
                 let _ = write!(text, "\nThe latest state, at seq {seq}:\n{}", report.text);

@@ -32,7 +32,9 @@ pub(crate) struct Completeness {
     pub(crate) lost_remotely: u64,
     /// Those in local segments.
     pub(crate) lost_locally: u64,
-    has_loss: bool,
+    pub(crate) has_loss: bool,
+    /// The segments that were offloaded in the source, and are local in the new directory.
+    downloaded: Vec<FileNumber>,
     outage: Option<String>,
     /// The segments that have lost messages, each with the check of its copy if it is offloaded.
     damaged: BTreeMap<FileNumber, Option<CopyCheck>>,
@@ -40,11 +42,13 @@ pub(crate) struct Completeness {
 
 impl Completeness {
     /// Checks a new directory with these corrupt segments, and adds the result to the command's document. `log` is set
-    /// if it is a new log.
+    /// if it is a new log. With `is_salvage`, an offloaded segment with a corrupt object becomes local, because a daemon
+    /// rejects much more of such an object than the corrupt bytes.
     pub(crate) fn check(
         target: &Path,
         log: Option<LogId>,
         corrupt: &[FileNumber],
+        is_salvage: bool,
         output: &Output,
         document: &mut Value,
     ) -> Result<Completeness, Failure> {
@@ -56,6 +60,9 @@ impl Completeness {
         let mut rows: Vec<Value> = rows.collect::<Result<_, _>>()?;
         for (row, needed) in rows.iter_mut().zip(archives.values()) {
             add(row, "missingSegments", result.read(target, needed).ok().into());
+        }
+        if is_salvage && remote::check_reachable().is_ok() {
+            result.download_corrupt(target)?;
         }
         if rows.is_empty() {
             result.text += "it is self-contained\n";
@@ -130,6 +137,20 @@ impl Completeness {
         Ok(missing)
     }
 
+    fn download_corrupt(&mut self, target: &Path) -> Result<(), Failure> {
+        let mut directory = None;
+        for (segment, copy) in &mut self.damaged {
+            if copy.as_ref().is_some_and(|copy| copy.messages.is_corrupt) {
+                let opened = directory.take().map_or_else(|| Directory::open(target), Ok)?;
+                crate::copy::download_segment(directory.insert(opened), *segment, true)?;
+                let _ = writeln!(self.text, "what is readable of segment {segment} was downloaded");
+                *copy = None;
+                self.downloaded.push(*segment);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the number of unreadable messages, and their ranges if the output is JSON.
     fn name_messages(&mut self, target: &Path, output: &Output) -> Result<(u64, Vec<Value>), Failure> {
         if self.damaged.is_empty() {
@@ -140,7 +161,8 @@ impl Completeness {
         for (segment, copy) in &self.damaged {
             let found = Unreadable::find(&mut messages, state, *segment, copy.as_ref());
             if copy.is_none() || remote::check_reachable().is_ok() {
-                self.lost_remotely += copy.as_ref().map_or(0, |_| found.count());
+                let was_remote = copy.is_some() || self.downloaded.contains(segment);
+                self.lost_remotely += if was_remote { found.count() } else { 0 };
                 all.extend(found);
             }
         }

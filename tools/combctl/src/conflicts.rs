@@ -31,6 +31,8 @@ pub(crate) struct Conflicts {
     rejected_timers: u64,
     /// The messages that were not sent because of a pending timer. They were named too.
     withheld: u64,
+    /// The messages that were not sent because the target may have their copy. They were named too.
+    unclear: u64,
 }
 
 struct Conflict {
@@ -123,6 +125,18 @@ impl Conflicts {
             ));
         }
         self.withheld += 1;
+    }
+
+    /// Notes a message whose equal in the target is slightly older than itself.
+    pub(crate) fn note_unclear(&mut self, unit: &str, item: &Item) {
+        if self.unclear < NAMED_MAX as u64 {
+            warn(&format!(
+                "{unit} {} is not stored: the target has a message with its transaction id {:?} and its payload from less than a \
+                 minute earlier",
+                item.place, item.transaction_id
+            ));
+        }
+        self.unclear += 1;
     }
 
     /// Examines the duplicates of one request to a shard of the target.
@@ -247,6 +261,13 @@ impl Conflicts {
                 self.withheld
             ));
         }
-        (count + gone) as u64 + self.timers + self.rejected_timers + self.withheld
+        if self.unclear > 0 {
+            warn(&format!(
+                "messages that are not stored because the target may have their copy: {}. Unless its clock is behind the \
+                 source's, they are new; import their lines with \"repeatsId\":true",
+                self.unclear
+            ));
+        }
+        (count + gone) as u64 + self.timers + self.rejected_timers + self.withheld + self.unclear
     }
 }

@@ -18,6 +18,7 @@ use clap::Args;
 use comb::engine::checkpoint::Writing;
 use comb::engine::machine::{Machine as _, Snapshot};
 use comb::engine::{Layout, index_file, superblock};
+use comb::format::attribute::timeline::Timeline;
 use comb::format::attribute::{self, AttributeRecord};
 use comb::format::checkpoint::{CheckpointInfo, Encoder};
 use comb::format::delta::Delta;
@@ -39,6 +40,7 @@ use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 use crate::completeness::Completeness;
 use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
+use crate::frame_copies;
 use crate::index::known_runs;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
@@ -53,7 +55,7 @@ const SLICE_RECORDS: usize = 4096;
 pub(crate) const EPOCH_MARGIN: u64 = 10_000;
 
 /// The name of a download from an archive starts with this. It may be inside the target.
-pub(crate) const WORK_DIR_PREFIX: &str = ".combctl-download-";
+pub(crate) const WORK_DIR_PREFIX: &str = comb::unstable::DOWNLOAD_PREFIX;
 
 /// Up to when.
 #[derive(Clone, Debug, Args)]
@@ -123,12 +125,15 @@ pub(crate) fn write_restored(
     report(directory, lost, &damaged, target, output)
 }
 
-/// What a target holds, except for the `lost+found` of a fresh volume and downloads from an archive.
+/// What a target holds, except for the `lost+found` of a fresh volume and the directories of unfinished commands.
 pub(crate) fn contents(target: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = target.read_dir().into_iter().flatten().map_while(Result::ok);
     entries.map(|entry| entry.path()).filter(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        !(path.is_dir() && (name == "lost+found" || name.starts_with(WORK_DIR_PREFIX)))
+        !(path.is_dir()
+            && (name == "lost+found"
+                || name == comb::unstable::UNFINISHED_SALVAGE
+                || name.starts_with(WORK_DIR_PREFIX)))
     })
 }
 
@@ -193,15 +198,33 @@ fn report(
         count => format!("the last {count} commits are from the member's Raft log\n"),
     };
     if is_member(directory.layout.root()) && !directory.is_rewound {
-        origin += "other members can have later commits, if this one was behind or has lost the end of its Raft log\n";
+        origin = format!("{origin}{}\n", crate::member::MAY_BE_BEHIND);
+    }
+    // In a copy, the timeline has the time of the last commit.
+    let time = copy
+        .state
+        .attributes
+        .get::<Timeline>(attribute::Owner::Log)
+        .map(|it| comb::http::wire_time(it.wall_time));
+    origin.extend(time.as_ref().map(|time| {
+        format!("its last commit is from {time}, and it lacks whatever was written after that\n")
+    }));
+    let has_copies = || frame_copies::patches(&directory.view, &directory.layout, directory.log());
+    if !damaged.is_empty() && has_copies().is_ok_and(|copies| !copies.is_empty()) {
+        origin +=
+            "the cursor files still have copies of some lost messages, which `combctl salvage` recovers\n";
     }
     let mut document = output.about(&copy);
+    crate::inspect::add(&mut document, "lastCommitTime", time.into());
     let new_log = Some(copy.log()).filter(|log| *log != directory.log());
     drop(copy);
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
-    let mut checked = Completeness::check(target, new_log, &corrupt, output, &mut document)?;
+    let mut checked = Completeness::check(target, new_log, &corrupt, false, output, &mut document)?;
     checked.note_lost_rows(&directory.lost_rows, &mut document);
     checked.note_raft_problem(directory.raft_problem.as_deref(), &mut document);
+    if directory.has_discarded_commit() {
+        crate::inspect::add(&mut document, "lostMessagesIsMinimum", true.into());
+    }
     match output.is_json {
         true => {
             crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
@@ -272,12 +295,10 @@ fn copy(
     Ok(damaged)
 }
 
-/// Whether recovery has passed corruption in this segment, which `mend_covered` allows.
+/// Whether the state has passed corruption in this segment, which `mend_covered` and `later_commits` allow.
 fn is_substituted(directory: &Directory, segment: FileNumber) -> bool {
-    directory
-        .view
-        .open(&comb::unstable::substitute_for(&directory.layout, FileKind::Segment, segment), OpenMode::Read)
-        .is_ok()
+    let substitute = comb::unstable::substitute_for(&directory.layout, FileKind::Segment, segment);
+    directory.with_placeholders.contains(&segment) || directory.view.open(&substitute, OpenMode::Read).is_ok()
 }
 
 /// Makes the changed state of a cleanly stopped copy its only checkpoint.
@@ -293,6 +314,7 @@ pub(crate) fn save_state(directory: &mut Directory) -> Result<(), Failure> {
         superblock::read(&copy.fs, layout).map_err(|error| Failure::file(&layout.superblock(), 0, error))?;
     let mut block = block.ok_or_else(|| Failure::NoDirectory(layout.root().to_owned()))?;
     // If this is interrupted, no daemon starts on the directory. That is safer than starting on the unchanged state.
+    let _ = copy.fs.remove(&crate::second_checkpoint::path(layout));
     for number in layout.numbers(&copy.fs, FileKind::Checkpoint)?.0 {
         copy.fs.remove(&layout.path(FileKind::Checkpoint, number))?;
     }
@@ -302,8 +324,13 @@ pub(crate) fn save_state(directory: &mut Directory) -> Result<(), Failure> {
     })?)
 }
 
-/// Replaces the stubs of a segment with the segment itself and a new index, unless messages are lost. Returns whether it did.
-pub(crate) fn download_segment(directory: &Directory, segment: FileNumber) -> Result<bool, Failure> {
+/// Replaces the stubs of a segment with the segment itself and its index, and returns whether it did. If messages are lost,
+/// it does so only with `accepts_loss`.
+pub(crate) fn download_segment(
+    directory: &Directory,
+    segment: FileNumber,
+    accepts_loss: bool,
+) -> Result<bool, Failure> {
     let (layout, log) = (&directory.layout, directory.log());
     let work = layout.root().join(format!("{WORK_DIR_PREFIX}segment"));
     if work.exists() {
@@ -317,6 +344,11 @@ pub(crate) fn download_segment(directory: &Directory, segment: FileNumber) -> Re
         index_file::rebuild(&copy.fs, &copy.to, log, segment)
             .map_err(|error| Failure::Plain(error.to_string()))?;
         comb::unstable::compress_segment(&copy.fs, &copy.to, log, segment)?;
+    } else if accepts_loss {
+        copy.carry_index(segment)?;
+        remote::check_reachable()?;
+    }
+    if is_complete || accepts_loss {
         // A local index beside the stub of its segment is valid, so an interruption between these does no harm.
         let paths = |layout: &Layout| [layout.index(segment), layout.path(FileKind::Segment, segment)];
         for (from, to) in paths(&copy.to).iter().zip(paths(layout)) {
@@ -325,7 +357,7 @@ pub(crate) fn download_segment(directory: &Directory, segment: FileNumber) -> Re
         }
     }
     std::fs::remove_dir_all(&work)?;
-    Ok(is_complete)
+    Ok(is_complete || accepts_loss)
 }
 
 /// Writes bytes that begin at a block, and zeros to the end of the last one.
@@ -554,7 +586,8 @@ impl Copy<'_> {
             segment: segment_end.0,
             segment_position: segment_end.1,
         };
-        Ok(writing.end(&self.fs, &self.to, &encoder.finish(info, *epoch))?)
+        writing.end(&self.fs, &self.to, &encoder.finish(info, *epoch))?;
+        Ok(crate::second_checkpoint::write(&self.to, *last_seq)?)
     }
 }
 

@@ -9,11 +9,15 @@ use serde_json::Value;
 
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
+use crate::import_line::Line;
 use crate::live::{Client, Route};
 use crate::output::warn;
 use crate::partitions::PartitionWalk;
 use crate::pending_timers::now;
 use crate::target_view::TargetView;
+
+pub(crate) const REVIVES_ID: &str =
+    "had left the deduplication window, and make a push with their id a duplicate again";
 
 /// A limit on the age of messages. It starts again for a copy, which gets a new time.
 struct AgeLimit {
@@ -34,16 +38,48 @@ pub(crate) struct CopyEffects {
     now: WallTime,
 }
 
-fn age_limits(options: &QueueOptions) -> Vec<AgeLimit> {
+/// The age at which a message is no longer delivered, or 0.
+fn expiry_seconds(options: &QueueOptions) -> u32 {
     let retention = if options.retention_enabled { options.retention_seconds } else { 0 };
-    let expiry = [retention, options.max_wait_seconds].into_iter().filter(|it| *it > 0).min().unwrap_or(0);
+    [retention, options.max_wait_seconds].into_iter().filter(|it| *it > 0).min().unwrap_or(0)
+}
+
+/// Counts the exported messages that have expired, but are still in the files.
+pub(crate) struct Expired {
+    before: Option<WallTime>,
+    count: u64,
+}
+
+impl Expired {
+    pub(crate) fn new(state: &State, queue: &str) -> Expired {
+        let seconds = state.queue_named(queue).map(|it| expiry_seconds(&it.options)).filter(|it| *it > 0);
+        Expired {
+            before: seconds.map(|it| WallTime(now().0.saturating_sub(u64::from(it) * 1_000_000))),
+            count: 0,
+        }
+    }
+
+    pub(crate) fn note(&mut self, line: &str) {
+        let created = || parse_time(&Line::parse(line).ok()?.created_at?);
+        self.count += u64::from(self.before.is_some_and(|before| created().is_some_and(|it| it < before)));
+    }
+
+    pub(crate) fn report(&self) {
+        if let Some(before) = self.before.filter(|_| self.count > 0) {
+            warn(&format!(
+                "{} message(s) had expired, and an import would deliver them again; to leave them out, add --since {}",
+                self.count,
+                comb::http::wire_time(before)
+            ));
+        }
+    }
+}
+
+fn age_limits(options: &QueueOptions) -> Vec<AgeLimit> {
     let limits = [
-        (expiry, "had expired, and can be delivered again"),
+        (expiry_seconds(options), "had expired, and can be delivered again"),
         (options.delayed_processing_seconds, "wait for delayedProcessing again"),
-        (
-            options.dedup_window_seconds,
-            "had left the deduplication window, and make a push with their id a duplicate again",
-        ),
+        (options.dedup_window_seconds, REVIVES_ID),
     ];
     limits
         .into_iter()

@@ -5,7 +5,7 @@
 //!
 //! Must not: write to the directory, nor lock it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
@@ -31,6 +31,7 @@ use crate::messages::Messages;
 use crate::output::warn;
 use crate::partitions::LostRows;
 use crate::progress::Progress;
+use crate::second_checkpoint;
 use crate::view::{Horizon, Retired as _, View};
 
 /// A directory that a daemon writes to is read anew so often.
@@ -89,6 +90,8 @@ pub(crate) struct Directory {
     pub(crate) report: Report,
     /// What the state lacks because partition tables are damaged.
     pub(crate) lost_rows: Vec<LostRows>,
+    /// The segments whose index must be made from the state, because that has messages which their frames lack.
+    pub(crate) with_placeholders: BTreeSet<FileNumber>,
 }
 
 /// The layout of a directory, its superblock, and the process that writes to it.
@@ -122,7 +125,7 @@ impl Directory {
         patiently(path, |layout, block, live| {
             let (block, horizon) = match live {
                 Some(_) => horizon(&layout).map(|(block, horizon)| (block, Some(horizon)))?,
-                None => (block, None),
+                None => (block, second_checkpoint::in_place_of_corrupt(&layout, &block)),
             };
             Directory::recover(layout, block, live, horizon)
         })
@@ -138,18 +141,26 @@ impl Directory {
 
     /// Like `open`, with the last confirmed commits of a member that was killed, which only its Raft log holds.
     pub(crate) fn open_confirmed(path: &Path) -> Result<Directory, Failure> {
-        let directory = Directory::open(path)?;
+        let mut directory = Directory::open(path)?;
         directory.warn_of_cut();
-        if directory.live.is_some() { Ok(directory) } else { member::extend(directory, Until::End) }
+        if comb::replication::is_member(path) {
+            warn(member::MAY_BE_BEHIND);
+        }
+        if directory.live.is_none() {
+            return member::extend(directory, Until::End);
+        }
+        member::note_removal(&mut directory);
+        Ok(directory)
     }
 
-    /// Names a last commit that a start would discard, because a copy has no trace of it. A member has it in its Raft log.
+    /// Whether a start would discard an incomplete last commit, which may have been confirmed. A member has it in its Raft log.
+    pub(crate) fn has_discarded_commit(&self) -> bool {
+        self.report.cut.is_some() && self.live.is_none() && !comb::replication::is_member(self.layout.root())
+    }
+
+    /// Names such a commit, because a copy has no trace of it.
     fn warn_of_cut(&self) {
-        if let Some(seq) = self
-            .report
-            .cut
-            .filter(|_| self.live.is_none() && !comb::replication::is_member(self.layout.root()))
-        {
+        if let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) {
             warn(&format!(
                 "the commits from seq {seq} on are incomplete, and are left out. After a power cut they were not confirmed; \
                  otherwise they may have been, so check the disk and run `combctl salvage`"
@@ -239,6 +250,21 @@ impl Directory {
             return Err(Failure::Plain(format!("seq {seq} is not in the files: they end with seq {last}")));
         }
         Ok(Directory { is_rewound: true, ..directory })
+    }
+
+    /// The empty state before the first commit of a log that has no checkpoint.
+    pub(crate) fn before_first_commit(
+        layout: Layout,
+        block: Superblock,
+        known: &Horizon,
+    ) -> Result<Directory, Failure> {
+        let (mut horizon, view) = (known.clone(), View::new(known.clone()));
+        for kind in [FileKind::Segment, FileKind::Cursor] {
+            let paths = layout.numbers(&view, kind)?.0.into_iter().map(|number| layout.path(kind, number));
+            horizon.ends.extend(paths.map(|path| (path, BLOCK_BYTES as u64)));
+        }
+        let block = Superblock { clean_seq: Seq(0), ..block };
+        Ok(Directory { is_rewound: true, ..Directory::recover(layout, block, None, Some(horizon))? })
     }
 
     /// Recovers the state in memory, up to the horizon if there is one.
@@ -334,6 +360,7 @@ impl Directory {
             checkpoints: recovered.checkpoints,
             report: recovered.report,
             lost_rows,
+            with_placeholders: BTreeSet::new(),
         })
     }
 
@@ -425,7 +452,7 @@ pub(crate) fn with_history<T>(
     patiently(path, |layout, block, live| {
         let (block, mut horizon) = match live {
             Some(_) => hold(&layout)?,
-            None => (block, Horizon::default()),
+            None => (block, second_checkpoint::horizon(&layout, &block)),
         };
         let history = History::new(&layout);
         for (dir, entries) in &mut horizon.listings {

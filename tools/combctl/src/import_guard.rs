@@ -106,6 +106,18 @@ impl ImportGuard {
         if item.transaction_id.starts_with(REPLAY_PREFIX) && item.headers.contains_key(ORIGINAL_ID) {
             self.restore_id(line, item);
         }
+        let is_unprotected = self.held_queues.is_none() && !self.is_all_contracted;
+        if is_unprotected
+            && !self.is_source_contracted
+            && item.created.is_some()
+            && self.is_contracted(&item.queue)
+        {
+            self.warn(format!(
+                "queue {:?} has a contract, but an export has no evidence, so its workers repeat the effects that another daemon \
+                 has confirmed; to have them look up first, run `combctl contracts declare-restore` before you start them",
+                item.queue
+            ));
+        }
         if self.is_source_contracted && self.held_queues.is_none() {
             self.warn(
                 "the source has a contract, but its evidence is not copied, so the target's workers repeat its effects; to have them \

@@ -146,7 +146,7 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
         if !is_corrupt && !lacks_index {
             continue;
         }
-        if crate::copy::download_segment(&directory, segment)? {
+        if crate::copy::download_segment(&directory, segment, false)? {
             built.push(segment.0);
         } else {
             is_complete = false;

@@ -6,6 +6,7 @@ use std::path::Path;
 use comb::engine::{Layout, superblock};
 use comb::io::{OsFs, Usage, keep_large_blocks_apart, memory_limit};
 use comb::types::{LogId, WallTime};
+use comb::unstable::UNFINISHED_SALVAGE;
 use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::identify;
@@ -64,8 +65,9 @@ impl Inside {
         }
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             match identify(path) {
-                // A kill interrupted its creation.
-                Err(Failure::NoDirectory(_)) if path.join("LOCK").exists() => {}
+                // A kill interrupted its creation, or a salvage is creating it.
+                Err(Failure::NoDirectory(_))
+                    if ["LOCK", UNFINISHED_SALVAGE].iter().any(|it| path.join(it).exists()) => {}
                 found => drop(found?),
             }
         }

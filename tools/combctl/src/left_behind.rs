@@ -27,7 +27,10 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::FormerNames => ("former group names", ""),
         QueuePart::DeadLetters => ("dead letters", " (a copied cursor has passed their messages)"),
         QueuePart::Audiences => ("replays to one group", " (every group gets those messages)"),
-        QueuePart::Contracts => ("contracts", " (and the evidence)"),
+        QueuePart::Contracts => (
+            "contracts",
+            " (and the evidence, so the target repeats finished effects unless you run `combctl contracts declare-restore` there first)",
+        ),
         QueuePart::Streams => ("streams", " (and the state)"),
         QueuePart::Traces => ("traces", ""),
         QueuePart::FormerCounts => {

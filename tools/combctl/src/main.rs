@@ -34,6 +34,7 @@ mod groups;
 mod headers;
 mod help;
 mod history;
+mod history_check;
 mod import_guard;
 mod import_line;
 mod index;
@@ -64,6 +65,7 @@ mod repeats;
 mod rows;
 mod salvage;
 mod scan;
+mod second_checkpoint;
 mod sorter;
 mod spellings;
 mod spool;
@@ -100,9 +102,8 @@ order mark. A closed pipe counts as success.
 if no directory is given and ./data does not exist.
 
 File commands see the commits that a cluster member has applied. `backup`, `restore` and `salvage` also read its
-Raft log, which must fit in memory, and so do `export`, `replay` and `evidence` if it has stopped. If a
-partition table is corrupt in both copies, only `verify`, `salvage` and the export of one intact partition work.
-Changed partitions move to a temporary file above 48 MiB, or the number in `COMB_MEMORY_PARTITIONS`.
+Raft log, which must fit in memory, and so do `export`, `replay` and `evidence` if it has stopped. Changed
+partitions move to a temporary file above 48 MiB, or the number in `COMB_MEMORY_PARTITIONS`.
 
 Requests to the archive are repeated for two minutes. A killed command leaves `.combctl-download-*` in the work
 directory; `restore` resumes from it, and otherwise you delete it.";
@@ -275,7 +276,7 @@ Example:
     /// directory confirmed in later commits keep their evidence; if the push is lost, they have no key or message
     /// until it is resent. A push before a lost contract that starts at `new` is delivered as held work if the
     /// contract is created again within a day, and otherwise skipped with a warning. If a snapshot of the archive is
-    /// damaged, the previous one is used.
+    /// damaged, the previous one is used. A damaged segment that they share costs only its unreadable messages.
     ///
     /// The target, the exit status and the JSON report are as for `backup`.
     #[command(after_help = "\
@@ -298,30 +299,29 @@ Examples:
         #[command(flatten)]
         archive: archive::Source,
     },
-    /// Recover the readable data from a corrupt directory.
+    /// Recover the readable data from a corrupt directory or archive.
     ///
-    /// Restores the last consistent state to a new directory and lists every lost byte range. Readable messages
-    /// after that state are written to <target>.ndjson for `import`; their acknowledgements are lost.
+    /// Writes what is left to a new directory and lists every lost byte range. A damaged commit costs its own
+    /// changes, and the later ones are kept. Readable messages that belong to no known queue, or follow the last
+    /// whole commit, are written to <target>.ndjson for `import`.
     ///
     /// It needs a stopped daemon. It rebuilds a lost superblock or file header, uses the newest usable checkpoint,
-    /// and reads a damaged commit of up to 16 KiB from its copy in a cursor file. Damage that a checkpoint covers
-    /// costs only those messages; later damage ends the restore there. If the index is lost too, the lost ids can
-    /// be pushed again. The NDJSON file goes inside the target if its parent is not writable, and has
+    /// and reads a damaged commit of up to 16 KiB from its copy in a cursor file. If a segment's index is lost
+    /// too, the lost ids can be pushed again. The NDJSON file goes inside the target if its parent is not writable, and has
     /// `encryptedPayload` for encrypted messages. More than 20 affected partitions are listed in <target>.lost.txt.
     /// It needs the encryption key only to store later messages under a contract (`messagesImported`).
     #[command(after_help = "\
 Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered or unreachable archive.
 
-Example:
+Examples:
   combctl --data /var/lib/comb/data salvage /var/lib/comb-saved
-  combd --data /var/lib/comb-saved &
-  combctl import /var/lib/comb-saved.ndjson")]
+  combctl salvage /var/lib/comb-saved --from s3://backups/comb")]
     Salvage {
         /// Target directory; must be empty or not exist.
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
         #[command(flatten)]
-        store: remote::Store,
+        archive: archive::Source,
     },
     /// Print raw log records and messages, one per line.
     ///
@@ -483,9 +483,10 @@ fn main() -> ExitCode {
 fn check_target(args: &Args, has_data: bool, exports_live: bool) -> Result<(), Failure> {
     let has_url = args.connection.url.is_some();
     let has_archive = match &args.command {
-        Command::Inspect { archive, .. } | Command::Restore { archive, .. } | Command::Verify(archive) => {
-            archive.from.is_some()
-        }
+        Command::Inspect { archive, .. }
+        | Command::Restore { archive, .. }
+        | Command::Salvage { archive, .. }
+        | Command::Verify(archive) => archive.from.is_some(),
         Command::Export { archive, .. } | Command::Replay { archive, .. } => archive.source.from.is_some(),
         _ => false,
     };
@@ -520,9 +521,7 @@ fn check_target(args: &Args, has_data: bool, exports_live: bool) -> Result<(), F
 fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
     view::View::read_offloaded_with(|stub| remote::segments()?.attach(stub));
-    if let Command::Backup { store, .. } | Command::Salvage { store, .. } | Command::Reindex(store) =
-        &args.command
-    {
+    if let Command::Backup { store, .. } | Command::Reindex(store) = &args.command {
         store.select(None);
     }
     match &args.command {
@@ -540,13 +539,15 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             let is_live = exports_live && archive.source.from.is_none();
             order.check(selection, file, is_live)?;
             let (printer, selection) = file.open(selection)?;
-            if is_live {
-                return live::export(&args.connection, &selection, printer);
-            }
-            let keys = args.keys.load()?;
-            archive.read(&args.data, &selection, |directory| {
-                export::run(directory, &selection, *order, &keys, printer)
-            })
+            let is_whole = if is_live {
+                live::export(&args.connection, &selection, printer)?
+            } else {
+                let keys = args.keys.load()?;
+                archive.read(&args.data, &selection, |directory| {
+                    export::run(directory, &selection, *order, &keys, printer)
+                })?
+            };
+            Ok(file.finish().map(|()| is_whole)?)
         }
         Command::Import { file, skip, target } => {
             push::import(file, *skip, target, &args.connection, &args.keys, &output)
@@ -575,7 +576,10 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
                 copy::restore(&args.data, target, moment, Offloaded::download_if(*self_contained), &output)
             }
         },
-        Command::Salvage { target, .. } => salvage::run(&args.data, target, &args.keys, &output),
+        Command::Salvage { target, archive } => match archive.open()? {
+            Some(remote) => remote.salvage(target, &args.keys, &output),
+            None => salvage::run((&args.data, &salvage::Download::default()), target, &args.keys, &output),
+        },
         Command::Keys => keys::run(&Directory::open(&args.data)?, &args.keys.load()?, &output),
         Command::Verify(archive) => match archive.open()? {
             Some(remote) => remote.verify(&output),

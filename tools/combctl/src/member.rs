@@ -15,6 +15,13 @@ use crate::failure::Failure;
 use crate::output::warn;
 use crate::timeline::timeline_in;
 
+pub(crate) const REMOVED: &str =
+    "this member was removed from its cluster, so it lacks the later writes; use a current member";
+
+/// What no member's files can rule out.
+pub(crate) const MAY_BE_BEHIND: &str =
+    "other members can have later commits, if this one was behind or has lost the end of its Raft log";
+
 /// The last commit to take from the Raft log.
 #[derive(Clone, Copy)]
 pub(crate) enum Until {
@@ -64,7 +71,22 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
     directory.raft_commits = last.0 - first.0;
     // A running member may be writing the end of its log, and a commit that was asked for by its seq is complete.
     directory.raft_problem = problem.filter(|_| directory.live.is_none() && !matches!(until, Until::Seq(_)));
+    if last == end && !matches!(until, Until::Seq(_)) {
+        note_removal(&mut directory);
+    }
     Ok(directory)
+}
+
+/// Records that a removed member lacks whatever its cluster has confirmed since.
+pub(crate) fn note_removal(directory: &mut Directory) {
+    if directory.raft_problem.is_none() && is_removed(directory.layout.root()) {
+        warn(REMOVED);
+        directory.raft_problem = Some(REMOVED.to_owned());
+    }
+}
+
+pub(crate) fn is_removed(path: &Path) -> bool {
+    is_member(path) && comb::unstable::is_removed_member(path)
 }
 
 fn last_by(directory: &Directory, tail: &RaftTail, time: WallTime) -> Seq {

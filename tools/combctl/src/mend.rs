@@ -28,6 +28,7 @@ use crate::failure::Failure;
 use crate::frame_copies::{last_segment, patches};
 use crate::history::dropped_segments;
 use crate::scan::headed;
+use crate::second_checkpoint;
 use crate::view::{Horizon, View};
 
 /// Returns the files that need a header, and a horizon with those headers and with the indexes that were made.
@@ -35,7 +36,7 @@ pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, 
     let mut segments = sealed_segments(layout, block);
     let horizon = |files: &[Mended]| Horizon {
         made_up: files.iter().map(|file| (file.path.clone(), file.header)).collect(),
-        ..Horizon::default()
+        ..second_checkpoint::horizon(layout, block)
     };
     let first = newest_checkpoint(layout, block).map_or(1, |(info, _)| info.cursor_file);
     let cursors = files(layout, block, FileKind::Cursor, &[], Some(FileNumber(first)))?;
@@ -117,7 +118,8 @@ fn newest_checkpoint(
     layout: &Layout,
     block: &Superblock,
 ) -> Option<(CheckpointInfo, Vec<RangeInclusive<u64>>)> {
-    let (view, kept) = (View::new(Horizon::default()), [block.checkpoint, block.previous_checkpoint]);
+    let (view, kept) =
+        (View::new(second_checkpoint::horizon(layout, block)), [block.checkpoint, block.previous_checkpoint]);
     kept.into_iter().find_map(|seq| dropped_segments(&view, layout, block.log, seq).ok())
 }
 
@@ -237,7 +239,8 @@ fn needed(
     oldest: Option<FileNumber>,
     last: Option<FileNumber>,
 ) -> BTreeSet<FileNumber> {
-    let info = |seq| checkpoint_info(&OsFs::buffered(), layout, block.log, seq).ok();
+    let view = View::new(second_checkpoint::horizon(layout, block));
+    let info = |seq| checkpoint_info(&view, layout, block.log, seq).ok();
     let mut whole = [block.checkpoint, block.previous_checkpoint].into_iter().filter_map(info);
     let first = match kind {
         FileKind::Cursor => whole.next().map(|info| FileNumber(info.cursor_file)),

@@ -14,7 +14,7 @@ use crate::export::parse_time;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::pending_timers::{PUSH_PREFIX, now};
-use crate::target_view::{TargetQueue, TargetTimer, TargetView};
+use crate::target_view::{TargetQueue, TargetTimer, TargetView, Twin};
 
 /// A copy that leaves the window sooner than this is not left to the target's deduplication.
 const MARGIN_SECONDS: u64 = 120;
@@ -25,6 +25,8 @@ const ORIGINALS_MAX: u32 = 32;
 pub(crate) enum Decision {
     Send,
     AlreadyCopied,
+    /// The target has an equal message from shortly before this one, which may be its copy or another use of its id.
+    Unclear,
     /// Storing it would remove the pending timer with this key, or make it a duplicate.
     EndsTimer(String),
 }
@@ -66,9 +68,13 @@ pub(crate) struct Precheck {
     /// The partition of the last message that was looked up, and whether it had a copy.
     previous: (String, bool),
     copies: u64,
+    /// The messages that are older than the target's deduplication window.
+    pub(crate) revived_ids: u64,
     /// The last partition that was searched for an original, and how many searches remain.
     originals: (String, u32),
     has_failed: bool,
+    /// The target was restored lately. The copy is then meant to add what it lacks, and not to repeat what it has.
+    pub(crate) is_restored: bool,
 }
 
 impl Precheck {
@@ -78,8 +84,10 @@ impl Precheck {
             queues: BTreeMap::new(),
             previous: (String::new(), false),
             copies: 0,
+            revived_ids: 0,
             originals: (String::new(), ORIGINALS_MAX),
             has_failed: false,
+            is_restored: false,
         }
     }
 
@@ -133,16 +141,25 @@ impl Precheck {
         }
         let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
         let mut failure = None;
-        if known.queue.exists && !self.has_failed && (begins_batch || (self.copies > 0 && is_next)) {
-            let stored = patiently(|| self.view.copy_of(item, is_routed)).map_err(|it| failure = Some(it));
-            let is_old = |stored| known.window_end(stored) < now().0 + MARGIN_SECONDS * 1_000_000;
-            self.previous = (item.partition.clone(), stored.ok().flatten().is_some_and(is_old));
-            if self.previous.1 {
+        let expects_copies = self.copies > 0 || self.is_restored;
+        if known.queue.exists && !self.has_failed && (begins_batch || (expects_copies && is_next)) {
+            let twin = patiently(|| self.view.twin_of(item, is_routed)).map_err(|it| failure = Some(it));
+            let twin = twin.ok().flatten().filter(|twin| self.is_restored || !twin.is_original);
+            let is_old = |twin: &Twin| known.window_end(twin.stored) < now().0 + MARGIN_SECONDS * 1_000_000;
+            let twin = twin.filter(is_old);
+            self.previous = (item.partition.clone(), twin.is_some());
+            // Within the window, the target would have treated the original push as a duplicate too.
+            let is_distinct =
+                |twin: &Twin| item.created.is_some_and(|it| known.window_end(twin.stored) < it.0);
+            if twin.is_some_and(|twin| twin.is_earlier && is_distinct(&twin)) {
+                return Decision::Unclear;
+            } else if twin.is_some() {
                 self.copies += 1;
                 return Decision::AlreadyCopied;
             }
         }
         let is_unprotected = item.created.is_some_and(|created| known.window_end(created) < now().0);
+        self.revived_ids += u64::from(is_unprotected && known.queue.window_seconds > 0);
         if known.queue.exists && is_unprotected && self.originals.1 > 0 && self.originals.0 != item.partition
         {
             self.originals = (item.partition.clone(), self.originals.1 - 1);
@@ -171,8 +188,9 @@ impl Precheck {
         self.load(&item.queue)?;
         let known = self.queues.get(&item.queue).and_then(Option::as_ref);
         let Some(known) = known.filter(|it| it.queue.exists && !self.has_failed) else { return Ok(false) };
-        let copy = patiently(|| self.view.copy_of(item, known.is_routed(item)));
-        Ok(copy.inspect_err(|failure| self.note_failure(failure)).is_ok_and(|copy| copy.is_some()))
+        let twin = patiently(|| self.view.twin_of(item, known.is_routed(item)));
+        let twin = twin.inspect_err(|failure| self.note_failure(failure)).ok().flatten();
+        Ok(twin.is_some_and(|twin| !twin.is_earlier && !twin.is_original))
     }
 
     /// Whether a request that failed has stored its exported items, if the target would not recognize them again.
@@ -181,9 +199,14 @@ impl Precheck {
         for item in items {
             let known = self.queues.get(&item.queue).and_then(Option::as_ref);
             if let Some(known) = known.filter(|it| it.queue.window_seconds < MARGIN_SECONDS) {
-                match self.view.copy_of(item, known.is_routed(item)) {
+                match self.view.twin_of(item, known.is_routed(item)) {
                     Err(Failure::Unavailable(cause)) => return Err(Rejection::Temporary(cause)),
-                    copy => found += usize::from(matches!(copy, Ok(Some(_)))),
+                    Ok(Some(Twin { is_earlier: true, .. })) => {
+                        return Err(Rejection::Final(
+                            "a request failed, and may have stored its messages".into(),
+                        ));
+                    }
+                    twin => found += usize::from(matches!(twin, Ok(Some(Twin { is_original: false, .. })))),
                 }
             }
         }
@@ -202,8 +225,9 @@ impl Precheck {
     pub(crate) fn report(&self) {
         if self.copies > 0 {
             warn(&format!(
-                "messages that were skipped because an earlier run has copied them: {}; to deliver them again, use \
+                "messages that were skipped because {}an earlier run has copied them: {}; to deliver them again, use \
                  `combctl groups seek`, or --into with another queue",
+                if self.is_restored { "the restore has kept them or " } else { "" },
                 self.copies
             ));
         }

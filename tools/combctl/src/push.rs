@@ -148,9 +148,11 @@ impl<'a> Pusher<'a> {
         };
         let ahead =
             destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
+        let (guard, mut precheck) = (ImportGuard::new(&destination), Precheck::new(view));
+        precheck.is_restored = guard.holds_imports();
         Ok(Pusher {
             target,
-            guard: ImportGuard::new(&destination),
+            guard,
             destination,
             keys: keys.load()?,
             decrypted_into: HashSet::new(),
@@ -168,7 +170,7 @@ impl<'a> Pusher<'a> {
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
-            precheck: Precheck::new(view),
+            precheck,
             keeps_default_order: false,
             timer_ids: HashMap::new(),
         })
@@ -240,6 +242,10 @@ impl<'a> Pusher<'a> {
         match self.precheck.decide(&item, self.items.is_empty()) {
             Decision::Send => {}
             Decision::AlreadyCopied => return self.skip(item.resume, true),
+            Decision::Unclear => {
+                self.conflicts.note_unclear(self.unit, &item);
+                return self.skip(item.resume, false);
+            }
             Decision::EndsTimer(key) => {
                 self.conflicts.note_withheld(self.unit, &item, &key);
                 return self.skip(item.resume, false);
@@ -523,13 +529,25 @@ pub(crate) fn import(
     output: &Output,
 ) -> Result<bool, Failure> {
     let input = open(file).map_err(|error| comb::io::with_path(&error, "opening", file))?;
+    let mark = crate::export::unfinished_mark(file);
+    let is_finished = !mark.exists();
+    if !is_finished {
+        warn(&format!(
+            "{} shows that the export has not finished, so messages are missing; complete it with `combctl export --resume`, \
+             and repeat this. If the file was replaced since, delete that mark",
+            mark.display()
+        ));
+    }
     let mut pusher = Pusher::new(target, connection, keys, "line", true)?;
     let resume = |place: Option<&str>| Some(format!("--skip {}", place.unwrap_or(&skip.to_string())));
     pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
+    if let count @ 1.. = pusher.precheck.revived_ids {
+        warn(&format!("copies get a new time, so {count} message(s) {}", crate::copy_effects::REVIVES_ID));
+    }
     if let Some(client) = pusher.destination.client() {
         crate::live::warn_if_no_group(client, pusher.precheck.copied_queues());
     }
-    pusher.end(output)
+    Ok(pusher.end(output)? && is_finished)
 }
 
 /// Stores all lines of a file in a data directory, whose queues have contracts.
@@ -601,7 +619,7 @@ pub(crate) fn replay(
     let into = target.into.as_ref().unwrap_or(&selection.queue);
     let mut groups =
         GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
-    groups.begin(&pusher.destination)?;
+    groups.begin(directory, &pusher.destination)?;
     let mut effects = CopyEffects::new(&directory.state, &selection, into, pusher.destination.client());
     let timers = pending_timers::selected(&directory.state, &selection).flatten();
     pusher
@@ -634,12 +652,13 @@ pub(crate) fn replay(
         } else {
             Ordering::Equal
         };
+        groups.has_loss = lost > 0;
         let has_groups = groups.finish(
             directory,
             &pusher.destination,
             &pusher.precheck.view,
             (had_copies, size.is_gt()),
-        )? && !(size.is_lt() && groups.has_created());
+        )? && !(size.is_lt() && (groups.has_created() || !effects.source_removes));
         Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
             && has_groups
             && lost == 0)
@@ -648,15 +667,21 @@ pub(crate) fn replay(
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());
     let start = start.map(After::to_string);
     let resume = |place: Option<&str>| place.or(start.as_deref()).map(|place| format!("--after {place:?}"));
-    let is_whole = pushed.map_err(|error| pusher.interrupted(error, resume))?;
+    let is_whole = pushed.map_err(|error| {
+        groups.report_pauses();
+        pusher.interrupted(error, resume)
+    })?;
     drop(progress);
     let has_other_timers =
         effects.report(&directory.state, &pusher.precheck.view, |id| pusher.timer_ids.contains_key(id));
     left_behind::report(&directory.state, &selection, Some(groups.copied()));
-    let repeats_work = pusher.destination.client().is_some_and(|client| {
-        let may_be_repeat = pusher.duplicates > 0 || pusher.stored == 0;
-        groups.report_repeated_work(client, due(&directory.state))
-            || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
-    });
+    let repeats_work = pusher.destination.client().map_or_else(
+        || groups.report_repeated_effects(),
+        |client| {
+            let may_be_repeat = pusher.duplicates > 0 || pusher.stored == 0;
+            groups.report_repeated_work(client, due(&directory.state))
+                || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
+        },
+    );
     Ok(pusher.end(output)? && is_whole && !repeats_work)
 }

@@ -1,5 +1,5 @@
 //! A file beside a new directory, with salvaged messages in the format of `export` or a list of lost ones. It is created
-//! with its first line.
+//! with its first line, and gets its name when it is complete.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
@@ -32,11 +32,12 @@ impl Spool {
     }
 
     pub(crate) fn append(&mut self, lines: &str, messages: u64) -> io::Result<()> {
+        let partial = self.partial();
         let file = match &mut self.file {
             Some(file) => file,
             None => {
-                let file = File::create_new(&self.path)
-                    .map_err(|error| comb::io::with_path(&error, "creating", &self.path))?;
+                let file = File::create(&partial)
+                    .map_err(|error| comb::io::with_path(&error, "creating", &partial))?;
                 self.file.insert(BufWriter::new(file))
             }
         };
@@ -44,8 +45,17 @@ impl Spool {
         file.write_all(lines.as_bytes())
     }
 
-    /// Flushes and syncs the file.
+    fn partial(&self) -> PathBuf {
+        let mut name = self.path.clone().into_os_string();
+        name.push(".partial");
+        name.into()
+    }
+
+    /// Syncs the file, and gives it its name.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
-        self.file.take().map_or(Ok(()), |file| file.into_inner()?.sync_all())
+        let Some(file) = self.file.take() else { return Ok(()) };
+        file.into_inner()?.sync_all()?;
+        std::fs::rename(self.partial(), &self.path)?;
+        File::open(std::path::absolute(&self.path)?.parent().unwrap_or(Path::new("/")))?.sync_all()
     }
 }

@@ -50,6 +50,22 @@ fn is_payload_of(item: &Item, stored: &[u8]) -> bool {
         || is_same_json(&String::from_utf8_lossy(headers::split(stored).1), &item.payload)
 }
 
+/// A message of the target with the transaction id and the payload of an exported one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Twin {
+    pub(crate) stored: WallTime,
+    /// It was stored before the exported message existed. It is a copy only if the two clocks differ.
+    pub(crate) is_earlier: bool,
+    /// It is the exported message itself.
+    pub(crate) is_original: bool,
+}
+
+/// The time in a UUIDv7. For a timer's message, that is when the timer was set.
+fn time_in(id: &str) -> Option<WallTime> {
+    let (seconds, nanos) = uuid::Uuid::parse_str(id).ok()?.get_timestamp()?.to_unix();
+    Some(WallTime(seconds * 1_000_000 + u64::from(nanos) / 1000))
+}
+
 impl TargetView {
     pub(crate) fn offline(directory: Directory) -> TargetView {
         let messages = directory.messages();
@@ -134,17 +150,20 @@ impl TargetView {
         }
     }
 
-    /// When a copy of an exported item was stored: a later message with its transaction id and payload, and with its
+    /// The newest message that may be a copy of an exported item: it has the item's transaction id and payload, and its
     /// message id if a copy keeps that. `is_routed`: it may be in any automatic partition.
-    pub(crate) fn copy_of(&mut self, item: &Item, is_routed: bool) -> Result<Option<WallTime>, Failure> {
+    pub(crate) fn twin_of(&mut self, item: &Item, is_routed: bool) -> Result<Option<Twin>, Failure> {
         let Some(created) = item.created else { return Ok(None) };
-        // A line has whole milliseconds, and the message itself is no copy. If its timer was copied, that may have fired
-        // slightly earlier in the target, or in the same millisecond.
-        let is_copy = |id: Option<&str>, stored: WallTime| {
+        // A copied timer may have fired earlier in the target than in the source.
+        let existed = item.source_id.as_deref().and_then(time_in).map_or(created, |time| time.min(created));
+        let twin = |id: Option<&str>, stored: WallTime| {
             let has_other_id = id.zip(item.source_id.as_deref()).is_some_and(|(id, own)| id != own);
-            (stored.0 / 1000 != created.0 / 1000 || has_other_id)
-                && stored.0 + SAME_TIME_US > created.0
-                && item.repeat_id.as_deref().is_none_or(|own| id == Some(own))
+            // A line has whole milliseconds.
+            let is_original = stored.0 / 1000 == created.0 / 1000 && !has_other_id;
+            let is_twin = stored.0 + SAME_TIME_US > created.0
+                && item.repeat_id.as_deref().is_none_or(|own| id == Some(own));
+            let is_earlier = item.repeat_id.is_none() && stored.0 / 1000 < existed.0 / 1000;
+            is_twin.then_some(Twin { stored, is_earlier, is_original })
         };
         match self {
             TargetView::Running(client) => {
@@ -153,11 +172,14 @@ impl TargetView {
                 });
                 let only = Some(&*item.partition).filter(|_| !is_routed);
                 let found = fetch::with_id(&client.shard(shard), &item.queue, only, &item.transaction_id)?;
-                Ok(found.iter().find_map(|it| {
-                    let is_same = is_same_json(it.payload.get(), &item.payload)
-                        && (!is_routed || it.partition.starts_with(DEFAULT_PARTITION));
-                    parse_time(&it.created_at).filter(|stored| is_same && is_copy(it.id.as_deref(), *stored))
-                }))
+                Ok(found
+                    .iter()
+                    .filter_map(|it| {
+                        let is_same = is_same_json(it.payload.get(), &item.payload)
+                            && (!is_routed || it.partition.starts_with(DEFAULT_PARTITION));
+                        twin(it.id.as_deref(), parse_time(&it.created_at).filter(|_| is_same)?)
+                    })
+                    .max())
             }
             TargetView::Offline(view) => {
                 let (directory, messages) = &mut **view;
@@ -167,17 +189,16 @@ impl TargetView {
                     return Ok(None);
                 };
                 let start = state.partitions.get(&id).map(|it| it.start).unwrap_or_default();
+                let mut newest = None;
                 for hit in messages.find(state, id, hash)?.iter().filter(|hit| hit.offset >= start) {
                     let Some(run) = messages.run(state, id, hit.offset)? else { continue };
                     let mut is_same = false;
                     messages.read(id, &run, (hit.offset, hit.offset), |_, entry| {
                         is_same = is_payload_of(item, entry.payload);
                     })?;
-                    if is_same && is_copy(Some(&hit.id.text()), run.created) {
-                        return Ok(Some(run.created));
-                    }
+                    newest = newest.max(twin(Some(&hit.id.text()), run.created).filter(|_| is_same));
                 }
-                Ok(None)
+                Ok(newest)
             }
             TargetView::Empty => Ok(None),
         }

@@ -90,7 +90,10 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
         if whole.last_seq <= seq {
             let whole = member::extend(whole, Until::Time(time))?;
             if !whole.is_rewound {
-                warn(&format!("the source has no commit after {}; restoring all of it", wire_time(time)));
+                warn(&format!(
+                    "the source has no commit after {}; restoring all of it, which can end much earlier",
+                    wire_time(time)
+                ));
             }
             return Ok(whole);
         }

@@ -20,10 +20,11 @@ use comb::format::run::Runs;
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
 use comb::log::walk::{Found, Walk};
+use comb::replication::RaftTail;
 use comb::telemetry::escape;
 use comb::types::{FileNumber, LogId, Offset, Seq};
 use comb::unstable::tables::{TableFiles, replay_unchecked};
-use comb::unstable::{CopyCheck, RemoteSegments};
+use comb::unstable::{CopyCheck, RemoteSegments, has_corrupt_entries};
 use comb::wiring::broker_settings;
 use serde_json::{Value, json};
 
@@ -118,6 +119,14 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         has_stubs: false,
         lacks_partitions: false,
     };
+    if path.join(comb::unstable::UNFINISHED_SALVAGE).exists() {
+        check.find(
+            path,
+            0,
+            "the salvage that wrote this directory did not finish",
+            "an unknown part of its result",
+        );
+    }
     check.superblock()?;
     check.checkpoints(&superblock);
     check.tables(&superblock);
@@ -125,6 +134,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.raft_log()?;
     check.cursor_files()?;
     check.segments(&mended)?;
+    check.history()?;
     let report = check.report(refused.as_deref());
     remote::check_reachable().map(|()| report)
 }
@@ -197,6 +207,10 @@ impl Check {
     fn checkpoints(&mut self, block: &Superblock) {
         // Recovery removes a checkpoint that it cannot use.
         let view = self.view.unchanged();
+        if !self.is_live && crate::second_checkpoint::in_place_of_corrupt(&self.layout, block).is_some() {
+            let cost = "nothing: `combctl restore` uses its second copy, but a daemon cannot start here";
+            self.find(&self.layout.checkpoint(block.checkpoint), 0, "the file is corrupt or missing", cost);
+        }
         let named = [block.checkpoint, block.previous_checkpoint].into_iter().filter(|seq| *seq > Seq(0));
         for seq in named {
             let path = self.layout.checkpoint(seq);
@@ -305,14 +319,35 @@ impl Check {
         Ok(())
     }
 
+    fn history(&mut self) -> Result<(), Failure> {
+        let (damage, sizes) = crate::history_check::run(&self.layout, self.log)?;
+        sizes.into_iter().for_each(|bytes| self.count(bytes));
+        for (path, position, what) in damage {
+            self.find(
+                &path,
+                position,
+                what,
+                "no current data, but the points of the recovery window that need this file",
+            );
+        }
+        Ok(())
+    }
+
     /// Compares the end of a cluster member's Raft log with its data.
     fn raft_log(&mut self) -> Result<(), Failure> {
-        let tail = self.directory.as_ref().map(crate::member::tail).transpose()?.flatten();
+        let read = || self.directory.as_ref().map(crate::member::tail).transpose().map(Option::flatten);
+        let (tail, is_corrupt) =
+            (read()?, |tail: &Option<RaftTail>| tail.as_ref().is_some_and(has_corrupt_entries));
+        // A running member may have removed a file during the first read.
+        let has_corruption = is_corrupt(&tail) && (!self.is_live || is_corrupt(&read()?));
         // A running member may be writing the end, and reports its loss itself.
         if let Some(problem) = tail.filter(|_| !self.is_live).and_then(|tail| tail.problem) {
             let cost = "this member may lack confirmed commits; start it together with all other members, which supply them, or \
                         replace it if it has no Raft log";
             self.find(&self.layout.raft_dir(), 0, problem, cost);
+        } else if has_corruption {
+            let cost = "no data, but the next start discards this log and joins as a new member; restart it while all others run";
+            self.find(&self.layout.raft_dir(), 0, "an entry of the Raft log is corrupt", cost);
         }
         Ok(())
     }
@@ -592,7 +627,7 @@ impl Check {
             "whole": is_whole,
             "refused": refused,
             "lostMessages": self.lost.messages,
-            "lostMessagesIsMinimum": self.lost.is_minimum,
+            "lostMessagesIsMinimum": self.lost.is_minimum || self.directory.as_ref().is_some_and(Directory::has_discarded_commit),
             "unreadable": unreadable.unwrap_or_default(),
             "findings": self.findings.iter().map(Finding::json).collect::<Value>(),
             "files": self.files,

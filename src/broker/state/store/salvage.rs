@@ -162,7 +162,10 @@ pub fn expected_messages(
     state: &State,
     segments: &[FileNumber],
 ) -> BTreeMap<FileNumber, (Vec<SpanRow>, u64)> {
-    let total = |segment| state.store.sealed.get(segment).copied().unwrap_or(0);
+    let total = |segment: &FileNumber| {
+        let indexed = state.index.segment(*segment).map_or(0, |it| it.messages());
+        state.store.sealed.get(segment).copied().unwrap_or(indexed)
+    };
     let mut all: BTreeMap<_, _> = segments.iter().map(|it| (*it, (Vec::new(), total(it)))).collect();
     for (id, span) in state.all_spans() {
         if let Some((spans, _)) = all.get_mut(&span.segment) {

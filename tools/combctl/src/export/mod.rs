@@ -23,7 +23,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 pub(crate) use self::pipeline::{Exported, each_message};
-pub(crate) use self::resume::{OutputFile, ProgressFile};
+pub(crate) use self::resume::{OutputFile, ProgressFile, unfinished_mark};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
@@ -334,10 +334,13 @@ pub(crate) fn run(
     } else {
         Progress::beside_output("exporting")
     };
+    let mut expired = crate::copy_effects::Expired::new(&directory.state, &selection.queue);
     let lost = each_message(directory, selection, order, Some(keys), &progress, |message| {
+        expired.note(message.line);
         Ok(lines.put(message.line)?)
     })?;
     lines.end()?;
+    expired.report();
     left_behind::report(&directory.state, selection, None);
     Ok(lost == 0)
 }

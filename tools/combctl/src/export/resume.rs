@@ -74,8 +74,27 @@ impl OutputFile {
         if end < bytes {
             file.set_len(end)?;
         }
+        // A device or a link has no mark, and neither has a file in a directory that cannot be written.
+        if path.symlink_metadata().is_ok_and(|it| it.is_file()) {
+            let _ = File::create(unfinished_mark(path)).and_then(|mark| mark.sync_all());
+        }
         Ok((Printer::to_file(file), selection))
     }
+
+    /// Call it when the export has reached its end.
+    pub(crate) fn finish(&self) -> io::Result<()> {
+        match self.output.as_deref().map(unfinished_mark).filter(|mark| mark.exists()) {
+            Some(mark) => fs::remove_file(&mark).map_err(|error| with_path(&error, "removing", &mark)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The file that exists until an export is complete, because its lines do not show that.
+pub(crate) fn unfinished_mark(export: &Path) -> PathBuf {
+    let mut name = export.as_os_str().to_owned();
+    name.push(".unfinished");
+    name.into()
 }
 
 fn read(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {

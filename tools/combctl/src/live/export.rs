@@ -7,7 +7,7 @@ use comb::types::WallTime;
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
-use super::{Client, Connection, deployment, input, inventory};
+use super::{Client, Connection, Route, deployment, input, inventory};
 use crate::export::{Head, Printer, Selection, parse_time};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -59,6 +59,12 @@ pub(crate) fn export(
             }
         }
     }
+    // A token may lack the right to read this.
+    let birth = || {
+        let queue = client.get::<serde_json::Value>(&Route::api(&["resources", "queues", &selection.queue]));
+        queue.ok()?.get("createdAt").cloned()
+    };
+    let born = birth();
     let mut exporter = Exporter { client, selection, printer, has_skipped: false, removed: 0 };
     let (mut preceding, mut late) = (0, 0);
     // Partitions are listed in the order of their creation, to which `--after` refers.
@@ -90,6 +96,12 @@ pub(crate) fn export(
         exporter.page(selected).map(|()| true)
     })?;
     exporter.printer.end()?;
+    if born.is_some_and(|born| birth().is_some_and(|now| now != born)) {
+        return Err(Failure::Plain(format!(
+            "queue {:?} was deleted and created again while it was read, so the output is incomplete",
+            selection.queue
+        )));
+    }
     if exporter.removed > 0 {
         warn(&format!(
             "partitions that were removed from the queue before they were read: {}",

@@ -216,3 +216,17 @@ async fn an_interrupted_export_or_replay_resumes() {
         ctl(&data, &[&replay[..], &["--into", "other"]].concat()).error.contains("belongs to the replay")
     );
 }
+
+#[tokio::test]
+async fn the_import_of_an_unfinished_export_fails() {
+    let (daemon, lane) = small("unfinished");
+    lane.push(&["a"]).await;
+    let (home, path) = target();
+    let (file, into) = (path.to_str().unwrap(), home.path().join("into"));
+    let export = ["export", &lane.queue, "--output", file, "--resume"];
+    let import = || ctl(&daemon.data(), &["import", file, "--to-data", into.to_str().unwrap()]);
+    assert_eq!(ctl(&home.path().join("unmounted"), &export).status, 2);
+    let said = import();
+    assert!(said.status == 1 && said.error.contains("has not finished"), "{said:?}");
+    assert_eq!((ctl(&daemon.data(), &export).status, import().status), (0, 0));
+}

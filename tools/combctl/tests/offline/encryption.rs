@@ -12,7 +12,7 @@ use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::{Said, ctl};
 use crate::live::Cli;
-use crate::setups::{target, write};
+use crate::setups::target;
 
 async fn encrypted(keys: &KeyFile) -> Lane {
     let lane = Lane::on(
@@ -115,13 +115,14 @@ async fn salvage_writes_no_plaintext() {
     let lane = encrypted(&keys).await;
     let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
     let contracted = Desk::on(Arc::clone(daemon), "contracted", json!({})).await.lane;
-    // This is the commit that is lost.
+    contracted.push(&["plain"]).await;
+    // The records of this commit and of all later ones are lost.
     contracted.configure(json!({"encryptionEnabled": true})).await;
     let cut = ctl(&data, &["--json", "dump"]).lines().pop().unwrap();
     push(&lane, "later").await;
     push(&contracted, "later").await;
     daemon.terminate(Duration::from_secs(20));
-    write(&data, cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
+    crate::setups::cut_records(&data, &cut);
 
     let [(_a, incomplete), (_b, salvaged)] = [target(), target()];
     assert_key_missing(&ctl(&data, &["salvage", incomplete.to_str().unwrap()]));

@@ -71,9 +71,13 @@ async fn restore_and_salvage_keep_later_evidence_and_doubt_the_rest() {
     let restore = ctl(&daemon.data(), &["--json", "restore", restored.to_str().unwrap(), "--to-seq", &seq]);
     write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
     let salvage = ctl(&daemon.data(), &["--json", "salvage", salvaged.to_str().unwrap()]);
-    assert_eq!((salvage.status, &salvage.json()["messagesImported"]), (1, &json!(1)), "{salvage:?}");
-    for (said, data, has_later) in [(restore, restored, false), (salvage, salvaged, true)] {
-        assert_eq!(said.json()["inDoubt"][0]["confirmedBySource"], 1, "{said:?}");
+    assert_eq!(
+        (salvage.status, &salvage.json()["inDoubt"][0]["messagesInDoubt"]),
+        (1, &json!(1)),
+        "{salvage:?}"
+    );
+    assert_eq!(restore.json()["inDoubt"][0]["confirmedBySource"], 1, "{restore:?}");
+    for (data, has_later) in [(restored, false), (salvaged, true)] {
         assert_eq!(ctl(&data, &["verify"]).status, 0);
         let desk = start_on(&data, &desk);
         assert_eq!(unowned(&desk).await["evidence"]["resultId"], "charge-1");
@@ -137,16 +141,16 @@ async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import()
     }
     write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
     assert_eq!(ctl(&daemon.data(), &["salvage", salvaged.to_str().unwrap()]).status, 1);
-    for desk in [restored, start_on(&salvaged, &desk)] {
+    for (desk, state) in [(restored, "acknowledged"), (start_on(&salvaged, &desk), "effect_confirmed")] {
         let again = desk.reserve().await;
-        assert_eq!((again.id(), again.state()), (job.id(), "acknowledged"));
+        assert_eq!((again.id(), again.state()), (job.id(), state));
         assert!(desk.ack(&again, "completed").await.success && desk.is_drained().await);
         assert_eq!(desk.contract().await["undeliveredInDoubt"], 0);
     }
 }
 
 #[tokio::test]
-async fn salvage_holds_the_messages_of_a_contract_that_it_cannot_restore() {
+async fn salvage_holds_the_messages_of_a_contract_that_began_after_the_damage() {
     for has_state in [true, false] {
         let (daemon, lane) = small("plain");
         lane.configure(json!({})).await;
@@ -155,12 +159,11 @@ async fn salvage_holds_the_messages_of_a_contract_that_it_cannot_restore() {
         let cut = if has_state { commits.last() } else { commits.first() }.unwrap();
         let desk = Desk::on(daemon.clone(), "forgotten", json!({})).await;
         desk.push("order-1", json!(1)).await;
-        charge(&desk).await;
         daemon.kill();
         write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
         let (_guard, salvaged) = target();
         let report = ctl(&daemon.data(), &["--json", "salvage", salvaged.to_str().unwrap()]).json();
-        assert_eq!((report["restoredTo"].is_string(), &report["messagesImported"]), (has_state, &json!(1)));
+        assert_eq!(report["inDoubt"][0]["messagesInDoubt"], 1, "{report}");
         let desk = start_on(&salvaged, &desk);
         assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
         assert_eq!(unowned(&desk).await["held"], true);
@@ -295,7 +298,7 @@ async fn a_replay_names_a_timer_whose_id_the_target_has_with_another_payload_or_
 }
 
 #[tokio::test]
-async fn salvage_names_the_delayed_messages_and_deletions_of_later_commits() {
+async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last_whole_commit() {
     let (daemon, lane) = small("delayed");
     lane.push(&["first"]).await;
     lane.configure(json!({"leaseTime": 7})).await;
@@ -305,14 +308,26 @@ async fn salvage_names_the_delayed_messages_and_deletions_of_later_commits() {
         assert_eq!(lane.api.post("/api/v1/timers", &operations).await.status, 200);
     }
     Cli::of(&lane).text("queues delete Q --yes");
+    let push = json!({"type": "push", "items": [{"queue": "large", "payload": "x".repeat(20_000)}]});
+    let last = json!({"operations": [push], "timers": operation("push", "last")});
+    assert_eq!(lane.api.post("/api/v1/transaction", &last).await.json()["success"], true);
     daemon.terminate(Duration::from_secs(20));
+    let large = ctl(&daemon.data(), &["--json", "dump"])
+        .lines()
+        .into_iter()
+        .rfind(|line| line["kind"] == "message")
+        .unwrap();
+    write(&daemon.data(), large["file"].as_str().unwrap(), large["position"].as_u64().unwrap(), b"damage");
     write(&daemon.data(), cut["file"].as_str().unwrap(), cut["position"].as_u64().unwrap(), b"damage");
 
     assert_eq!(ctl(&daemon.data(), &["--json", "verify"]).json()["lostMessagesIsMinimum"], true);
     let (_guard, copy) = target();
     let report = ctl(&daemon.data(), &["--json", "salvage", copy.to_str().unwrap()]).json();
-    assert_eq!((&report["lostMessages"], &report["deletionsUndone"]), (&json!(1), &json!(1)), "{report}");
-    assert_eq!(report["lostTimers"][0]["timerKey"], "push:kept:Default", "{report}");
+    assert_eq!((&report["lostMessages"], &report["deletionsUndone"]), (&json!(2), &json!(0)), "{report}");
+    assert_eq!(report["lostTimers"][0]["timerKey"], "push:last:Default", "{report}");
+    let new = lane_on(Daemon::start_on(&copy, SMALL_FILES), &lane);
+    assert_eq!(new.api.get("/api/v1/timers/later").await.json()["rows"][0]["txn"], "kept");
+    assert!(Cli::of(&new).rows("queues list").is_empty());
 }
 
 /// Makes a backup, lets `interval` run, and starts another daemon on the backup. The first is stopped.

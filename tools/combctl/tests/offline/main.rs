@@ -17,6 +17,7 @@ mod fencing;
 mod formats;
 mod input;
 mod inspect;
+mod later_commits;
 mod live;
 mod lost_rows;
 mod lost_work;

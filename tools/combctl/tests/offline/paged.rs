@@ -149,7 +149,11 @@ async fn salvage_keeps_the_tables_when_it_imports_under_a_contract() {
     for partition in ["order-1", "new-partition", "order-2", "order-3"] {
         desk.partition(partition).push("later", json!(1)).await;
     }
-    let (said, _home, saved) = salvage_from_new_partition(&desk.lane.api.daemon);
+    let (daemon, (_home, saved)) = (&desk.lane.api.daemon, target());
+    daemon.terminate(std::time::Duration::from_secs(20));
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    crate::setups::cut_records(&daemon.data(), dump.iter().find(|line| line["kind"] == "partition").unwrap());
+    let said = ctl(&daemon.data(), &["--json", "salvage", saved.to_str().unwrap()]);
     let imported = said.json()["messagesImported"].as_u64().unwrap();
     assert_eq!(said.json()["inDoubt"][0]["messagesInDoubt"], PARTITIONS as u64 + 1 + imported, "{said:?}");
     assert!(imported >= 2 && ctl(&saved, &["--json", "inspect"]).json()["checkpoints"][0]["tables"] != 0);
@@ -172,7 +176,7 @@ fn salvage_from_new_partition(daemon: &Daemon) -> (Said, TempDir, PathBuf) {
 }
 
 #[tokio::test]
-async fn salvage_keeps_the_tables_and_names_later_messages_of_stored_partitions() {
+async fn salvage_keeps_the_tables_and_the_later_messages_of_stored_partitions() {
     let (lane, data) = backed_up().await;
     let lane = lane_on(Daemon::start_on(data.path(), SMALL_FILES), &lane);
     for partition in ["order-1", "new-partition", "order-2", "order-3"] {
@@ -180,9 +184,8 @@ async fn salvage_keeps_the_tables_and_names_later_messages_of_stored_partitions(
     }
     let (said, _home, saved) = salvage_from_new_partition(&lane.api.daemon);
     assert_eq!((said.status, table(&saved)), (1, table(&lane.api.daemon.data())), "{said:?}");
-    assert_eq!(places(&saved, &lane, &[]).len(), PARTITIONS + 1);
-    let later = std::fs::read_to_string(saved.with_extension("ndjson")).unwrap();
-    assert!(later.contains(r#""partition":"order-2""#), "{later}");
+    assert_eq!(places(&saved, &lane, &[]).len(), PARTITIONS + 3);
+    assert_eq!(places(&saved, &lane, &["--partition=order-2"]), ["order-2:0", "order-2:1"]);
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use testkit::lane::Lane;
 use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::ctl::{Said, copy, ctl, ctl_beside, ctl_still};
+use crate::ctl::{Said, copy, ctl, ctl_still};
 use crate::setups::{
     FIRST_SEGMENT, SECOND_CURSORS, SECOND_PAYLOAD, SECOND_SEGMENT, consumed, fill, fill_until, filled,
     lane_on, last_group_in, small, write,
@@ -55,18 +55,13 @@ async fn everything_but_the_damaged_group_is_there_again_and_once() {
     let (_home, target, said) = salvage(damaged.path());
     assert_eq!(said.status, 1, "{said:?}");
     let report = said.json();
-    assert_eq!(report["lastSeq"], third["seq"].as_u64().unwrap() - 1);
-    assert_eq!(report["messages"], 3);
+    assert_eq!(
+        (&report["messages"], &report["groupsBehind"], &report["lostMessages"]),
+        (&json!(0), &json!(0), &json!(1))
+    );
     let [lost] = report["lost"].as_array().unwrap().as_slice() else { panic!("{report}") };
     assert_eq!(lost["file"], third["file"]);
-    let new = Daemon::start_on(&target, SHARED);
-    let file = report["messagesIn"].as_str().unwrap().to_owned();
-    assert!(file.ends_with("/saved.today.ndjson"), "{file}");
-    for _ in 0..2 {
-        let imported = ctl_beside(&new.data(), &["import", &file, "--to", &new.url()]).await;
-        assert_eq!(imported.status, 0, "{imported:?}");
-    }
-    let there = messages(&new.data(), &lane.queue);
+    let there = messages(&target, &lane.queue);
     assert_eq!(there, ["a", "b", "d", "e", "f"].map(|id| (id.to_owned(), 1)).into());
 }
 
@@ -122,8 +117,12 @@ async fn a_missing_segment_costs_its_messages_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_missing_file_costs_nothing_of_what_came_before_it() {
+async fn a_missing_file_costs_nothing_of_what_came_before_or_after_it() {
     let (daemon, lane) = consumed("gap").await;
+    for id in 0..30 {
+        lane.push(&[&id.to_string()]).await;
+        lane.complete(&lane.pop(1).await).await;
+    }
     daemon.terminate(Duration::from_secs(20));
     let dump = ctl(&daemon.data(), &["--json", "dump"]);
     for gone in [SECOND_SEGMENT, SECOND_CURSORS] {
@@ -132,13 +131,12 @@ async fn a_missing_file_costs_nothing_of_what_came_before_it() {
         let _ = fs::remove_file(damaged.path().join(gone).with_extension("idx"));
         let (_home, target, said) = salvage(damaged.path());
         let report = said.json();
-        let before = last_group_in(&dump, &gone.replace('2', "1"));
         let later = last_group_in(&dump, gone);
         let last = report["lastSeq"].as_u64().unwrap_or_else(|| panic!("{gone}: {said:?}"));
-        assert!(said.status == 1 && before <= last && last < later, "{before}, {later}: {said:?}");
+        assert!(said.status == 1 && last > later, "{later}: {said:?}");
         assert!(report["lost"].as_array().unwrap().iter().any(|lost| lost["file"] == gone), "{report}");
         let waiting = lane_on(Daemon::start_on(&target, SMALL_FILES), &lane).pop(100).await.messages.len();
-        assert!(waiting <= 1, "{gone}: {waiting} messages are delivered again");
+        assert!(waiting == 0, "{gone}: {waiting} messages are delivered again");
     }
 }
 
@@ -403,4 +401,25 @@ async fn a_damaged_commit_before_the_checkpoint_costs_nothing() {
     let (_home, target, said) = salvage(damaged.path());
     assert_eq!(said.status, 0, "{said:?}");
     assert_eq!(messages(&target, &lane.queue), messages(&daemon.data(), &lane.queue));
+}
+
+#[tokio::test]
+async fn no_daemon_starts_on_the_result_of_a_salvage_that_has_not_finished() {
+    let (daemon, lane) = small("unfinished");
+    lane.push(&["a"]).await;
+    lane.partition("other").push(&["b"]).await;
+    daemon.terminate(Duration::from_secs(20));
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    crate::setups::cut_records(
+        &daemon.data(),
+        dump.iter().rfind(|line| line["kind"] == "partition").unwrap(),
+    );
+    // The file for the later message cannot be created, so the salvage ends after it has written the directory.
+    let (home, target) = crate::setups::target();
+    fs::create_dir(home.path().join("copy.ndjson.partial")).unwrap();
+    assert_eq!(ctl(&daemon.data(), &["salvage", target.to_str().unwrap()]).status, 2);
+    assert!(target.join("SUPERBLOCK").exists() && ctl(&target, &["verify"]).status == 1);
+    let output = testkit::run(&["--data=copy", "--port=0"], home.path());
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!output.status.success() && text.contains("unfinished salvage"), "{text}");
 }

@@ -104,3 +104,10 @@ pub(crate) fn lane_on(daemon: Daemon, lane: &Lane) -> Lane {
     let new = Lane::on(Arc::new(daemon), "unused");
     Lane { queue: lane.queue.clone(), ..new }
 }
+
+/// Zeroes a cursor file from the frame of this line of `dump` on, so that only the messages of the later commits are left.
+pub(crate) fn cut_records(data: &Path, line: &Value) {
+    let (file, position) = (line["file"].as_str().unwrap(), line["position"].as_u64().unwrap());
+    let bytes = fs::metadata(data.join(file)).unwrap().len() - position;
+    write(data, file, position, &vec![0; bytes as usize]);
+}

@@ -150,3 +150,37 @@ async fn verify_finds_a_raft_log_that_ends_before_the_data() {
     let verified = ctl(&daemon.data(), &["verify"]);
     assert!(verified.status == 1 && verified.out.contains("the Raft log ends at seq"), "{verified:?}");
 }
+
+#[tokio::test]
+async fn copies_of_a_removed_member_fail() {
+    let cluster = cluster(3, &[]).await;
+    let lane = Lane::on(Arc::clone(&cluster.nodes[0].daemon), "removed");
+    lane.push(&["a"]).await;
+    let (data, cli) = (cluster.nodes[2].daemon.data(), crate::live::Cli::of(&lane));
+    testkit::wait::block_until(|| ctl(&data, &["export", &lane.queue]).status == 0);
+    assert!(ctl(&data, &["export", &lane.queue]).error.contains("other members can have later commits"));
+    cli.text(&format!("cluster remove {} --yes", cluster.nodes[2].address));
+    testkit::wait::block_until(|| ctl(&data, &["export", &lane.queue]).status == 1);
+    let (_home, path) = target();
+    let said = ctl(&data, &["backup", path.to_str().unwrap()]);
+    assert!(said.status == 1 && said.out.contains("removed from its cluster"), "{said:?}");
+}
+
+#[tokio::test]
+async fn verify_finds_a_corrupt_raft_entry_that_the_data_has_applied() {
+    let cluster = cluster(1, &[]).await;
+    let lane = Lane::on(Arc::clone(&cluster.nodes[0].daemon), "applied");
+    for id in ["findable-entry", "b", "c"] {
+        lane.push(&[id]).await;
+    }
+    lane.api.daemon.terminate(std::time::Duration::from_secs(20));
+    let data = lane.api.daemon.data();
+    assert_eq!(ctl(&data, &["verify"]).status, 0);
+    for path in testkit::fixtures::children(&data.join("raft")) {
+        if let Some(at) = fs::read(&path).unwrap().windows(14).position(|it| it == b"findable-entry") {
+            write(&data, path.to_str().unwrap(), at as u64, b"damage");
+        }
+    }
+    let said = ctl(&data, &["verify"]);
+    assert!(said.status == 1 && said.out.contains("Raft log is corrupt"), "{said:?}");
+}

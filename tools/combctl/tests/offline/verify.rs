@@ -172,3 +172,31 @@ fn end_of(path: &Path) -> u64 {
     let used = bytes.chunks(4096).rposition(|block| block.iter().any(|byte| *byte != 0)).unwrap();
     (used as u64 + 1) * 4096
 }
+
+#[tokio::test]
+async fn damage_in_the_recovery_window_is_found() {
+    let flags = [testkit::SMALL_FILES, &["--log-recovery-window-seconds=1h"]].concat();
+    let lane = testkit::lane::Lane::on(std::sync::Arc::new(testkit::Daemon::start(&flags)), "window");
+    let data = lane.api.daemon.data();
+    let retired = || {
+        let names = std::fs::read_dir(data.join("history")).into_iter().flatten();
+        let mut names: Vec<_> =
+            names.map(|entry| format!("history/{}", entry.unwrap().file_name().display())).collect();
+        names.retain(|name| name.ends_with(".wal"));
+        names.sort();
+        names
+    };
+    crate::setups::fill_until(&lane, || retired().len() > 1).await;
+    lane.api.daemon.terminate(std::time::Duration::from_secs(20));
+    assert_eq!(ctl(&data, &["verify"]).status, 0);
+    let (file, flipped, removed) = (retired().remove(1), copy(&data), copy(&data));
+    write(flipped.path(), &file, 4096 + 140, b"damage");
+    std::fs::remove_file(removed.path().join(&file)).unwrap();
+    for damaged in [flipped, removed] {
+        let said = ctl(damaged.path(), &["verify"]);
+        assert!(
+            said.status == 1 && said.out.contains("0002.wal") && said.out.contains("recovery window"),
+            "{said:?}"
+        );
+    }
+}

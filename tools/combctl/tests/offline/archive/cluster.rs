@@ -69,6 +69,8 @@ async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     let cluster = cluster(1, &archive.flags()[SMALL_FILES.len()..]).await;
     let node = &cluster.nodes[0];
     let mut lane = Lane::on(Arc::clone(&node.daemon), "idle");
+    archived(&lane).await;
+    archive.both_snapshots(&lane).await;
     lane.push(&["a"]).await;
     lane.complete(&lane.pop(1).await).await;
     lane.group("other").pop_with(&[("leaseSeconds", "1")]).await;
@@ -95,6 +97,6 @@ async fn empty_commits_are_uploaded_only_with_a_change_or_a_full_cursor_file() {
     lane.api = node.api();
     lane.push(&["b"]).await;
     archived(&lane).await;
-    assert_eq!(archive.objects("snapshots").len(), 1);
+    assert_eq!(archive.objects("snapshots").len(), 2);
     assert_eq!(archive.ctl(&["export", &lane.queue]).lines().len(), 2);
 }

@@ -70,12 +70,24 @@ async fn a_missing_or_corrupt_object_is_named() {
     }
     daemon.terminate(PATIENCE);
     let log = archive.objects("log").into_iter().nth_back(1).unwrap();
-    for name in [log.clone(), archive.objects("files").remove(0), archive.objects("snapshots").remove(0)] {
+    // Another snapshot would stand in.
+    archive
+        .objects("snapshots")
+        .iter()
+        .skip(1)
+        .for_each(|name| fs::remove_file(archive.path().join(name)).unwrap());
+    let manifest = archive.objects("snapshots").remove(0);
+    let listed = String::from_utf8_lossy(&fs::read(archive.path().join(&manifest)).unwrap()).into_owned();
+    let is_listed =
+        |name: &String| listed.contains(&u64::from_str_radix(&name[27..43], 16).unwrap().to_string());
+    let part =
+        archive.objects("files").into_iter().find(|it| it.ends_with(".wal.0") && is_listed(it)).unwrap();
+    for name in [log.clone(), part, manifest] {
         let (path, is_manifest) = (archive.path().join(&name), name.starts_with("snapshots"));
         let original = fs::read(&path).unwrap();
         for problem in ["is corrupt", "is missing"].into_iter().take(if is_manifest { 1 } else { 2 }) {
             match problem {
-                "is corrupt" => write(&archive.path(), &name, 30, b"damage"),
+                "is corrupt" => write(&archive.path(), &name, 50, b"damage"),
                 _ => fs::remove_file(&path).unwrap(),
             }
             let verified = archive.ctl(&["--json", "verify"]);
@@ -159,4 +171,90 @@ fn invalid_settings_stop_the_daemon_before_it_starts() {
             "{text}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_damaged_segment_that_all_snapshots_share_costs_only_its_message() {
+    let archive = Archive::new(&["--archive-snapshot-interval-seconds=1"]);
+    let (daemon, lane) = archive.start().await;
+    fill(&lane).await;
+    snapshot(&archive, &lane).await;
+    daemon.terminate(PATIENCE);
+    let count = |data: &Path| ctl(data, &["export", &lane.queue]).out.lines().count();
+    // Only the newest snapshot remains, as after the retention period.
+    for name in archive.objects("snapshots").iter().rev().skip(1) {
+        fs::remove_file(archive.path().join(name)).unwrap();
+    }
+    let part = archive.objects("files").into_iter().rfind(|name| name.ends_with("0001.seg.0")).unwrap();
+    let mut bytes = fs::read(archive.path().join(&part)).unwrap();
+    let payload = bytes.windows(500).position(|it| it == [b'x'; 500]).unwrap();
+    bytes[payload] ^= 1;
+    fs::write(archive.path().join(&part), bytes).unwrap();
+    let (said, _home, restored) = archive.try_restore(&["--json"]);
+    assert!(said.status == 1 && said.error.contains(&part), "{said:?}");
+    assert_eq!((&said.json()["lostMessages"], count(&restored)), (&1.into(), count(&daemon.data()) - 1));
+}
+
+#[tokio::test]
+async fn a_salvage_keeps_the_commits_after_a_damaged_log_object() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    let mut lost = String::new();
+    for id in ["a", "b", "c"] {
+        lane.push(&[id]).await;
+        archived(&lane).await;
+        lost = if id == "b" { archive.objects("log").pop().unwrap() } else { lost };
+        lane.complete(&lane.pop(1).await).await;
+        archived(&lane).await;
+    }
+    lane.push(&["waiting"]).await;
+    daemon.terminate(PATIENCE);
+    write(&archive.path(), &lost, 30, b"damage");
+    assert!(archive.restore_error(&[]).contains("salvage --from"));
+    let (_home, saved) = target();
+    let said = archive.ctl(&["--json", "salvage", saved.to_str().unwrap()]);
+    let report = said.json();
+    assert_eq!((said.status, report["lost"][0]["file"].as_str()), (1, Some(&*lost)), "{said:?}");
+    assert_eq!(
+        (&report["lostMessages"], &report["lostMessagesIsMinimum"]),
+        (&1.into(), &true.into()),
+        "{said:?}"
+    );
+    let new = crate::setups::lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    assert_eq!(new.ids().await, ["waiting"]);
+}
+
+#[tokio::test]
+async fn a_new_archive_survives_damage_to_any_object_of_a_snapshot() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    lane.push(&["a"]).await;
+    daemon.terminate(PATIENCE);
+    for name in [archive.objects("snapshots"), archive.objects("files")].concat() {
+        let original = fs::read(archive.path().join(&name)).unwrap();
+        write(&archive.path(), &name, 30, b"damage");
+        archive.assert_holds(&daemon.data(), &lane);
+        fs::write(archive.path().join(&name), original).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn no_daemon_starts_on_an_unfinished_restore_and_the_restore_continues() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    lane.push(&["a"]).await;
+    daemon.terminate(PATIENCE);
+    let (home, path) = target();
+    fs::create_dir(&path).unwrap();
+    let mut id = std::hash::DefaultHasher::new();
+    std::hash::Hash::hash(&path.canonicalize().unwrap(), &mut id);
+    fs::create_dir(path.join(format!(".combctl-download-{:032x}", std::hash::Hasher::finish(&id)))).unwrap();
+    let output = testkit::run(&["--data=copy", "--port=0"], home.path());
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!output.status.success() && text.contains("unfinished restore"), "{text}");
+    // The state after a kill while the result was being written.
+    fs::create_dir(path.join("segments")).unwrap();
+    fs::write(path.join(FIRST_SEGMENT), "partial").unwrap();
+    let said = archive.ctl(&["restore", path.to_str().unwrap()]);
+    assert_eq!((said.status, ctl(&path, &["export", &lane.queue]).lines().len()), (0, 1), "{said:?}");
 }

@@ -70,7 +70,15 @@ impl Archive {
         let daemon = Arc::new(Daemon::start(&self.flags()));
         let lane = Lane::on(Arc::clone(&daemon), "archived");
         archived(&lane).await;
+        if !self.flags().iter().any(|flag| flag.starts_with("--archive-retention")) {
+            self.both_snapshots(&lane).await;
+        }
         (daemon, lane)
+    }
+
+    /// Waits for the two snapshots with which an archive begins.
+    async fn both_snapshots(&self, lane: &Lane) {
+        health_when(lane, |_| self.objects("snapshots").len() >= 2).await;
     }
 
     fn ctl(&self, arguments: &[&str]) -> Said {

@@ -26,7 +26,7 @@ async fn the_archive_follows_rolls_drops_and_restarts() {
     archive.assert_holds(&daemon.data(), &lane);
     let report = archive.ctl(&["--json", "verify"]).json();
     assert_eq!((&report["whole"], &report["gaps"]), (&json!(true), &json!([])), "{report}");
-    assert_eq!(archive.objects("snapshots").len(), 1, "all of it must come from the log");
+    assert_eq!(archive.objects("snapshots").len(), 2, "all of it must come from the log");
 }
 
 #[tokio::test]

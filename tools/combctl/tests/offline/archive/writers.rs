@@ -18,7 +18,7 @@ async fn another_node_with_the_same_history_continues_without_a_gap() {
     successor.push(&["b"]).await;
     successor.api.daemon.terminate(PATIENCE);
     archive.assert_holds(&successor.api.daemon.data(), &lane);
-    assert_eq!(archive.objects("snapshots").len(), 1);
+    assert_eq!(archive.objects("snapshots").len(), 2);
 }
 
 #[tokio::test]

@@ -414,6 +414,17 @@ async fn a_move_fails_if_it_would_repeat_effects_under_a_contract() {
         cli.feed(&line, "", 0);
         assert!(!cli.text("groups controls").contains("combctl replay"));
     }
+    let ((_moved, cli), (_home, offline)) = (fresh(), target());
+    assert!(
+        cli.feed(&format!("{line} --to-data {}", offline.display()), "", 1)
+            .error
+            .contains("would repeat its effects")
+    );
+    cli.feed("config apply - --yes", &settings, 0);
+    let export = Cli::of(&desk.lane).feed("export Q", "", 0);
+    for said in [&export, &cli.feed("import -", &export.out, 0)] {
+        assert!(said.error.contains("contracts declare-restore"), "{said:?}");
+    }
     let (_moved, cli) = fresh();
     cli.text("contracts declare-restore --reason moved --by on-call --yes");
     cli.feed(&line, "", 0);
@@ -449,4 +460,105 @@ async fn a_second_pass_fails_if_the_source_has_finished_or_cancelled_work_since(
         let error = replay(&source, &cli, "", 1).error;
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_later_message_with_the_id_and_payload_of_a_copy_is_not_skipped_silently() {
+    let ((source, from), (_copy, cli)) = (fresh(), fresh());
+    for cli in [&from, &cli] {
+        cli.text("queues configure q dedupWindowSeconds=0");
+    }
+    source.push(&["tick"]).await;
+    replay(&source, &cli, "", 0);
+    from.text(&format!("queues delete-partition q {} --yes", source.partition));
+    source.push(&["tick"]).await;
+    assert!(replay(&source, &cli, "", 1).error.contains("less than a minute earlier"));
+    let line = from.text("export q").replacen('{', "{\"repeatsId\":true,", 1);
+    assert_eq!(cli.feed("import - --json", &line, 0).json()["stored"], 1);
+}
+
+#[tokio::test]
+async fn a_replay_into_a_restored_daemon_adds_only_what_it_lacks() {
+    let ((source, from), (_home, restored)) = (fresh(), target());
+    from.text("queues configure q dedupWindowSeconds=0");
+    source.partition("kept").push(&["a", "b"]).await;
+    let data = source.api.daemon.data();
+    assert_eq!(crate::ctl::ctl(&data, &["restore", restored.to_str().unwrap()]).status, 0);
+    source.partition("kept").push(&["c"]).await;
+    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+    assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json(), json!({"stored": 1, "duplicates": 2}));
+    assert_eq!(new.partition("kept").ids().await, ["a", "b", "c"]);
+}
+
+#[tokio::test]
+async fn a_move_gives_cursors_to_a_group_whose_worker_was_waiting_in_the_empty_target() {
+    let (source, (moved, cli)) = (half_consumed().await, fresh());
+    cli.text("queues configure q leaseTime=30s");
+    assert!(popped(&moved, "billing").await.is_empty());
+    let first = testkit::wait::eventually(async || {
+        Some(popped(&moved, "billing").await).filter(|ids| !ids.is_empty())
+    });
+    let copy = tokio::task::spawn_blocking(move || replay(&source, &cli, " --batch 1", 0));
+    let (first, copy) = tokio::join!(first, copy);
+    copy.unwrap();
+    assert_eq!(first, ["a1", "a2"]);
+}
+
+#[tokio::test]
+async fn a_move_passes_the_finished_messages_although_one_is_unreadable() {
+    let ((source, _), (moved, cli)) = (fresh(), fresh());
+    for (id, letter) in [("first", "a"), ("damaged", "b"), ("done", "c"), ("open", "d")] {
+        let item = json!({"queue": "q", "partition": source.partition, "transactionId": id, "payload": letter.repeat(20_000)});
+        source.api.push_items(json!([item])).await;
+    }
+    source.complete(&source.pop(3).await).await;
+    crate::setups::fill(&Lane::on(Arc::clone(&source.api.daemon), "filler")).await;
+    source.api.daemon.terminate(std::time::Duration::from_secs(20));
+    let (data, segment) = (source.api.daemon.data(), crate::setups::FIRST_SEGMENT);
+    let at =
+        std::fs::read(data.join(segment)).unwrap().windows(100).position(|it| it == [b'b'; 100]).unwrap();
+    crate::setups::write(&data, segment, at as u64, b"damage");
+    replay(&source, &cli, "", 1);
+    assert_eq!(popped(&moved, &source.group).await, ["open"]);
+}
+
+#[tokio::test]
+async fn an_export_names_expired_messages_and_an_import_names_old_ids() {
+    let ((source, from), (_copy, cli)) = (fresh(), fresh());
+    from.text("queues configure q maxWaitTimeSeconds=1");
+    cli.text("queues configure q dedupWindowSeconds=1");
+    source.push(&["old"]).await;
+    source.api.daemon.kill();
+    let export = || ctl(&source.api.daemon.data(), &["export", "q"]);
+    testkit::wait::block_until(|| export().error.contains("1 message(s) had expired"));
+    assert!(
+        cli.feed("import -", export().out, 0)
+            .error
+            .contains("1 message(s) had left the deduplication window")
+    );
+}
+
+#[tokio::test]
+async fn a_live_export_fails_if_its_queue_is_created_again() {
+    let (source, cli) = fresh();
+    let item = |number| json!({"queue": "q", "partition": format!("p{number}"), "payload": "x".repeat(300)});
+    source.api.push_items((0..1500).map(item).collect()).await;
+    // The first page is larger than the pipe, so the export waits there.
+    let mut child = cli.command("export q").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    cli.text("queues delete q --yes");
+    source.push(&["new"]).await;
+    assert!(lines.count() < 1499 && !child.wait().unwrap().success());
+}
+
+#[tokio::test]
+async fn a_resumed_replay_fails_if_the_target_has_lost_the_earlier_copies() {
+    let ((source, _), (_copy, cli), (home, _)) = (fresh(), fresh(), target());
+    source.partition("a").push(&["a0", "a1"]).await;
+    let flags = format!(" --progress-file {}", home.path().join("progress").display());
+    replay(&source, &cli, &flags, 0);
+    source.partition("b").push(&["b0"]).await;
+    cli.text("queues delete-partition q a --yes");
+    assert!(replay(&source, &cli, &flags, 1).error.contains("the target lacks at least 2"));
 }

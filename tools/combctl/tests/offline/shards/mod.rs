@@ -243,3 +243,33 @@ async fn a_rule_takes_ordinary_lists_and_rejects_a_prefix_that_was_not_meant() {
         rules.as_array().unwrap().iter().skip(1).map(|rule| rule["shards"].clone()).collect();
     assert_eq!(shards, vec![json!([0, 1]); 4]);
 }
+
+#[tokio::test]
+async fn a_spread_queue_is_moved_shard_by_shard_without_repeats() {
+    let ([zero, one], target) = (deployment(), daemon());
+    run(here(), &on(&zero, "rule wide* --spread all --yes"), 0);
+    for number in 0..8 {
+        for id in ["done", "open"] {
+            json_of(&zero, &format!("push wide 1 -p p{number} --id {id}"));
+        }
+    }
+    let pop = "/api/v1/pop/queue/wide?consumerGroup=w&subscriptionMode=all&autoAck=true";
+    for shard in [&zero, &one] {
+        for number in 0..8 {
+            shard
+                .get(&format!("{}&batch=1", pop.replace("wide?", &format!("wide/partition/p{number}?"))))
+                .await;
+        }
+    }
+    for shard in [&zero, &one] {
+        let said = run(
+            here(),
+            &format!("--data {} replay wide --to {}", shard.daemon.data().display(), target.daemon.url()),
+            0,
+        );
+        assert!(!said.out.starts_with("stored: 0"), "{said:?}");
+    }
+    let messages = target.get(&format!("{pop}&partitions=8")).await.json()["messages"].take();
+    let ids: Vec<_> = messages.as_array().unwrap().iter().map(|it| &it["transactionId"]).collect();
+    assert_eq!(ids, ["open"; 8]);
+}

@@ -177,3 +177,35 @@ pub(super) fn remove_files(data: &Path, segment: u64) {
     // A segment that was just sealed may have no index yet.
     let _ = fs::remove_file(path.with_extension("idx"));
 }
+
+#[tokio::test]
+async fn a_salvage_keeps_as_much_of_a_corrupt_object_as_a_backup() {
+    let archive = Archive::new(TIERED);
+    let (daemon, lane) = tiered(&archive).await;
+    daemon.terminate(PATIENCE);
+    let object = archive.path().join(copy_of(&archive, 3).pop().unwrap());
+    let mut bytes = fs::read(&object).unwrap();
+    let middle = bytes.iter().rposition(|byte| *byte != 0).unwrap() / 2;
+    bytes[middle] ^= 1;
+    fs::write(object, bytes).unwrap();
+    let [backup, restored, salvaged] =
+        ["backup", "restore", "salvage"].map(|it| make_copy(&daemon.data(), &[it]));
+    assert!(named(&backup.0).len() < named(&restored.0).len(), "{:?}", restored.0);
+    assert_eq!((salvaged.0.status, named(&salvaged.0)), (1, named(&backup.0)), "{:?}", salvaged.0);
+    assert_eq!(salvaged.0.json()["lostMessages"], named(&backup.0).len());
+    assert_eq!(unexported(&salvaged.2, &lane), named(&backup.0));
+}
+
+#[tokio::test]
+async fn a_restore_from_the_archive_needs_no_receipt() {
+    let archive = Archive::new(TIERED);
+    let (daemon, lane) = tiered(&archive).await;
+    daemon.terminate(PATIENCE);
+    let receipt = copy_of(&archive, 1).remove(0);
+    crate::setups::write(&archive.path(), &receipt, 40, b"damage");
+    for _ in 0..2 {
+        let (said, _home, path) = archive.try_restore(&["--self-contained"]);
+        assert!(said.status == 0 && unexported(&path, &lane).is_empty(), "{said:?}");
+        let _ = fs::remove_file(archive.path().join(&receipt));
+    }
+}

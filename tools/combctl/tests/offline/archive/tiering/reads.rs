@@ -115,7 +115,7 @@ async fn interleaved_partitions_fetch_each_segment_about_once_through_a_small_ca
     fill(&lanes, 2400).await;
     offloaded(&daemon, 22).await;
     // Otherwise a restore would rebuild all these segments from the log.
-    eventually(async || (archive.objects("snapshots").len() > 1).then_some(())).await;
+    eventually(async || (archive.objects("snapshots").len() > 2).then_some(())).await;
     daemon.kill();
     daemon.restart();
     assert_eq!(drain(&lane).await, 2400);

@@ -1,37 +1,37 @@
 //! Creates the consumer groups of a replayed queue in the target, so that none skips a message that it had not finished.
 //!
-//! This runs after the messages are stored, and depends on nothing that an interrupted run knew. A group that the target
-//! has is never changed, unless a replay has created it and was interrupted. To show that, and to keep workers from
-//! repeating finished messages meanwhile, a new group is paused until it has its cursors. Only a replay of a whole queue under its own name is a move, in which a new group also passes
-//! the messages that it had finished; any other replay is meant to deliver its messages again.
+//! This runs after the messages are stored, and depends on nothing that an interrupted run knew. Only a replay of a
+//! whole queue under its own name is a move, in which a group passes the messages that it had finished; any other replay
+//! is meant to deliver its messages again.
+//!
+//! A group that the target has gets cursors only where it can have no progress of its own: if the queue was empty, or in
+//! the partitions that another shard's replay adds. It is paused until it has them, which keeps its workers from repeating
+//! finished messages, and shows a repeated run that the cursors are still missing.
 //!
 //! If a move cannot give a group its progress, that pause stays, and the command fails until an operator resumes the group.
-//!
-//! A cursor is set only if the target's partition begins with the copies. If this run has stored all of them, it is
-//! enough that the first and the last finished message are at the offsets that they would have in an empty partition.
-//! Otherwise every finished message is compared, because the target may have received the same ids in another order.
 
-use std::ops::Range;
+mod cursors;
+mod report;
+
 use std::sync::Arc;
 
 use comb::broker::state::State;
 use comb::format::delta::StartPolicy;
 use comb::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
 use comb::unstable::tables::load_named;
-use comb::unstable::{groups_of, has_retries};
-use hyper::Method;
+use comb::unstable::{groups_of, has_retries, other_shards};
 use serde_json::{Value, json};
 
-use crate::copy_effects::{pending_messages, stored_messages};
+use self::cursors::Task;
+use crate::copy_effects::stored_messages;
 use crate::destination::{Destination, patiently};
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::live::deployment::spread;
-use crate::live::{Client, Route, contracts, fetch};
+use crate::live::{Client, Route, contracts};
 use crate::messages::Messages;
-use crate::output::warn;
-use crate::partitions::{BATCH, PartitionWalk};
+use crate::partitions::PartitionWalk;
 use crate::pending_timers::now;
 use crate::target_view::TargetView;
 
@@ -53,6 +53,8 @@ struct Group {
     has_open_operations: bool,
     /// A replay has paused it in the target before the first message of this run was sent.
     is_marked: bool,
+    /// The source is a shard, and the group has not popped in the target, where the replay of another shard has created it.
+    adds_partitions: bool,
     finished: u64,
     unfinished: u64,
     /// The partitions in which it has failures or waits for a retry.
@@ -77,30 +79,15 @@ enum Outcome {
     Incomplete(String),
 }
 
-/// What to find out about a group on one shard.
-#[derive(Clone, Copy)]
-enum Task {
-    SetCursors,
-    /// Undoes the cursors of an interrupted run, which the source may have moved back since.
-    Rewind,
-    CheckStart(WallTime),
-    /// Whether retention has removed unfinished copies before the group existed.
-    CheckRetained,
-}
-
-/// Two messages of a source partition, each with the offset that its copy should have.
-struct Probe {
-    group: usize,
-    task: Task,
-    partition: String,
-    ends: [(u64, String); 2],
-}
-
 pub(crate) struct GroupCopy<'a> {
     selection: &'a Selection,
     /// The target queue.
     queue: &'a str,
     is_move: bool,
+    /// Other shards have the rest of the queue.
+    is_spread: bool,
+    /// Some messages were unreadable, so the later ones have lower offsets in the target.
+    pub(crate) has_loss: bool,
     /// The target may remove copies that its other groups have finished.
     removes_completed: bool,
     /// The target had some of the messages before this run.
@@ -133,6 +120,12 @@ fn pause_of(client: &Client, queue: &str, group: &str) -> Option<(bool, bool)> {
     let route = Route::api(&["consumer-groups", group, "queues", queue, "limits"]);
     let status: Value = patiently(|| client.get(&route)).ok()?;
     Some((status.get("paused")?.as_bool()?, status.get("pauseReason").is_some_and(|it| it == INCOMPLETE)))
+}
+
+/// Whether a group has not popped since the target's start.
+fn is_unused(client: &Client, queue: &str, group: &str) -> bool {
+    let route = Route::api(&["consumer-groups", group, "queues", queue, "limits"]);
+    client.get::<Value>(&route).is_ok_and(|status| status.get("lastPopAt").is_none_or(Value::is_null))
 }
 
 fn is_incomplete(client: &Client, queue: &str, group: &str) -> bool {
@@ -172,56 +165,6 @@ fn cursor(
     Ok(next.map_or(start, |next| next.max(start)))
 }
 
-/// The transaction id of a source message, if it is readable.
-fn id_at(
-    messages: &mut Messages,
-    state: &mut State,
-    partition: PartitionId,
-    offset: Offset,
-) -> Option<String> {
-    let (run, mut id) = (messages.run(state, partition, offset).ok()??, None);
-    messages
-        .read(partition, &run, (offset, offset), |_, entry| id = Some(entry.transaction_id.to_string()))
-        .ok()?;
-    id
-}
-
-/// Whether a partition of the target begins with exactly these messages of the source.
-fn begins_with(
-    client: &Client,
-    (queue, name): (&str, &str),
-    messages: &mut Messages,
-    state: &mut State,
-    partition: PartitionId,
-    offsets: Range<Offset>,
-) -> Result<bool, Failure> {
-    let mut next = offsets.start;
-    while next < offsets.end {
-        let mut ids = Vec::new();
-        while ids.len() < BATCH && next < offsets.end {
-            let Ok(Some(run)) = messages.run(state, partition, next) else { return Ok(false) };
-            let end = offsets.end.min(Offset(run.base.0 + u64::from(run.count)));
-            let read = messages.read(partition, &run, (next, Offset(end.0 - 1)), |offset, entry| {
-                ids.push((offset.0 - offsets.start.0, entry.transaction_id.to_string()));
-            });
-            if read.is_err() {
-                return Ok(false);
-            }
-            next = end;
-        }
-        let places: Vec<_> = ids.iter().map(|(offset, _)| (queue, name, *offset)).collect();
-        let records = patiently(|| fetch::one_each(client, &places))?;
-        if !records
-            .iter()
-            .zip(&ids)
-            .all(|(it, (_, id))| it.as_ref().is_some_and(|it| it.transaction_id == *id))
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 impl<'a> GroupCopy<'a> {
     /// Call it before the first message is sent.
     pub(crate) fn new(
@@ -251,6 +194,7 @@ impl<'a> GroupCopy<'a> {
                 has_contract,
                 has_open_operations: id.is_some_and(|id| state.ledger.open(id) > 0),
                 is_marked: false,
+                adds_partitions: false,
                 finished: 0,
                 unfinished: 0,
                 retrying: 0,
@@ -271,6 +215,8 @@ impl<'a> GroupCopy<'a> {
             selection,
             queue,
             is_move,
+            is_spread: !other_shards(state, &selection.queue).is_empty(),
+            has_loss: false,
             removes_completed,
             had_copies,
             has_more,
@@ -280,26 +226,54 @@ impl<'a> GroupCopy<'a> {
         }
     }
 
-    /// Pauses the groups with a contract that an empty target has, because it has no evidence of their effects. Once it
-    /// has messages, only this pause shows a repeated run that it was empty.
-    pub(crate) fn begin(&mut self, target: &Destination) -> Result<(), Failure> {
+    fn count_progress(&mut self, directory: &mut Directory) -> Result<(), Failure> {
+        let (mut messages, state) = (directory.messages(), &mut directory.state);
+        let mut walk = self.walk(state)?;
+        while let Some(id) = walk.next(state)? {
+            let Some((start, end)) = state.partitions.get(&id).map(|it| (it.start, it.next)) else {
+                continue;
+            };
+            for group in &mut self.groups {
+                let next = cursor(&mut messages, state, id, group)?;
+                group.finished += next.0.saturating_sub(start.0);
+                group.unfinished += end.0.saturating_sub(next.0);
+                group.retrying +=
+                    u64::from(next < end && group.id.is_some_and(|it| has_retries(state, id, it)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Pauses the groups of an empty target that would repeat work, in case their workers are running. Once it has messages,
+    /// only this pause shows a repeated run that it was empty.
+    pub(crate) fn begin(&mut self, directory: &mut Directory, target: &Destination) -> Result<(), Failure> {
+        if !self.groups.is_empty() {
+            self.count_progress(directory)?;
+        }
         let Some(client) = target.client().filter(|_| self.is_move && !self.groups.is_empty()) else {
             return Ok(());
         };
         // A token may lack the right to read this, and `finish` reports an outage.
         let Ok(shards) = shards(client, self.queue) else { return Ok(()) };
         let contracts = contracts::matching(client, Some(self.queue), None).unwrap_or_default();
-        let is_empty = !contracts.is_empty() && matches!(stored_messages(client, self.queue), Ok(0));
+        let is_empty = matches!(stored_messages(client, self.queue), Ok(0) | Err(Failure::NotFound(_)));
         for group in &mut self.groups {
             let is_contracted =
                 contracts.iter().any(|it| it.get("group").is_some_and(|name| name == &*group.name));
             group.has_contract |= is_contracted;
             for own in shards.iter().map(|shard| client.shard(*shard)) {
-                if is_contracted && is_empty {
-                    pause(&own, self.queue, &group.name)?;
+                if is_empty && (is_contracted || (group.finished > 0 && !group.has_other_state)) {
+                    match pause(&own, self.queue, &group.name) {
+                        Err(Failure::NotFound(_)) => {}
+                        paused => paused?,
+                    }
                 }
                 group.is_marked |= is_incomplete(&own, self.queue, &group.name);
             }
+            group.adds_partitions = self.is_spread
+                && !group.was_absent
+                && !group.is_marked
+                && is_unused(client, self.queue, &group.name);
         }
         Ok(())
     }
@@ -317,19 +291,6 @@ impl<'a> GroupCopy<'a> {
             return Ok(true);
         }
         let (mut messages, state) = (directory.messages(), &mut directory.state);
-        let mut walk = self.walk(state)?;
-        while let Some(id) = walk.next(state)? {
-            let Some((start, end)) = state.partitions.get(&id).map(|it| (it.start, it.next)) else {
-                continue;
-            };
-            for group in &mut self.groups {
-                let next = cursor(&mut messages, state, id, group)?;
-                group.finished += next.0.saturating_sub(start.0);
-                group.unfinished += end.0.saturating_sub(next.0);
-                group.retrying +=
-                    u64::from(next < end && group.id.is_some_and(|it| has_retries(state, id, it)));
-            }
-        }
         match target {
             Destination::Running(client) => {
                 let shards = shards(client, self.queue)?;
@@ -357,7 +318,7 @@ impl<'a> GroupCopy<'a> {
     fn lacks_progress(&self, group: &Group) -> bool {
         let is_own = match group.outcome {
             Outcome::Created => true,
-            Outcome::Existed => group.is_marked,
+            Outcome::Existed => group.is_marked || (group.adds_partitions && !self.had_copies),
             // Its workers will create it with the contract.
             Outcome::Omitted => group.has_contract,
             _ => false,
@@ -368,54 +329,16 @@ impl<'a> GroupCopy<'a> {
 
     /// Whether the source has groups, and none of them has popped in the target. It is then being filled for a move.
     pub(crate) fn is_target_unused(&self, client: &Client) -> bool {
-        let is_unused = |group: &Group| {
-            let route = Route::api(&["consumer-groups", &group.name, "queues", self.queue, "limits"]);
-            client.get::<Value>(&route).is_ok_and(|status| status.get("lastPopAt").is_none_or(Value::is_null))
-        };
-        !self.groups.is_empty() && self.groups.iter().all(is_unused)
-    }
-
-    /// Names the groups for which a move would repeat work, and returns whether there are any. `due` is the number of the
-    /// source's timers that may have fired in the target.
-    pub(crate) fn report_repeated_work(&self, client: &Client, due: u64) -> bool {
-        // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
-        let is_second_pass =
-            self.is_move && (self.had_copies || self.has_more) && self.is_target_unused(client);
-        let mut repeats = false;
-        for group in &self.groups {
-            let Group { name, has_contract, unfinished, .. } = group;
-            let text = if self.lacks_progress(group) {
-                let remedy = match has_contract {
-                    true => {
-                        "To have its workers look up each effect first, run `combctl contracts declare-restore` there and repeat this. Or move the data with `combctl backup`"
-                    }
-                    false => {
-                        "If the queue has no messages of its own there, delete it, apply its configuration again and start over. To accept the repeats, run `combctl groups resume`"
-                    }
-                };
-                format!("would handle finished messages again, so it is paused in the target. {remedy}")
-            } else if is_second_pass
-                && matches!(group.outcome, Outcome::Existed)
-                && !(*has_contract && self.is_held)
-                && let Ok(pending) = pending_messages(client, self.queue, name)
-                && !(*unfinished..=unfinished + due).contains(&pending)
-            {
-                format!(
-                    "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
-                     work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
-                )
-            } else {
-                continue;
-            };
-            warn(&format!("group {name:?} {text}"));
-            repeats = true;
-        }
-        repeats
+        !self.groups.is_empty() && self.groups.iter().all(|group| is_unused(client, self.queue, &group.name))
     }
 
     /// How many of the groups are in the target as they were in the source.
     pub(crate) fn copied(&self) -> u64 {
-        let is_copied = |it: &&Group| matches!(it.outcome, Outcome::Created) && it.passed == it.finished;
+        let is_own = |it: &Group| {
+            matches!(it.outcome, Outcome::Created)
+                || (matches!(it.outcome, Outcome::Existed) && it.passed > 0)
+        };
+        let is_copied = |it: &&Group| is_own(it) && it.passed == it.finished;
         if self.has_cursors() { self.groups.iter().filter(is_copied).count() as u64 } else { 0 }
     }
 
@@ -458,6 +381,8 @@ impl<'a> GroupCopy<'a> {
                     // A worker that was already waiting for the queue has an earlier start.
                     let is_late = group.was_absent && time > Some(self.began);
                     tasks.extend(time.filter(|_| !is_late).map(|time| (index, Task::CheckStart(time))));
+                    let is_own = group.is_marked || (group.adds_partitions && !self.had_copies);
+                    tasks.extend((is_own && needs_cursors).then_some((index, Task::SetCursors)));
                     Ok(if is_late { Outcome::Skips } else { Outcome::Existed })
                 }
                 Ok(None) if group.needs_creation(sets_cursors) => {
@@ -505,128 +430,6 @@ impl<'a> GroupCopy<'a> {
         }
         Ok(())
     }
-
-    fn run_tasks(
-        &mut self,
-        (client, shard): (&Client, u8),
-        tasks: &[(usize, Task)],
-        messages: &mut Messages,
-        state: &mut State,
-    ) -> Result<(), Failure> {
-        let (mut walk, map, mut probes) = (self.walk(state)?, client.map(), Vec::new());
-        let mut rewound = Vec::new();
-        while !tasks.is_empty()
-            && let Some(id) = walk.next(state)?
-        {
-            let Some(it) = state.partitions.get(&id) else { continue };
-            let (partition, start, end) = (it.name.to_string(), it.start, it.next);
-            for &(index, task) in tasks {
-                let Some(group) = self.groups.get(index) else { continue };
-                let next = cursor(messages, state, id, group)?;
-                let offsets = match task {
-                    Task::Rewind if next == start => {
-                        rewound.push(json!({"queue": self.queue, "consumerGroup": &*group.name, "partition": partition, "offset": null}));
-                        continue;
-                    }
-                    Task::SetCursors if next > start => [start, Offset(next.0 - 1)],
-                    Task::CheckStart(_) | Task::CheckRetained if next < end => [next, next],
-                    _ => continue,
-                };
-                let [Some(first), Some(last)] =
-                    offsets.map(|offset| Some((offset.0 - start.0, id_at(messages, state, id, offset)?)))
-                else {
-                    continue;
-                };
-                let is_own = map
-                    .as_ref()
-                    .is_none_or(|map| map.owner_of_message(self.queue, &partition, &last.1) == shard);
-                // The two ends say nothing about the messages between them.
-                let is_unproven = self.had_copies && last.0 > first.0 + 1;
-                let place = (self.queue, &*partition);
-                if is_own
-                    && (!is_unproven
-                        || begins_with(&client.shard(shard), place, messages, state, id, start..next)?)
-                {
-                    probes.push(Probe {
-                        group: index,
-                        task,
-                        partition: partition.clone(),
-                        ends: [first, last],
-                    });
-                }
-            }
-            if probes.len() >= BATCH {
-                self.settle(&client.shard(shard), map.is_some(), &std::mem::take(&mut probes));
-            }
-        }
-        self.settle(&client.shard(shard), map.is_some(), &probes);
-        rewound.chunks(BATCH).try_for_each(|batch| set_positions(&client.shard(shard), map.is_some(), batch))
-    }
-
-    fn settle(&mut self, client: &Client, is_shard: bool, probes: &[Probe]) {
-        if let Err(failure) = self.try_settle(client, is_shard, probes) {
-            for probe in probes.iter().filter(|probe| matches!(probe.task, Task::SetCursors)) {
-                if let Some(group) = self.groups.get_mut(probe.group) {
-                    group.outcome = Outcome::Incomplete(format!(
-                        "was created, but not all its cursors ({failure}); repeat this, and if the group is not paused \
-                         there, delete it first"
-                    ));
-                }
-            }
-        }
-    }
-
-    /// Compares the probes with the target, and sets the cursors of those that match.
-    fn try_settle(&mut self, client: &Client, is_shard: bool, probes: &[Probe]) -> Result<(), Failure> {
-        let queue = self.queue;
-        let places: Vec<_> =
-            probes.iter().flat_map(|it| it.ends.iter().map(|end| (queue, &*it.partition, end.0))).collect();
-        let (records, mut positions) = (patiently(|| fetch::one_each(client, &places))?, Vec::new());
-        for (probe, records) in probes.iter().zip(records.chunks(2)) {
-            let found = records.iter().zip(&probe.ends);
-            let copies: Vec<_> = found
-                .filter_map(|(record, end)| record.as_ref().filter(|it| it.transaction_id == end.1))
-                .collect();
-            let Some(group) = self.groups.get_mut(probe.group) else { continue };
-            if matches!(probe.task, Task::CheckRetained) && records.iter().any(Option::is_none) {
-                group.outcome = Outcome::Failed(
-                    "lacks messages that it had not finished, because completedRetentionSeconds removed their copies \
-                     before it was created; stop the workers there, delete the queue there, and repeat this"
-                        .into(),
-                );
-            }
-            let [copy, _] = copies.as_slice() else { continue };
-            match probe.task {
-                Task::CheckStart(start) if parse_time(&copy.ts) < Some(start) => {
-                    group.outcome = Outcome::Skips
-                }
-                Task::CheckStart(_) | Task::CheckRetained | Task::Rewind => {}
-                Task::SetCursors => {
-                    let (partition, offset) = (&probe.partition, probe.ends[1].0 + 1);
-                    positions.push(
-                        json!({"queue": queue, "consumerGroup": &*group.name, "partition": partition, "offset": offset}),
-                    );
-                    group.passed += offset;
-                }
-            }
-        }
-        set_positions(client, is_shard, &positions)
-    }
-}
-
-fn set_positions(client: &Client, is_shard: bool, positions: &[Value]) -> Result<(), Failure> {
-    if positions.is_empty() {
-        return Ok(());
-    }
-    let mut request = json!({"positions": positions});
-    if is_shard {
-        crate::inspect::add(&mut request, "shardLocal", true.into());
-    }
-    let response = patiently(|| client.change(Method::POST, &Route::api(&["transaction"]), &request))?;
-    match response.get("error").and_then(Value::as_str) {
-        Some(error) => Err(Failure::Plain(error.to_owned())),
-        None => Ok(()),
-    }
 }
 
 impl Group {
@@ -652,42 +455,5 @@ impl Group {
                 ))
             });
         }
-    }
-
-    /// Says what became of it, and returns whether that is acceptable.
-    fn report(&self, queue: &str, has_cursors: bool) -> bool {
-        if self.retrying > 0 && matches!(self.outcome, Outcome::Created | Outcome::Existed) {
-            warn(&format!(
-                "group {:?} loses its retry counts and waits in {} partition(s), so those messages are delivered at once",
-                self.name, self.retrying
-            ));
-        }
-        let repeated = self.finished.saturating_sub(self.passed);
-        let text = match &self.outcome {
-            Outcome::Omitted => return true,
-            Outcome::Existed | Outcome::Created if !has_cursors => {
-                "has no cursors from the source, so it can get messages that it had finished".into()
-            }
-            Outcome::Existed if repeated == 0 => return true,
-            Outcome::Existed => {
-                format!(
-                    "keeps its cursors, so it can get messages that it had finished in the source (up to {repeated})"
-                )
-            }
-            Outcome::Created if repeated == 0 => {
-                "was created, and gets the messages that it had not finished".into()
-            }
-            Outcome::Created => {
-                format!("was created, and also gets messages that it had finished (up to {repeated})")
-            }
-            Outcome::Skips => {
-                "started after messages were copied, and skips some that it had not finished; unless you \
-                               have moved it since, use `combctl groups seek`"
-                    .into()
-            }
-            Outcome::Unchecked(text) | Outcome::Failed(text) | Outcome::Incomplete(text) => text.clone(),
-        };
-        warn(&format!("group {:?} of the target's queue {queue:?} {text}", self.name));
-        !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_) | Outcome::Incomplete(_))
     }
 }

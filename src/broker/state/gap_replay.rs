@@ -1,0 +1,375 @@
+//! Applies the commits that follow a lost one to a state, for `combctl salvage` (`docs/adr/0109`).
+//!
+//! Records are absolute, so most of them apply as they are. The others show what the lost commit must have done:
+//! - An unknown queue, group or partition was created there. It gets the name `salvaged-ID`.
+//! - A name that is in use was given up there.
+//! - Missing offsets were appended there. They become placeholders, which read as corrupt messages.
+//! - A copy in a dead-letter partition that no record names lost its dead letter there. It gets a new one.
+//!
+//! The lost commit can also have confirmed or parked an operation, and nothing shows which. A cursor therefore stays
+//! before the first operation that has no outcome in this state.
+//!
+//! All commits are applied like a single one: first their records, then their runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::State;
+use super::store::offline::load_named;
+use crate::engine::machine::Machine as _;
+use crate::format::delta::{
+    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
+};
+use crate::format::ledger::{Effect, LedgerDelta, Place as MessagePlace, Settlement};
+use crate::format::record::Record;
+use crate::format::run::{Packing, RunForm, RunHeader};
+use crate::index::runs::Place;
+use crate::types::{
+    BLOCK_BYTES, DeadLetterId, FileNumber, GroupId, IdHash, MessageId, Offset, PartitionId, QueueId,
+    QueueOptions,
+};
+
+/// The partition of the dead letters whose records are lost.
+const LETTERS_PARTITION: &str = "salvaged-dead-letters";
+
+/// What the replay had to make up or leave out.
+#[derive(Debug, Default)]
+pub struct GapRepairs {
+    /// Each queue and group whose name is lost, in words.
+    pub renamed: Vec<String>,
+    /// The number of partitions whose name is lost.
+    pub renamed_partitions: u64,
+    /// The number of dead letters whose partition and reason are lost.
+    pub dead_letters: u64,
+    /// The number of records and runs that contradict the state, and are left out.
+    pub skipped: u64,
+    /// The partitions whose queue is unknown. Their messages are not in the state.
+    pub orphans: BTreeSet<PartitionId>,
+    /// The segments that need placeholders in their index.
+    pub placeholders: BTreeSet<FileNumber>,
+    /// A group has operations, but its contract is lost.
+    pub lacks_contract: bool,
+}
+
+/// Call `record` for all readable records in order, then `run` for all readable runs in order, and then `finish`.
+pub struct GapReplay<'a> {
+    state: &'a mut State,
+    /// The ids that were unused before the gap.
+    first: (QueueId, GroupId, PartitionId),
+    /// The later ids that a record or this replay has defined.
+    queues: BTreeSet<QueueId>,
+    groups: BTreeSet<GroupId>,
+    partitions: BTreeSet<PartitionId>,
+    /// The made-up partitions that have no run yet, so that their first offset is unknown.
+    unstarted: BTreeSet<PartitionId>,
+    /// For each partition, the offset up to which records show that it had messages.
+    reach: BTreeMap<PartitionId, Offset>,
+    /// The copies that a dead letter's record has named.
+    copies: BTreeSet<(PartitionId, Offset)>,
+    repairs: GapRepairs,
+}
+
+fn made_up_name(id: impl std::fmt::Display) -> String {
+    format!("salvaged-{id}")
+}
+
+impl<'a> GapReplay<'a> {
+    /// `state` has all commits before the first lost one.
+    pub fn new(state: &'a mut State) -> GapReplay<'a> {
+        GapReplay {
+            first: (state.next_queue, state.next_group, state.next_partition),
+            state,
+            queues: BTreeSet::new(),
+            groups: BTreeSet::new(),
+            partitions: BTreeSet::new(),
+            unstarted: BTreeSet::new(),
+            reach: BTreeMap::new(),
+            copies: BTreeSet::new(),
+            repairs: GapRepairs::default(),
+        }
+    }
+
+    /// Applies a record, after whatever it needs of the lost commits.
+    pub fn record(&mut self, record: &Record<'_>) {
+        match record {
+            Record::Delta(delta) => self.delta(delta),
+            other => self.repairs.skipped += u64::from(self.state.apply_record(other).is_err()),
+        }
+        self.state.forget_notes();
+    }
+
+    fn apply(&mut self, delta: &Delta<'_>) -> bool {
+        let is_applied = self.state.apply(delta).is_ok();
+        self.repairs.skipped += u64::from(!is_applied);
+        is_applied
+    }
+
+    fn delta(&mut self, delta: &Delta<'_>) {
+        match delta {
+            Delta::Queue(def) => {
+                if let Some(other) = self.state.queue_named(def.name).filter(|it| it.id != def.queue) {
+                    self.apply(&Delta::QueueDeleted(other.id));
+                }
+                self.queues.insert(def.queue);
+            }
+            Delta::Group(def) => {
+                self.need_queue(def.queue);
+                self.free_group_name(def);
+                self.groups.insert(def.group);
+            }
+            Delta::Partition(def) => return self.define_partition(def),
+            Delta::Cursor(cursor) => {
+                self.need_both(cursor.partition, cursor.group);
+                let leased = cursor.state.lease.map(|lease| lease.end.next());
+                self.note_reach(cursor.partition, cursor.state.next.max(leased.unwrap_or_default()));
+                // The lost commit may have moved it back.
+                self.apply(&Delta::Cursor(CursorDelta { cause: Cause::Seek, ..*cursor }));
+                return;
+            }
+            Delta::DeadLetter(def) => {
+                self.need_both(def.partition, def.group);
+                self.need_internal(def.copy_partition, def.group, false);
+                self.note_reach(def.copy_partition, def.copy_offset.next());
+                self.copies.insert((def.copy_partition, def.copy_offset));
+            }
+            Delta::PartitionStart { partition, .. } if self.is_lost(*partition) => return,
+            Delta::PartitionStart { partition, start } => self.note_reach(*partition, *start),
+            Delta::PartitionDeleted(id) => return self.delete_partition(*id),
+            // The removal of its dead letters is lost.
+            Delta::GroupDeleted(id) if self.state.group_of_letters(*id).is_some_and(|it| it.letters > 0) => {
+                self.repairs.skipped += 1;
+                return;
+            }
+            // The lost commit may have had the compacted copies. A daemon drops these segments again.
+            Delta::SegmentsDropped { .. } => return,
+            Delta::Ledger(LedgerDelta::Passed { partition, group, next, time }) => {
+                let next = self.first_unproven(*partition, *group, *next).unwrap_or(*next);
+                return self.state.ledger.passed((*partition, *group), next, *time);
+            }
+            Delta::Ledger(delta) => {
+                for operation in delta.operations() {
+                    self.need_queue(operation.queue);
+                    self.need_group(operation.group, operation.queue);
+                    operation.lane.inspect(|lane| self.need_internal(*lane, operation.group, true));
+                    self.repairs.lacks_contract |= operation.settlement == Settlement::Open
+                        && self.state.ledger.contract(operation.group).is_none();
+                }
+            }
+            _ => {}
+        }
+        self.apply(delta);
+    }
+
+    fn is_lost(&self, id: PartitionId) -> bool {
+        id >= self.first.2 && !self.partitions.contains(&id)
+    }
+
+    fn note_reach(&mut self, partition: PartitionId, offset: Offset) {
+        let reach = self.reach.entry(partition).or_default();
+        *reach = offset.max(*reach);
+    }
+
+    fn need_queue(&mut self, queue: QueueId) {
+        if queue >= self.first.0 && self.queues.insert(queue) {
+            let (name, created) = (&made_up_name(queue), self.state.last_stamp);
+            let options = QueueOptions::created_on_use();
+            self.apply(&Delta::Queue(QueueDef { queue, name, namespace: "", task: "", created, options }));
+            self.repairs.renamed.push(format!("queue {name:?}"));
+        }
+    }
+
+    fn need_group(&mut self, group: GroupId, queue: QueueId) {
+        if group >= self.first.1 && self.groups.insert(group) {
+            self.rename_group(GroupDef::new(group, queue, "", StartPolicy::All, self.state.last_stamp));
+        }
+    }
+
+    fn rename_group(&mut self, def: GroupDef<'_>) {
+        let name = &made_up_name(def.group);
+        if self.apply(&Delta::Group(GroupDef { name, ..def })) {
+            let queue = self.state.queues.get(&def.queue).map_or("", |queue| &*queue.name);
+            self.repairs.renamed.push(format!("group {name:?} of queue {queue:?}"));
+        }
+    }
+
+    /// The other group with this name was deleted or renamed. It keeps its cursors, in case it is still in use.
+    fn free_group_name(&mut self, def: &GroupDef<'_>) {
+        let other = self.state.queues.get(&def.queue).and_then(|queue| queue.groups.get(def.name));
+        let other =
+            other.filter(|id| **id != def.group && !def.retired).and_then(|id| self.state.groups.get(id));
+        if let Some(other) = other {
+            let kept = GroupDef::new(other.id, other.queue, "", other.start, other.created);
+            self.rename_group(GroupDef { conflating: other.conflating, ..kept });
+        }
+    }
+
+    /// Makes up a partition or a group in the queue of the other one.
+    fn need_both(&mut self, partition: PartitionId, group: GroupId) {
+        // A failure leaves the partition unreadable, which the check of the result reports.
+        let _ = self.state.will_change(partition);
+        if let Some(queue) = self.state.resident(partition).map(|it| it.queue) {
+            self.need_group(group, queue);
+        } else if let Some(queue) = self.state.group_of_letters(group).map(|it| it.queue)
+            && self.is_lost(partition)
+        {
+            let name = &made_up_name(partition);
+            self.make_up_partition(&PartitionDef::empty(partition, queue, name, self.state.last_stamp));
+            self.repairs.renamed_partitions += 1;
+        }
+    }
+
+    /// Makes up a group's review partition, or the one with the copies of its dead letters.
+    fn need_internal(&mut self, partition: PartitionId, group: GroupId, is_review: bool) {
+        if let Some(queue) = self.state.group_of_letters(group).map(|it| it.queue)
+            && self.is_lost(partition)
+        {
+            let name = &if is_review { made_up_name(partition) } else { String::new() };
+            self.make_up_partition(&PartitionDef {
+                lane_of: is_review.then_some(group),
+                dead_letters_of: (!is_review).then_some(group),
+                ..PartitionDef::empty(partition, queue, name, self.state.last_stamp)
+            });
+        }
+    }
+
+    fn make_up_partition(&mut self, def: &PartitionDef<'_>) {
+        if self.apply(&Delta::Partition(def.clone())) {
+            self.partitions.insert(def.partition);
+            self.unstarted.insert(def.partition);
+        }
+    }
+
+    fn define_partition(&mut self, def: &PartitionDef<'_>) {
+        self.need_queue(def.queue);
+        if let Some(group) = def.dead_letters_of.or(def.lane_of) {
+            self.need_group(group, def.queue);
+        } else if let Some(queue) = self.state.queues.get(&def.queue).map(|queue| queue.name.clone())
+            && let Ok(Some(other)) = load_named(self.state, &queue, def.name)
+        {
+            self.delete_partition(other);
+        }
+        if self.apply(&Delta::Partition(def.clone())) {
+            self.partitions.insert(def.partition);
+        }
+    }
+
+    fn delete_partition(&mut self, partition: PartitionId) {
+        let _ = self.state.will_change(partition);
+        if let Some(start) = self.state.resident(partition).map(|it| it.next) {
+            self.apply(&Delta::PartitionStart { partition, start });
+            self.apply(&Delta::PartitionDeleted(partition));
+        }
+        self.partitions.insert(partition);
+    }
+
+    /// The first message before `next` whose operation has no outcome.
+    fn first_unproven(&self, partition: PartitionId, group: GroupId, next: Offset) -> Option<Offset> {
+        let ledger = &self.state.ledger;
+        ledger.within(group, partition, Offset(0)..next).find_map(|(offset, operation)| {
+            let is_unproven = operation.settlement == Settlement::Open
+                && operation.effect != Effect::Confirmed
+                && ledger.place_of(operation, partition, offset) == MessagePlace::Waiting;
+            is_unproven.then_some(offset)
+        })
+    }
+
+    /// Applies a run, after placeholders for the offsets that are missing before it.
+    pub fn run(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], place: Place) {
+        if self.is_lost(run.partition) {
+            self.repairs.orphans.insert(run.partition);
+        }
+        let is_pushed = run.form == RunForm::Pushed;
+        self.fill(run.partition, if is_pushed { run.base } else { run.end() }, place.segment);
+        // An index file does not say whether compaction has moved a run.
+        let is_moved = is_pushed && self.state.resident(run.partition).is_some_and(|it| run.end() <= it.next);
+        let run = &RunHeader { form: if is_moved { RunForm::Moved } else { run.form }, ..*run };
+        if run.form == RunForm::Pushed {
+            self.name_copies(run, ids);
+        }
+        self.repairs.skipped += u64::from(self.state.apply_run(run, ids, place).is_err());
+        self.state.forget_notes();
+    }
+
+    /// Extends a partition to `end`, with placeholders in `segment` for the messages that it retains.
+    fn fill(&mut self, id: PartitionId, end: Offset, segment: FileNumber) {
+        let _ = self.state.will_change(id);
+        let Some(partition) = self.state.sharded.get_mut(&mut self.state.partitions, id) else { return };
+        if self.unstarted.remove(&id) {
+            partition.start = partition.start.max(end);
+        }
+        partition.next = partition.next.max(partition.start.min(end));
+        let (base, created, logged) = (partition.next, partition.last_created, partition.last_logged);
+        let Ok(count @ 1..) = u32::try_from(end.0.saturating_sub(base.0)) else { return };
+        let (form, packing) = (RunForm::Pushed, Packing::NONE);
+        let run = RunHeader { form, packing, partition: id, base, count, bytes: count, created, logged };
+        let ids: Vec<_> = (base.0..end.0).map(|offset| (IdHash(offset.into()), MessageId(0))).collect();
+        let applied = self.state.apply_run(&run, &ids, Place { segment, position: BLOCK_BYTES as u64 });
+        self.repairs.skipped += u64::from(applied.is_err());
+        self.repairs.placeholders.insert(segment);
+    }
+
+    /// Adds a dead letter for each copy in a run that has none. Under a contract, the cursor stays before its message instead.
+    fn name_copies(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)]) {
+        let owner = self.state.resident(run.partition).and_then(|it| Some((it.queue, it.dead_letters_of()?)));
+        let Some((queue, group)) = owner.filter(|(_, group)| self.state.ledger.contract(*group).is_none())
+        else {
+            return;
+        };
+        for (copy_offset, (_, id)) in (run.base.0..).map(Offset).zip(ids) {
+            if !self.copies.contains(&(run.partition, copy_offset))
+                && let Some(partition) = self.letters_partition(queue)
+            {
+                self.repairs.dead_letters += u64::from(self.apply(&Delta::DeadLetter(DeadLetterDef {
+                    id: DeadLetterId(id.0 ^ u128::from(group.0)),
+                    partition,
+                    group,
+                    offset: Offset(0),
+                    copy_partition: run.partition,
+                    copy_offset,
+                    retries_used: 0,
+                    error: "the reason and the partition were lost in a salvage",
+                    created: run.created,
+                    failed: run.created,
+                })));
+            }
+        }
+    }
+
+    fn letters_partition(&mut self, queue: QueueId) -> Option<PartitionId> {
+        let name = self.state.queues.get(&queue)?.name.clone();
+        if let Some(id) = load_named(self.state, &name, LETTERS_PARTITION).ok()? {
+            return Some(id);
+        }
+        let id = self.state.next_partition;
+        let def = PartitionDef::empty(id, queue, LETTERS_PARTITION, self.state.last_stamp);
+        self.apply(&Delta::Partition(def)).then_some(id)
+    }
+
+    /// Keeps the partition ids up to `last` from being issued again. Call it before the first run, with the highest id of any.
+    pub fn reserve(&mut self, last: PartitionId) {
+        self.state.next_partition = self.state.next_partition.max(PartitionId(last.0 + 1));
+    }
+
+    /// Completes the state. `segment` is that of the last run.
+    #[must_use]
+    pub fn finish(mut self, segment: FileNumber) -> GapRepairs {
+        for (partition, end) in std::mem::take(&mut self.reach) {
+            self.fill(partition, end, segment);
+        }
+        let operations = self.state.ledger.operations.from(0);
+        let cursors: BTreeSet<_> = operations
+            .flat_map(|(_, it)| it.deliveries.iter().map(|delivery| (delivery.partition, it.group)))
+            .collect();
+        for (partition, group) in cursors {
+            let Some(cursor) = self.state.resident_cursor((partition, group)) else { continue };
+            let unproven = self.first_unproven(partition, group, cursor.next);
+            let (next, time) = (unproven.unwrap_or(cursor.next), self.state.last_stamp);
+            self.state.ledger.passed((partition, group), next, time);
+            if unproven.is_some() {
+                let state = CursorState { next, ..CursorState::default() };
+                self.apply(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Seek, state }));
+            }
+        }
+        self.state.forget_notes();
+        self.repairs
+    }
+}

@@ -1,0 +1,15 @@
+//! The file `REMOVED`, which tells offline commands that a member's data no longer follows its cluster.
+
+use std::io;
+use std::path::Path;
+
+const NAME: &str = "REMOVED";
+
+pub(crate) fn write(data: &Path) -> io::Result<()> {
+    std::fs::write(data.join(NAME), "This node was removed from its cluster, so its data is outdated.\n")
+}
+
+#[cfg(feature = "unstable")]
+pub(crate) fn exists(data: &Path) -> bool {
+    data.join(NAME).exists()
+}

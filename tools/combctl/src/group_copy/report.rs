@@ -1,0 +1,114 @@
+//! Names the groups that behave differently in the target.
+
+use super::{Group, GroupCopy, Outcome};
+use crate::copy_effects::pending_messages;
+use crate::live::Client;
+use crate::output::warn;
+
+impl GroupCopy<'_> {
+    /// Names the groups that an interrupted move may have left paused.
+    pub(crate) fn report_pauses(&self) {
+        for group in self
+            .groups
+            .iter()
+            .filter(|it| self.is_move && (it.is_marked || matches!(it.outcome, Outcome::Created)))
+        {
+            warn(&format!(
+                "group {:?} of the target's queue {:?} may stay paused until you repeat this command",
+                group.name, self.queue
+            ));
+        }
+    }
+
+    /// Names the groups for which a move would repeat work, and returns whether there are any. `due` is the number of the
+    /// source's timers that may have fired in the target.
+    pub(crate) fn report_repeated_work(&self, client: &Client, due: u64) -> bool {
+        // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
+        let is_second_pass =
+            self.is_move && (self.had_copies || self.has_more) && self.is_target_unused(client);
+        let mut repeats = false;
+        for group in &self.groups {
+            let Group { name, has_contract, unfinished, .. } = group;
+            let text = if self.lacks_progress(group) {
+                let remedy = match has_contract {
+                    true => {
+                        "To have its workers look up each effect first, run `combctl contracts declare-restore` there and repeat this. Or move the data with `combctl backup`"
+                    }
+                    false => {
+                        "If the queue has no messages of its own there, delete it, apply its configuration again and start over. To accept the repeats, run `combctl groups resume`"
+                    }
+                };
+                format!("would handle finished messages again, so it is paused in the target. {remedy}")
+            } else if is_second_pass
+                && matches!(group.outcome, Outcome::Existed)
+                && !(*has_contract && self.is_held)
+                && let Ok(pending) = pending_messages(client, self.queue, name)
+                && !(*unfinished..=unfinished + due).contains(&pending)
+            {
+                format!(
+                    "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
+                     work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
+                )
+            } else {
+                continue;
+            };
+            warn(&format!("group {name:?} {text}"));
+            repeats = true;
+        }
+        repeats
+    }
+
+    /// Like `report_repeated_work` for the groups with a contract in an offline target, where none can be paused.
+    pub(crate) fn report_repeated_effects(&self) -> bool {
+        let repeats = |it: &&Group| {
+            self.is_move && !self.is_held && it.has_contract && (it.finished > 0 || it.has_open_operations)
+        };
+        let report = |group: &Group| {
+            warn(&format!(
+                "group {:?} would repeat its effects in the target; run `combctl contracts declare-restore` there before you \
+                 start its workers, or move the data with `combctl backup`",
+                group.name
+            ));
+        };
+        self.groups.iter().filter(repeats).map(report).count() > 0
+    }
+}
+
+impl Group {
+    /// Says what became of it, and returns whether that is acceptable.
+    pub(super) fn report(&self, queue: &str, has_cursors: bool) -> bool {
+        if self.retrying > 0 && matches!(self.outcome, Outcome::Created | Outcome::Existed) {
+            warn(&format!(
+                "group {:?} loses its retry counts and waits in {} partition(s), so those messages are delivered at once",
+                self.name, self.retrying
+            ));
+        }
+        let repeated = self.finished.saturating_sub(self.passed);
+        let text = match &self.outcome {
+            Outcome::Omitted => return true,
+            Outcome::Existed | Outcome::Created if !has_cursors => {
+                "has no cursors from the source, so it can get messages that it had finished".into()
+            }
+            Outcome::Existed if repeated == 0 => return true,
+            Outcome::Existed => {
+                format!(
+                    "keeps its cursors, so it can get messages that it had finished in the source (up to {repeated})"
+                )
+            }
+            Outcome::Created if repeated == 0 => {
+                "was created, and gets the messages that it had not finished".into()
+            }
+            Outcome::Created => {
+                format!("was created, and also gets messages that it had finished (up to {repeated})")
+            }
+            Outcome::Skips => {
+                "started after messages were copied, and skips some that it had not finished; unless you \
+                               have moved it since, use `combctl groups seek`"
+                    .into()
+            }
+            Outcome::Unchecked(text) | Outcome::Failed(text) | Outcome::Incomplete(text) => text.clone(),
+        };
+        warn(&format!("group {:?} of the target's queue {queue:?} {text}", self.name));
+        !matches!(self.outcome, Outcome::Skips | Outcome::Failed(_) | Outcome::Incomplete(_))
+    }
+}

@@ -1,0 +1,200 @@
+//! Advances a salvaged state past damaged commits, so that they do not cost the commits after them.
+//!
+//! It ends with the last commit whose frames are both valid. What follows that may be a torn write, which was never confirmed.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use comb::cursor::read_body;
+use comb::engine::Layout;
+use comb::format::file_header::FileKind;
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
+use comb::format::index::RunRow;
+use comb::format::run::{RunForm, RunHeader, Runs};
+use comb::index::runs::Place;
+use comb::io::{Fs as _, OpenMode};
+use comb::log::sealed::Sealed;
+use comb::types::{FileNumber, IdHash, LogId, MessageId, PartitionId, Seq};
+use comb::unstable::{GapRepairs, GapReplay};
+
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::frame_copies::{each_commit, redo};
+use crate::messages::Messages;
+use crate::scan::headed;
+use crate::view::{Horizon, View};
+
+/// What a state has passed.
+pub(super) struct Gap {
+    /// The last commit before the damage, and its segment.
+    pub(super) before: (Seq, FileNumber),
+    /// The commits whose records are lost.
+    pub(super) lost: Vec<RangeInclusive<u64>>,
+    pub(super) repairs: GapRepairs,
+}
+
+impl Gap {
+    pub(super) fn lost_commits(&self) -> u64 {
+        self.lost.iter().map(|seqs| seqs.end() + 1 - seqs.start()).sum()
+    }
+
+    pub(super) fn text(&self) -> String {
+        let GapRepairs { renamed, renamed_partitions, dead_letters, skipped, .. } = &self.repairs;
+        let mut lines = Vec::new();
+        if !self.lost.is_empty() {
+            let span = |seqs: &RangeInclusive<u64>| crate::unreadable::span(&(*seqs.start()..seqs.end() + 1));
+            lines.push(format!(
+                "the acknowledgements, dead letters and settings of seq {} are lost, as are their changes to keys, timers and \
+                 streams; the later commits are kept",
+                self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
+            ));
+        }
+        lines.extend(renamed.iter().map(|what| {
+            format!("{what} has lost its name; rename a group before its workers start, and move a queue with `combctl replay --into`")
+        }));
+        let counts = [
+            (renamed_partitions, "partitions that have lost their name, and are now named salvaged-ID"),
+            (
+                dead_letters,
+                "dead letters that have lost their reason, and are now in the partition salvaged-dead-letters",
+            ),
+            (skipped, "later changes that depend on a lost commit, and are left out"),
+        ];
+        lines.extend(counts.iter().filter(|it| *it.0 > 0).map(|(count, what)| format!("{what}: {count}")));
+        lines.into_iter().map(|line| line + "\n").collect()
+    }
+}
+
+/// The last commit that is whole, and where the messages up to it end.
+struct End {
+    header: FrameHeader,
+    messages: (FileNumber, u64),
+    /// The segments that lack a message frame.
+    damaged: BTreeSet<FileNumber>,
+}
+
+fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> {
+    let (layout, log) = (&directory.layout, directory.log());
+    let (mut messages, mut last) = (Messages::new(layout, view, log), None);
+    let (mut end, mut damaged) = (directory.segment_end, BTreeSet::new());
+    each_commit(view, layout, log, |found| {
+        let (seq, body) = (found.header.seq, read_body(&found.body));
+        let Some((reference, _)) = body.ok().filter(|_| seq > directory.last_seq) else { return };
+        end = end
+            .max(reference.map_or(end, |at| (at.segment, at.position + frame_bytes(at.body_bytes as usize))));
+        match reference.filter(|at| !matches!(messages.frame_of(seq, at), Ok(Some(_)))) {
+            Some(at) => _ = damaged.insert(at.segment),
+            None => last = Some(End { header: found.header, messages: end, damaged: damaged.clone() }),
+        }
+    })?;
+    let Some(mut last) = last else { return Ok(None) };
+    // A commit whose cursor frame is lost can have the last messages.
+    let first = last.messages.0;
+    for segment in layout.numbers(view, FileKind::Segment)?.0.into_iter().filter(|it| *it >= first) {
+        for found in
+            headed(view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?, log, segment)?
+        {
+            let found = found?;
+            if found.header.seq <= last.header.seq {
+                last.messages = last.messages.max((segment, found.position + found.header.frame_bytes()));
+            }
+        }
+    }
+    Ok(Some(last))
+}
+
+type EachRun<'a> = &'a mut dyn FnMut(&RunHeader, &[(IdHash, MessageId)], Place);
+
+/// Passes on the runs from `from` to `to`. A valid index also has those whose headers are corrupt.
+fn each_run(
+    (view, layout, log): (&View, &Layout, LogId),
+    (from, to): ((FileNumber, u64), (FileNumber, u64)),
+    each: EachRun<'_>,
+) -> Result<(), Failure> {
+    let mut each = |run: &RunHeader, ids: &[_], segment, position| {
+        if (from..to).contains(&(segment, position)) {
+            each(run, ids, Place { segment, position });
+        }
+    };
+    for segment in
+        layout.numbers(view, FileKind::Segment)?.0.into_iter().filter(|it| (from.0..=to.0).contains(it))
+    {
+        let index = view.open(&layout.index(segment), OpenMode::Read).ok();
+        if let Some(index) = index.and_then(|file| Sealed::open(file, log, segment).ok())
+            && index.contents(&mut |_, _| ()).is_ok()
+        {
+            let mut each_row = |row: RunRow, ids: &[_]| {
+                let RunRow { partition, base, count, bytes, created, logged, packing, .. } = row;
+                let form = if row.bare { RunForm::Bare } else { RunForm::Pushed };
+                let run = RunHeader { form, packing, partition, base, count, bytes, created, logged };
+                each(&run, ids, segment, row.position.into());
+            };
+            index.contents(&mut each_row).map_err(|error| Failure::file(&layout.index(segment), 0, error))?;
+            continue;
+        }
+        for found in
+            headed(view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?, log, segment)?
+        {
+            let (found, mut ids) = (found?, Vec::new());
+            for item in Runs::new(&found.body).map_while(Result::ok) {
+                ids.clear();
+                if item.ids(&mut ids).is_err() {
+                    break;
+                }
+                let position = found.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
+                each(&item.header, &ids, segment, position);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Applies the readable commits after a directory's last one. `None` if none of them is whole; nothing has changed then.
+pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option<Gap>, Failure> {
+    let (layout, log, before) = (&directory.layout.clone(), directory.log(), directory.last_seq);
+    let open = |horizon: Horizon| {
+        let view = View::new(horizon);
+        redo(&view, layout, &directory.superblock).map(|()| view)
+    };
+    let view = open(known.clone())?;
+    let Some(end) = find_end(&view, directory)? else { return Ok(None) };
+    let mut horizon = known.clone();
+    horizon.ends.insert(layout.path(FileKind::Segment, end.messages.0), end.messages.1);
+    let (shortened, range) = (open(horizon)?, (directory.segment_end, end.messages));
+
+    let (mut replay, mut lost, mut reached) = (GapReplay::new(&mut directory.state), Vec::new(), before);
+    each_commit(&view, layout, log, |found| {
+        let (seq, body) = (found.header.seq, read_body(&found.body));
+        let Some((_, deltas)) = body.ok().filter(|_| reached < seq && seq <= end.header.seq) else { return };
+        lost.extend((seq > reached.next()).then(|| reached.0 + 1..=seq.0 - 1));
+        reached = seq;
+        deltas.records().map_while(Result::ok).for_each(|record| replay.record(&record));
+    })?;
+    let mut last_partition = PartitionId(0);
+    each_run((&view, layout, log), range, &mut |run, _, _| {
+        last_partition = last_partition.max(run.partition)
+    })?;
+    replay.reserve(last_partition);
+    each_run((&view, layout, log), range, &mut |run, ids, place| replay.run(run, ids, place))?;
+    let repairs = replay.finish(end.messages.0);
+
+    let gap = Gap { before: (before, directory.segment_end.0), lost, repairs };
+    directory.with_placeholders.clone_from(&gap.repairs.placeholders);
+    // The index file of the last segment can list later runs, so the state supplies a new one.
+    let is_damaged =
+        end.damaged.contains(&end.messages.0) || has_damage(&shortened, layout, log, end.messages.0)?;
+    directory.with_placeholders.extend(is_damaged.then_some(end.messages.0));
+    (directory.view, directory.segment_end) = (shortened, end.messages);
+    (directory.last_seq, directory.log_time) = (end.header.seq, end.header.log_time.max(directory.log_time));
+    Ok(Some(gap))
+}
+
+fn has_damage(view: &View, layout: &Layout, log: LogId, segment: FileNumber) -> Result<bool, Failure> {
+    let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+    let Ok(walk) = comb::log::walk::Walk::open(file, log, FileKind::Segment, segment) else {
+        return Ok(true);
+    };
+    let mut scan = crate::scan::Scan::new(walk);
+    while scan.next()?.is_some() {}
+    Ok(!scan.damaged.is_empty())
+}

@@ -1,0 +1,281 @@
+//! `combctl salvage`: what is left of a directory on which no daemon starts.
+//!
+//! It recovers the newest state before all damage, advances that past the damaged commits (`later_commits`), and writes it
+//! to a new directory. Readable messages that the state lacks go into a file for `import`. A lost superblock is made up from
+//! the headers of files. If no state can be recovered, that file is the only result.
+//!
+//! Must not: write to the directory, nor claim that something is whole which is not.
+
+mod later_commits;
+mod newest;
+mod report;
+mod rest;
+
+use std::fs;
+use std::path::Path;
+
+use comb::engine::{Layout, superblock};
+use comb::format::DecodeError;
+use comb::format::file_header::FileKind;
+use comb::io::{Fs as _, OsFs, lock_holder};
+use comb::types::{Epoch, Seq, WallTime};
+use serde_json::json;
+
+use self::newest::{make_up, name_newest, newest};
+use self::rest::Rest;
+use crate::copy::{Damaged, contents, copy_anew, save_state};
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::keys::KeySource;
+use crate::lost_work::{CONTRACT_LOST, LostWork};
+use crate::member::{self, Until};
+use crate::mend::{Mended, mend, mend_covered};
+use crate::output::{Output, warn};
+use crate::partitions::Loading;
+use crate::spool::Spool;
+
+const NEVER_WRITTEN: &str = "nothing was ever written to this log";
+
+/// What is known about a directory that was downloaded from an archive.
+#[derive(Default)]
+pub(crate) struct Download {
+    /// Each missing or corrupt object, and what is wrong with it.
+    pub(crate) damaged: Vec<(String, String)>,
+    /// The last commit of the archive, the time of its upload, and the highest epoch.
+    pub(crate) end: Option<(Seq, WallTime, Epoch)>,
+}
+
+/// Runs the command; whether nothing was lost.
+///
+/// # Errors
+/// A daemon runs on the directory, nothing in it is of Comb, or the target cannot be written.
+pub(crate) fn run(
+    (path, download): (&Path, &Download),
+    target: &Path,
+    keys: &KeySource,
+    output: &Output,
+) -> Result<bool, Failure> {
+    if let Some(pid) = lock_holder(path)? {
+        return Err(Failure::Plain(format!(
+            "process {pid} is using {}; use `combctl backup` to copy the data of a running daemon",
+            path.display()
+        )));
+    }
+    let spools = [Spool::beside(target, ".ndjson")?, Spool::beside(target, ".contracts.ndjson")?];
+    let layout = Layout::new(path);
+    let mut block = match superblock::read(&OsFs::buffered(), &layout) {
+        Ok(Some((block, _))) => block,
+        Err(superblock::SuperblockError::Decode(error @ DecodeError::Version { .. })) => {
+            return Err(Failure::file(&layout.superblock(), 0, error));
+        }
+        Ok(None) | Err(superblock::SuperblockError::Decode(_)) => make_up(&layout)?,
+        Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
+    };
+    name_newest(&layout, &mut block);
+    let (mended, mut known) = mend(&layout, &block)?;
+    let mut data = newest(&layout, &block, &known)?;
+    // Corruption that the checkpoint covers has stopped recovery at the checkpoint, or before it.
+    let reached = data.as_ref().map_or(Some(Seq(0)), |it| it.is_rewound.then_some(it.last_seq));
+    if let Some(reached) = reached.filter(|reached| *reached <= block.checkpoint)
+        && let Some(covered) = mend_covered(&layout, &block, &known)?
+        && let Ok(directory) = newest(&layout, &block, &covered)?
+        && (directory.last_seq > reached || !directory.is_rewound)
+    {
+        (data, known) = (Ok(directory), covered);
+    }
+    let raft_problem = data.as_ref().ok().and_then(|data| match member::tail(data) {
+        Ok(tail) => tail?.problem,
+        Err(error) => Some(error.to_string()),
+    });
+    let mut found = match data.map(|data| member::extend(data, Until::End)) {
+        Ok(Ok(directory)) => Ok(directory),
+        Ok(Err(error)) => {
+            warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
+            newest(&layout, &block, &known)?
+        }
+        Err(why) => Err(why),
+    };
+    // Not before the Raft log is read: a member's first commits may be only there.
+    if found.as_ref().is_ok_and(|directory| directory.last_seq == Seq(0)) {
+        found = Err(NEVER_WRITTEN.to_owned());
+    }
+    if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
+        && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
+    {
+        warn(
+            "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
+        );
+    }
+    crate::copy::require_empty(target)?;
+    let mut gap = match &mut found {
+        Ok(it) if it.raft_commits == 0 && (it.is_rewound || !mended.is_empty()) => {
+            later_commits::apply(it, &known)?
+        }
+        _ => None,
+    };
+    if found.is_err()
+        && block.checkpoint == Seq(0)
+        && let Ok(mut empty) = Directory::before_first_commit(layout.clone(), block, &known)
+        && let Some(passed) = later_commits::apply(&mut empty, &known)?
+    {
+        (found, gap) = (Ok(empty), Some(passed));
+    }
+    let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
+    comb::io::create_data_dir(target)?;
+    OsFs::buffered().create_dir(&unfinished)?;
+    let mut in_doubt = LostWork::default();
+    let (restored, why) = loop {
+        let mut directory = match found {
+            Ok(directory) if directory.last_seq == Seq(0) => break (None, Some(NEVER_WRITTEN.to_owned())),
+            Ok(directory) => directory,
+            Err(why) => break (None, Some(why)),
+        };
+        let may_lack = gap.is_some() || download.end.is_some() || may_lack_commits(&directory, &mended);
+        if may_lack || !directory.lost_rows.is_empty() {
+            in_doubt = LostWork::mark(&mut directory, &known.made_up)?;
+        }
+        download
+            .end
+            .inspect(|(_, time, epoch)| crate::archive::pass_later_commits(&mut directory, *time, *epoch));
+        match restore(&mut directory, target)? {
+            Ok(damaged) if gap.is_some() => {
+                // Recovery of the source would stop at the damage.
+                let Directory { lost_rows, .. } = directory;
+                break (Some((Directory { lost_rows, ..Directory::open(target)? }, damaged)), None);
+            }
+            Ok(damaged) => {
+                directory.reload_state()?;
+                break (Some((directory, damaged)), None);
+            }
+            Err(why) if gap.take().is_some() => {
+                warn(&format!(
+                    "the commits after the damage are left out, because the result was invalid: {why}"
+                ));
+                found = newest(&layout, &block, &known)?;
+            }
+            Err(why) => break (None, Some(why)),
+        }
+    };
+    let (mut restored, damaged) = restored.unzip();
+    let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
+    let mut rest = Rest::new(&layout, &block, known, spools);
+    crate::frame_copies::redo(&rest.view, &layout, &block)?;
+    (rest.gap, rest.reached) = (gap, rest.reached.max(download.end.map_or(Seq(0), |end| end.0)));
+    for (object, why) in &download.damaged {
+        rest.lost.push(json!({"file": object, "from": 0, "to": 0, "why": why}));
+        rest.lacks_commits |= object.starts_with("log/");
+    }
+    for Mended { path, lost: (from, to), why, .. } in &mended {
+        rest.lose(path, *from, *to, why);
+    }
+    let is_named = |damaged: &Damaged| {
+        mended.iter().any(|file| file.path == damaged.path && file.lost.0 <= damaged.from)
+    };
+    for Damaged { path, from, to, .. } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
+        rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
+    }
+    for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
+        rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
+    }
+    let lost_in_copy = rest.lost.len();
+    rest.learn_names(restored.as_ref())?;
+    rest.messages(restored.as_ref())?;
+    restored.iter_mut().for_each(Directory::release_state);
+    if restored.as_ref().is_some_and(|it| it.raft_commits > 0 && it.last_seq >= rest.reached) {
+        // The Raft log has replaced the corrupt commits.
+        rest.lost.truncate(lost_in_copy);
+    }
+    if let Some(problem) = raft_problem {
+        rest.lacks_commits = true;
+        rest.lose(&path.join("raft"), 0, 0, &format!("{problem}; compare the other members"));
+    }
+    if member::is_removed(path) {
+        rest.lacks_commits = true;
+        rest.lose(&path.join("raft"), 0, 0, member::REMOVED);
+    } else if comb::replication::is_member(path) {
+        warn(member::MAY_BE_BEHIND);
+    }
+    rest.why = why;
+    if restored.is_none() && download.end.is_some() {
+        // Otherwise the download in the target would keep a log from being created there.
+        Layout::new(target).create(&OsFs::buffered())?;
+    }
+    if rest.contracted.messages > 0 {
+        import_in_doubt(&rest.contracted.path, target, keys, &mut in_doubt).map_err(|error| {
+            Failure::Plain(format!(
+                "{error}; {} is incomplete, do not start a daemon on it",
+                target.display()
+            ))
+        })?;
+    }
+    if restored.is_some() {
+        comb::unstable::pass_on_origin(path, target)?;
+    } else if rest.contracted.messages == 0
+        && rest.saved.messages > 0
+        && let Err(error) = begin_log(target, keys)
+    {
+        warn(&format!("cannot create a log that records the loss: {error}"));
+    }
+    let lacks_contract = rest.gap.as_ref().is_some_and(|gap| gap.repairs.lacks_contract);
+    if lacks_contract || (!rest.contracted_queues.is_empty() && restored.is_none()) {
+        warn(CONTRACT_LOST);
+    }
+    rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };
+    fs::remove_dir(unfinished)?;
+    if !is_new || fs::remove_dir(target).is_err() {
+        OsFs::buffered().sync_dir(target)?;
+    }
+    rest.report(restored.as_ref(), &corrupt, target, output)
+}
+
+/// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
+fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
+    directory.is_rewound
+        || comb::replication::is_member(directory.layout.root())
+        || mended.iter().any(|file| file.header.kind == FileKind::Cursor || directory.report.cut.is_some())
+}
+
+/// Stores the salvaged messages of queues with a contract. A later `import` would deliver them as new work.
+fn import_in_doubt(
+    file: &Path,
+    target: &Path,
+    keys: &KeySource,
+    in_doubt: &mut LostWork,
+) -> Result<(), Failure> {
+    crate::push::import_into(file, target, keys)?;
+    let mut copy = Loading::InPlace.during(|| Directory::open(target))?;
+    in_doubt.extend(&mut copy)?;
+    save_state(&mut copy)?;
+    Ok(fs::remove_file(file)?)
+}
+
+/// Creates an empty log whose first start begins the lookup period, because the damage may have hidden a contract.
+fn begin_log(target: &Path, keys: &KeySource) -> Result<(), Failure> {
+    drop(crate::inside::Inside::open(target, keys)?);
+    Ok(comb::unstable::write_origin(target, Some(target))?)
+}
+
+pub(crate) fn has_contract(directory: &Directory, queue: &str) -> bool {
+    let mut groups = directory.state.queue_named(queue).into_iter().flat_map(|queue| queue.groups.values());
+    groups.any(|group| directory.state.ledger.contract(*group).is_some())
+}
+
+/// Restores a moment; what is damaged in the copy, or why there is none. Where a segment and its index are both damaged, the copy
+/// may lack messages that a start asks for.
+fn restore(directory: &mut Directory, target: &Path) -> Result<Result<Vec<Damaged>, String>, Failure> {
+    let damaged = copy_anew(directory, target, crate::remote::Offloaded::Refer)?;
+    // A relative one may be a word of the refusal, such as `backup`.
+    let copy = std::path::absolute(target)?;
+    directory.release_state();
+    match Directory::open(&copy) {
+        Err(Failure::Refused { why, .. }) => {
+            // The target may be a mount point. If a removal fails, no daemon starts on what remains.
+            for path in contents(target) {
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            }
+            let [copy, from] = [&copy, directory.layout.root()].map(|path| path.display().to_string());
+            Ok(Err(why.replace(&copy, &from))) // everything is at the same places there
+        }
+        opened => opened.map(|_| Ok(damaged)),
+    }
+}

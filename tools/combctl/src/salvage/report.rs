@@ -1,0 +1,152 @@
+//! Prints the result of a salvage.
+
+use std::path::Path;
+
+use comb::format::file_header::FileKind;
+use comb::types::FileNumber;
+use serde_json::{Value, json};
+
+use super::later_commits::Gap;
+use super::rest::Rest;
+use crate::completeness::Completeness;
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::losses;
+use crate::output::{Output, relative};
+use crate::partitions::Loading;
+
+impl Rest<'_> {
+    /// Returns whether nothing was lost.
+    pub(super) fn report(
+        &self,
+        restored: Option<&Directory>,
+        corrupt: &[FileNumber],
+        target: &Path,
+        output: &Output,
+    ) -> Result<bool, Failure> {
+        let last = restored.map(|directory| directory.last_seq.0);
+        let groups = self.reached.0.saturating_sub(last.unwrap_or(0));
+        let lost_commits = self.gap.as_ref().map_or(0, Gap::lost_commits);
+        let is_whole =
+            self.lost.is_empty() && restored.is_some() && self.saved.messages + groups + lost_commits == 0;
+        let file = (self.saved.messages > 0).then(|| self.saved.path.display().to_string());
+        let is_named = |number: &FileNumber| {
+            let file = relative(self.layout, &self.layout.path(FileKind::Segment, *number));
+            self.lost.iter().any(|lost| lost.get("file").is_some_and(|name| *name == file))
+        };
+        let segments = self.layout.numbers(&self.view, FileKind::Segment)?.0.into_iter().filter(is_named);
+        let mut copy = restored.map(|_| Loading::Paged.during(|| Directory::open(target))).transpose()?;
+        let state = copy.as_mut().map(|copy| &mut copy.state);
+        let mut loss = losses::count(self.layout, &self.view, self.block.log, segments, state)?;
+        drop(copy);
+        // A lost commit can have held delayed messages, or have named a segment that is missing too.
+        let cursors = relative(self.layout, &self.layout.dir(FileKind::Cursor));
+        let is_cursor_file = |lost: &Value| {
+            lost.get("file").and_then(Value::as_str).is_some_and(|name| name.starts_with(&cursors))
+        };
+        loss.is_minimum |= self.lacks_commits
+            || restored.is_none()
+            || groups + lost_commits > 0
+            || self.lost.iter().any(is_cursor_file);
+        crate::remote::check_reachable()?;
+        let mut document = json!({
+            "restoredTo": restored.map(|_| target.display().to_string()),
+            "lastSeq": last,
+            "notRestored": self.why,
+            "groupsBehind": groups + lost_commits,
+            "renamed": self.gap.as_ref().map(|gap| gap.repairs.renamed.clone()).unwrap_or_default(),
+            "messages": self.saved.messages,
+            "messagesImported": self.contracted.messages,
+            "inDoubt": self.in_doubt.rows(),
+            "messagesIn": file,
+            "lost": self.lost,
+            "deadLetterReplays": self.replays,
+            "deletionsUndone": self.deletions,
+            "lostTimers": self.timers.rows(),
+            "lostMessagesIsMinimum": loss.is_minimum,
+        });
+        let check = |_| {
+            Completeness::check(
+                target,
+                Some(crate::directory::identify(target)?.1.log),
+                corrupt,
+                true,
+                output,
+                &mut document,
+            )
+        };
+        let mut checked = restored.map(check).transpose()?.unwrap_or_default();
+        checked.has_loss |= lost_commits > 0;
+        if loss.is_minimum {
+            // The source may lack the commits that name them.
+            loss.messages = loss.messages.max(checked.lost_locally);
+        }
+        loss.messages += checked.lost_remotely + self.timers.count();
+        crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
+        if output.is_json {
+            output.json(&document)?;
+            return Ok(checked.verdict()? && is_whole);
+        }
+        let mut text = match last {
+            Some(last) => format!("{}\n{}", checked.headline(target, last), checked.text),
+            None => {
+                format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
+            }
+        };
+        text.extend(self.gap.as_ref().map(Gap::text));
+        if groups > 0 {
+            text += &format!(
+                "the acknowledgements and settings of {groups} later commits are lost, as are their changes to keys, timers and streams\n"
+            );
+        }
+        if let Some(file) = file {
+            text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
+            text += "it is unknown whether any of them was acknowledged\n";
+            if restored.is_none() {
+                text += &format!(
+                    "import them into a daemon on {}; if any had a contract, then run `combctl contracts declare-restore` before \
+                     you start the workers\n",
+                    target.display()
+                );
+            }
+        }
+        if self.replays > 0 {
+            text += &format!(
+                "later messages that are replays of dead letters: {}. An import gives them to every group, and their dead \
+                 letters may be listed again; to avoid repeats, remove the lines whose transactionId starts with \"dlq:\"\n",
+                self.replays
+            );
+        }
+        if self.deletions > 0 {
+            text += &format!(
+                "later removals of queues and partitions that are undone: {}. Repeat them after the import, but check the file first: a deletion also removes the messages that were pushed after the original one\n",
+                self.deletions
+            );
+        }
+        if self.contracted.messages > 0 {
+            text += &format!(
+                "{} later messages of queues with a contract were stored in {}\n",
+                self.contracted.messages,
+                target.display()
+            );
+        }
+        for lost in &self.lost {
+            let field = |name: &str| crate::table::shown("", lost.get(name));
+            text += &format!(
+                "lost: {}, bytes {} to {}: {}\n",
+                field("file"),
+                field("from"),
+                field("to"),
+                field("why")
+            );
+        }
+        text += &self.timers.text();
+        if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
+            text += &format!("lost in total: {loss}\n");
+        } else if loss.is_minimum {
+            text += "confirmed messages may have been lost too; their number is unknown\n";
+        }
+        output.text(&(text + &self.in_doubt.text()))?;
+        Ok(checked.verdict()? && is_whole)
+    }
+}

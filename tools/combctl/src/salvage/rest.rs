@@ -1,0 +1,343 @@
+//! Reads what the restored state lacks: it saves the readable messages, and lists the rest as lost.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use comb::cursor::read_body;
+use comb::engine::Layout;
+use comb::format::checkpoint::Decoder;
+use comb::format::delta::Delta;
+use comb::format::entry::Entry;
+use comb::format::file_header::FileKind;
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind, frame_bytes};
+use comb::format::ledger::LedgerDelta;
+use comb::format::record::Record;
+use comb::format::run::{RunForm, RunHeader, Runs};
+use comb::format::superblock::Superblock;
+use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb::log::walk::Walk;
+use comb::types::{FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
+use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
+use serde_json::{Value, json};
+
+use super::has_contract;
+use super::later_commits::Gap;
+use crate::directory::Directory;
+use crate::export::Message;
+use crate::failure::Failure;
+use crate::losses;
+use crate::lost_timers::LostTimers;
+use crate::lost_work::LostWork;
+use crate::messages::Messages;
+use crate::output::relative;
+use crate::progress::Progress;
+use crate::scan::Scan;
+use crate::spool::Spool;
+use crate::view::{Horizon, View};
+
+/// What the source has beyond the restored state.
+pub(super) struct Rest<'a> {
+    pub(super) layout: &'a Layout,
+    pub(super) block: &'a Superblock,
+    /// What is on disk.
+    pub(super) view: View,
+    /// Where messages go.
+    pub(super) saved: Spool,
+    /// Where the messages of queues with a contract go.
+    pub(super) contracted: Spool,
+    /// The queues that have a contract or operations in any readable record.
+    pub(super) contracted_queues: HashSet<QueueId>,
+    groups: HashMap<GroupId, QueueId>,
+    pub(super) in_doubt: LostWork,
+    pub(super) timers: LostTimers,
+    /// The damaged commits that the restored state has passed.
+    pub(super) gap: Option<Gap>,
+    /// The Raft log or the archive is incomplete, so confirmed commits may be missing.
+    pub(super) lacks_commits: bool,
+    /// How many of the saved messages are replays of dead letters.
+    pub(super) replays: u64,
+    /// How many queues and partitions were deleted after the restored state.
+    pub(super) deletions: u64,
+    queues: HashMap<QueueId, String>,
+    partitions: HashMap<PartitionId, (QueueId, String)>,
+    /// The last group that is there or that something vouches for: what those behind the restored moment acknowledged and set is
+    /// lost, whether they can be read or not.
+    pub(super) reached: Seq,
+    /// Their messages that do not stand where they should: seq, segment and stretch.
+    unpaired: Vec<(Seq, PathBuf, u64, u64)>,
+    pub(super) lost: Vec<Value>,
+    /// Looks up ids in the restored state.
+    earlier: Option<Messages>,
+    /// Why there is no restored directory.
+    pub(super) why: Option<String>,
+}
+
+impl<'a> Rest<'a> {
+    pub(super) fn new(
+        layout: &'a Layout,
+        block: &'a Superblock,
+        known: Horizon,
+        [saved, contracted]: [Spool; 2],
+    ) -> Rest<'a> {
+        let (queues, partitions) = Default::default();
+        Rest {
+            layout,
+            block,
+            view: View::new(known),
+            saved,
+            contracted,
+            contracted_queues: HashSet::new(),
+            groups: HashMap::new(),
+            in_doubt: LostWork::default(),
+            timers: LostTimers::default(),
+            gap: None,
+            lacks_commits: false,
+            replays: 0,
+            deletions: 0,
+            queues,
+            partitions,
+            reached: block.clean_seq.max(block.checkpoint),
+            unpaired: vec![],
+            lost: vec![],
+            earlier: None,
+            why: None,
+        }
+    }
+
+    /// A file from its first frame on. One whose header is damaged is lost as a whole.
+    fn scan(&mut self, kind: FileKind, number: FileNumber) -> Result<Option<Scan>, Failure> {
+        let path = self.layout.path(kind, number);
+        let file = self.view.open(&path, OpenMode::Read)?;
+        let bytes = file.bytes()?;
+        match Walk::open(file, self.block.log, kind, number) {
+            Ok(walk) => Ok(Some(Scan::new(walk))),
+            Err(error) => {
+                self.lose(&path, 0, bytes, &error.to_string());
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn lose(&mut self, path: &Path, from: u64, to: u64, why: &str) {
+        let file = relative(self.layout, path);
+        self.lost.push(json!({"file": file, "from": from, "to": to, "why": why}));
+    }
+
+    /// Whether a part of these bytes is listed as lost.
+    fn is_named(&self, path: &Path, from: u64, to: u64) -> bool {
+        let file = relative(self.layout, path);
+        self.lost.iter().any(|lost| {
+            let at = |end: &str| lost.get(end).and_then(Value::as_u64).unwrap_or(0);
+            lost.get("file").is_some_and(|name| *name == file) && at("from") < to && at("to") > from
+        })
+    }
+
+    fn learn(&mut self, delta: &Delta<'_>) {
+        match delta {
+            Delta::Queue(def) => drop(self.queues.insert(def.queue, def.name.to_owned())),
+            Delta::Partition(def) => {
+                drop(self.partitions.insert(def.partition, (def.queue, def.name.to_owned())));
+            }
+            Delta::Group(def) => drop(self.groups.insert(def.group, def.queue)),
+            Delta::Ledger(LedgerDelta::Contract(def)) => {
+                self.contracted_queues.extend(self.groups.get(&def.group))
+            }
+            Delta::Ledger(delta) => {
+                self.contracted_queues.extend(delta.operations().iter().map(|it| it.queue))
+            }
+            _ => {}
+        }
+    }
+
+    /// Names of queues and partitions, from checkpoints that are whole and all records that can be read.
+    pub(super) fn learn_names(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
+        for table in TableFiles::present(&self.view, self.layout)? {
+            table.each_record(|record| {
+                // The restored state has most names, and all of them together need not fit in memory.
+                let is_known = |id| restored.is_some_and(|directory| is_on_disk(&directory.state, id));
+                if let Record::Delta(delta) = record
+                    && !matches!(delta, Delta::Partition(def) if is_known(def.partition))
+                {
+                    self.learn(delta);
+                }
+                Ok::<(), Failure>(())
+            })?;
+        }
+        for seq in [self.block.previous_checkpoint, self.block.checkpoint] {
+            let Ok(file) = self.view.open(&self.layout.checkpoint(seq), OpenMode::Read) else { continue };
+            let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+            if let Ok(mut decoder) = Decoder::new(read, file.bytes()?, self.block.log, seq) {
+                self.reached = self.reached.max(decoder.info().until);
+                decoder.for_each(|delta| {
+                    self.learn(delta);
+                    Ok(())
+                })?;
+            }
+        }
+        let last = restored.map_or(Seq(0), |directory| directory.last_seq);
+        let intact = self.gap.as_ref().map_or(last, |gap| gap.before.0);
+        let mut messages = Messages::new(self.layout, &self.view, self.block.log);
+        for number in self.layout.numbers(&self.view, FileKind::Cursor)?.0 {
+            let Some(mut scan) = self.scan(FileKind::Cursor, number)? else { continue };
+            let path = self.layout.path(FileKind::Cursor, number);
+            let (mut reached, mut known) = (Seq(0), 0);
+            loop {
+                let found = scan.next()?;
+                // Of what the restored directory has, nothing is lost.
+                for (from, to) in scan.damaged.iter().skip(known).filter(|_| reached >= intact) {
+                    self.lose(&path, *from, *to, "acknowledgements and settings");
+                }
+                known = scan.damaged.len();
+                let Some(found) = found else { break };
+                reached = reached.max(found.header.seq);
+                self.reached = self.reached.max(reached).max(found.header.watermark);
+                if found.header.kind == FrameKind::Commit
+                    && let Ok((reference, deltas)) = read_body(&found.body)
+                {
+                    let seq = found.header.seq;
+                    for record in deltas.records().map_while(Result::ok) {
+                        match record {
+                            Record::Delta(Delta::QueueDeleted(_) | Delta::PartitionDeleted(_))
+                                if seq > last =>
+                            {
+                                self.deletions += 1;
+                            }
+                            Record::Delta(delta) => self.learn(&delta),
+                            _ if seq > last => self.timers.note(seq, &record, restored.map(|it| &it.state)),
+                            _ => {}
+                        }
+                    }
+                    if let Some(at) = reference.filter(|_| seq > intact)
+                        && !matches!(messages.pair(seq, &at), Ok(Some(_)))
+                    {
+                        let end = at.position + frame_bytes(at.body_bytes as usize);
+                        self.unpaired.push((seq, messages.path(at.segment), at.position, end));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves the messages of a run that `read` yields.
+    fn save(
+        &mut self,
+        restored: Option<&Directory>,
+        run: &RunHeader,
+        read: impl FnOnce(&mut dyn FnMut(Offset, &Entry<'_>)),
+    ) -> Result<(), Failure> {
+        let unknown = match restored.map_or(Ok(None), |it| peek_partition(&it.state, run.partition))? {
+            Some((queue, name, _)) => (queue, name),
+            None => (QueueId(0), format!("partition-{}", run.partition)),
+        };
+        let (queue, partition) = self.partitions.get(&run.partition).unwrap_or(&unknown);
+        if partition.is_empty() {
+            return Ok(()); // copies that the broker keeps for itself
+        }
+        let had_contract = self.contracted_queues.contains(queue);
+        let queue = &self.queues.get(queue).cloned().unwrap_or_else(|| format!("salvaged-{queue}"));
+        let (mut text, mut count) = (String::new(), 0);
+        read(&mut |offset, entry| {
+            let is_repeat = self.earlier.as_mut().zip(restored).is_some_and(|(messages, directory)| {
+                !messages.find(&directory.state, run.partition, entry.hash).is_ok_and(|hits| hits.is_empty())
+            });
+            text.push_str(
+                &Message { queue, partition, offset, created: run.created, entry, is_repeat }.line(),
+            );
+            text.push('\n');
+            count += 1;
+            self.replays += u64::from(entry.transaction_id.starts_with("dlq:"));
+        });
+        let is_contracted = had_contract || restored.is_some_and(|directory| has_contract(directory, queue));
+        let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
+        if count > 0 {
+            spool.append(&text, count)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the valid messages in a corrupt range of a segment, if its index says where they are.
+    fn save_indexed(
+        &mut self,
+        restored: Option<&Directory>,
+        segment: FileNumber,
+        range: Range<u64>,
+    ) -> Result<(), Failure> {
+        let mut messages = Messages::new(self.layout, &self.view, self.block.log);
+        for (partition, run) in
+            losses::indexed_runs(self.layout, &self.view, self.block.log, segment).unwrap_or_default()
+        {
+            let known = || restored.map_or(Ok(None), |it| peek_partition(&it.state, partition));
+            if range.contains(&run.place.position) && known()?.is_none_or(|(_, _, next)| run.base >= next) {
+                self.save(restored, &run.header(partition), |each| {
+                    drop(messages.each_readable(partition, &run, each))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Messages that the restored directory does not have.
+    pub(super) fn messages(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
+        let (last, first) = restored.map_or((Seq(0), FileNumber(1)), |it| (it.last_seq, it.segment_end.0));
+        let first = self.gap.as_ref().map_or(first, |gap| gap.before.1);
+        let orphans = self.gap.as_ref().map(|gap| gap.repairs.orphans.clone()).unwrap_or_default();
+        self.earlier = restored.map(Directory::messages);
+        let progress = Progress::new("reading segments");
+        let all = self.layout.numbers(&self.view, FileKind::Segment)?.0;
+        let all: Vec<FileNumber> = all.into_iter().filter(|number| *number >= first).collect();
+        for (done, number) in all.iter().copied().enumerate() {
+            progress.set(done as u64, all.len() as u64);
+            let Some(mut scan) = self.scan(FileKind::Segment, number)? else { continue };
+            loop {
+                let known = scan.damaged.len();
+                let found = scan.next()?;
+                for (from, to) in scan.damaged.iter().skip(known) {
+                    self.save_indexed(restored, number, *from..*to)?;
+                }
+                let Some(found) = found else { break };
+                self.reached = self.reached.max(found.header.seq).max(found.header.watermark);
+                if found.header.kind != FrameKind::Commit {
+                    continue;
+                }
+                for run in Runs::new(&found.body).map_while(Result::ok) {
+                    // What was moved is in the restored directory, at its old place.
+                    if run.header.form == RunForm::Bare
+                        || (found.header.seq <= last && !orphans.contains(&run.header.partition))
+                        || (run.header.form == RunForm::Moved && restored.is_some())
+                    {
+                        continue;
+                    }
+                    let (end, mut read) = (Offset(run.header.end().0 - 1), Ok(()));
+                    self.save(restored, &run.header, |each| {
+                        read = run.header.messages(run.entries, run.header.base, end, each)
+                    })?;
+                    if let Err(damage) = read {
+                        let at = found.position + FRAME_HEADER_BYTES as u64 + u64::from(run.position);
+                        let path = self.layout.path(FileKind::Segment, number);
+                        self.lose(
+                            &path,
+                            at + damage.at,
+                            at + u64::from(run.header.bytes),
+                            &damage.to_string(),
+                        );
+                    }
+                }
+            }
+            let path = self.layout.path(FileKind::Segment, number);
+            for (from, to) in scan.damaged {
+                if !self.is_named(&path, from, to) {
+                    self.lose(&path, from, to, "messages");
+                }
+            }
+        }
+        // Zeros say nothing about what stood there, but the other half of the group does.
+        for (seq, path, from, to) in std::mem::take(&mut self.unpaired) {
+            if !self.is_named(&path, from, to) {
+                self.lose(&path, from, to, &format!("the messages of seq {seq}"));
+            }
+        }
+        Ok(self.saved.finish().and(self.contracted.finish())?)
+    }
+}

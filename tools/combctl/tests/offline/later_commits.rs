@@ -1,0 +1,177 @@
+//! `combctl salvage` keeps the commits that follow a damaged one.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use testkit::desk::Desk;
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::{copy, ctl};
+use crate::live::Cli;
+use crate::lost_work::{charge, unowned};
+use crate::setups::{lane_on, small, target, write};
+
+const ROUNDS: usize = 6;
+
+/// Each round pushes three messages, acknowledges two, dead-letters one and sets a timer. Every other push is too large
+/// to have a copy in the cursor file, and together they fill more than one segment.
+async fn history() -> Lane {
+    let (daemon, lane) = small("holed");
+    lane.configure(json!({})).await;
+    lane.pop(1).await;
+    for round in 0..ROUNDS {
+        let part = lane.partition(&format!("p{}", round % 3));
+        let ids = ["a", "b", "c"].map(|id| format!("{id}{round}"));
+        let payload = "x".repeat(if round % 2 == 0 { 30_000 } else { 10 });
+        let item = |id| json!({"queue": lane.queue, "partition": part.partition, "transactionId": id, "payload": payload});
+        lane.api.push_items(ids.iter().map(item).collect()).await;
+        part.complete(&part.pop(2).await).await;
+        assert!(part.settle(&part.pop(1).await, &[(&ids[2], "dlq")]).await[0].success);
+        Cli::of(&lane).text(&format!("push Q 1 --id later{round} --delay 1h"));
+        let filler = json!({"queue": "filler", "payload": "y".repeat(100_000)});
+        lane.api.push_items(json!([filler])).await;
+        lane.api.push_items(json!([filler])).await;
+    }
+    lane.partition("waiting").push(&["w0"]).await;
+    lane.partition("waiting").push(&["w1"]).await;
+    Cli::of(&lane).text("push Q 1 --id last --delay 1h");
+    daemon.terminate(Duration::from_secs(20));
+    lane
+}
+
+/// The seq, file and position of every frame.
+fn frames(data: &Path) -> BTreeSet<(u64, String, u64)> {
+    let frame = |line: &Value| {
+        let position = line["position"].as_u64()?;
+        Some((line["seq"].as_u64()?, line["file"].as_str()?.to_owned(), position - position % 4096))
+    };
+    ctl(data, &["--json", "dump"]).lines().iter().filter_map(frame).collect()
+}
+
+fn total(report: &Value, table: &str, field: &str) -> u64 {
+    report[table].as_array().unwrap().iter().map(|row| row[field].as_u64().unwrap()).sum()
+}
+
+#[tokio::test]
+async fn a_damaged_block_costs_no_other_commit() {
+    let lane = history().await;
+    let data = lane.api.daemon.data();
+    let (all, whole) = (frames(&data), ctl(&data, &["--json", "inspect"]).json());
+    let last = all.last().unwrap().0;
+    assert_eq!(
+        (total(&whole, "groups", "waiting"), total(&whole, "queues", "deadLetters")),
+        (2, ROUNDS as u64)
+    );
+    let cases = all.iter().filter(|(seq, ..)| *seq < last);
+    for (seq, file, position) in cases.step_by(testkit::effort::stride() + 2) {
+        let (damaged, (_home, saved)) = (copy(&data), target());
+        write(damaged.path(), file, *position, &[0; 4096]);
+        let said = ctl(damaged.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+        let (case, report) = (format!("seq {seq} in {file} at {position}: {said:?}"), said.json());
+        assert_eq!((&report["lastSeq"], &report["lostTimers"]), (&json!(last), &json!([])), "{case}");
+        let has_records = file.starts_with("segments");
+        assert_eq!(report["groupsBehind"], u64::from(!has_records), "{case}");
+
+        let found = ctl(&saved, &["--json", "inspect"]).json();
+        let lacks = |table, field| total(&whole, table, field) - total(&found, table, field);
+        let exported = report["messages"].as_u64().unwrap();
+        assert!(lacks("queues", "messages") - exported <= 3, "{case}");
+        assert!(lacks("queues", "deadLetters") <= u64::from(!has_records), "{case}");
+        assert!(lacks("tables", "rows") <= u64::from(!has_records), "{case}");
+        assert!(total(&found, "groups", "waiting") <= 2 + if has_records { 0 } else { 3 }, "{case}");
+        let is_whole = ctl(&saved, &["verify"]).status == 0 && lacks("queues", "messages") == 0;
+        assert!(said.status == 1 || (said.status == 0 && is_whole && has_records), "{case}");
+
+        let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+        new.partition("p0").push(&["new"]).await;
+        new.api.daemon.kill();
+        new.api.daemon.restart();
+        assert!(new.partition("p0").ids().await.ends_with(&["new".to_owned()]), "{case}");
+    }
+}
+
+#[tokio::test]
+async fn a_dead_letter_whose_record_is_lost_stays_a_dead_letter() {
+    let lane = history().await;
+    let (data, (_home, saved)) = (lane.api.daemon.data(), target());
+    let dump = ctl(&data, &["--json", "dump"]).lines();
+    let letter = dump.iter().filter(|line| line["kind"] == "deadLetter").nth(1).unwrap();
+    // A clean stop has written the copy to the segment too.
+    write(&data, letter["file"].as_str().unwrap(), letter["position"].as_u64().unwrap(), b"damage");
+    let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
+    assert!(said.status == 1 && said.out.contains("salvaged-dead-letters: 1"), "{said:?}");
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    assert_eq!(new.dead_letters().await.len(), ROUNDS);
+    Cli::of(&new).text("dlq replay Q --partition salvaged-dead-letters --group G --yes");
+    assert_eq!(new.partition("salvaged-dead-letters").pop(9).await.messages.len(), 1);
+}
+
+#[tokio::test]
+async fn a_cursor_stays_before_an_operation_whose_outcome_is_lost() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "unproven", json!({})).await;
+    let mut confirmation = Value::Null;
+    for order in 0..3 {
+        desk.push(&format!("order-{order}"), json!(order)).await;
+        let job = desk.reserve().await;
+        desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+        assert!(desk.ack_proven(&job, &format!("charge-{order}")).await.success);
+        if order == 1 {
+            confirmation = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+        }
+    }
+    desk.partition("other").push("order-3", json!(3)).await;
+    charge(&desk.partition("other")).await;
+    daemon.terminate(Duration::from_secs(20));
+    let (file, position) =
+        (confirmation["file"].as_str().unwrap(), confirmation["position"].as_u64().unwrap());
+    write(&daemon.data(), file, position, b"damage");
+    let (_home, saved) = target();
+    assert_eq!(ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]).status, 1);
+
+    let new = Desk { lane: lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane) };
+    let cli = Cli::of(&new.lane);
+    let held = cli.rows("operations list --state indeterminate");
+    let [held] = held.as_slice() else { panic!("{held:?}") };
+    let id = held["id"].as_str().unwrap();
+    cli.text(&format!(
+        "operations reconcile {id} --outcome happened --result-id charge-1 --by on-call --yes"
+    ));
+    // Neither order runs again.
+    for job in new.reserve_all(2).await {
+        assert!(!job.is_owned(), "{}", job.state());
+    }
+    assert_eq!(unowned(&new.partition("other")).await["evidence"]["resultId"], "charge-1");
+}
+
+#[tokio::test]
+async fn a_backup_whose_checkpoint_is_damaged_is_restored_from_the_second_copy() {
+    let lane = history().await;
+    let (_home, backup) = target();
+    assert_eq!(ctl(&lane.api.daemon.data(), &["backup", backup.to_str().unwrap()]).status, 0);
+    let whole = ctl(&backup, &["--json", "inspect"]).json();
+    let name = fs::read_dir(backup.join("checkpoints")).unwrap().next().unwrap().unwrap().file_name();
+    let file = format!("checkpoints/{}", name.display());
+    for is_removed in [false, true] {
+        let damaged = copy(&backup);
+        match is_removed {
+            true => fs::remove_file(damaged.path().join(&file)).unwrap(),
+            false => write(damaged.path(), &file, 4200, b"damage"),
+        }
+        let verified = ctl(damaged.path(), &["verify"]);
+        assert!(verified.status == 1 && verified.out.contains("second copy"), "{verified:?}");
+        for command in ["restore", "salvage"] {
+            let (_home, path) = target();
+            let said = ctl(damaged.path(), &[command, path.to_str().unwrap()]);
+            assert_eq!(said.status, 0, "{said:?}");
+            assert_eq!(ctl(&path, &["--json", "inspect"]).json()["groups"], whole["groups"]);
+        }
+    }
+    // The copy must not outlive an erasure.
+    let daemon = Daemon::start_on(&backup, SMALL_FILES);
+    assert!(!daemon.data().join("spare/checkpoint-copy.tmp").exists());
+}
