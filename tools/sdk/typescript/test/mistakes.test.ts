@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { type AddressInfo, createServer } from "node:net";
+import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test } from "node:test";
 import { NoEffect, Retry } from "comb-worker";
 import { Relay } from "comb-worker/outbox";
@@ -47,3 +47,32 @@ test("the relay gives up a connection that gets no answer, and frees its place i
   await assert.rejects(draining, /database failed/);
   assert.equal(pool.totalCount, 0);
 });
+
+for (const silentAfter of ["connecting", "a statement"]) {
+  test(`a stopped relay closes its connection to a database that is silent after ${silentAfter}`, async (t) => {
+    const server = createServer().listen(0, "127.0.0.1");
+    t.after(() => server.close());
+    await once(server, "listening");
+    const { port } = server.address() as AddressInfo;
+    const connectionString = `postgresql://test@127.0.0.1:${port}/test`;
+    const pool = new pg.Pool({ connectionString, connectionTimeoutMillis: 600_000 });
+    const relay = new Relay(silentAfter === "connecting" ? pool : connectionString, {
+      client: `http://127.0.0.1:${port}`,
+    });
+    const running = relay.run({ processSignals: false });
+    const [socket] = (await once(server, "connection")) as [Socket];
+    t.after(() => socket.destroy());
+    await once(socket, "data");
+    if (silentAfter !== "connecting") {
+      // AuthenticationOk and ReadyForQuery.
+      socket.write("R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I");
+      await once(socket, "data");
+      // EmptyQueryResponse and ReadyForQuery. The next statement reuses the connection.
+      socket.write("I\0\0\0\x04Z\0\0\0\x05I");
+      await once(socket, "data");
+    }
+    relay.stop();
+    await Promise.all([running, once(socket.resume(), "close", { signal: AbortSignal.timeout(30_000) })]);
+    await pool.end();
+  });
+}

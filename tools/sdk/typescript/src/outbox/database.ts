@@ -14,6 +14,17 @@ const QUERY_SECONDS = 60;
 /** A statement failed for a reason that may pass. */
 export class DatabaseFailure extends CombError {}
 
+type Pooled = { connection?: { stream?: { destroy(): void } } };
+
+/** `pg` has no public way to interrupt a client that gets no answer. Without this field, its timeouts still apply. */
+export function clientsOf(pool: object | undefined): readonly Pooled[] {
+  return (pool as { _clients?: Pooled[] } | undefined)?._clients ?? [];
+}
+
+export function disconnect(client: Pooled): void {
+  client.connection?.stream?.destroy();
+}
+
 export class Database {
   #connectSeconds = CONNECT_SECONDS;
 
@@ -25,8 +36,13 @@ export class Database {
   /** The pool discards a connection whose query fails. An abandoned statement is as safe as one of another relay. */
   async execute<T>(text: string, ...values: unknown[]): Promise<T[]> {
     const [started, seconds] = [now(), this.#connectSeconds + QUERY_SECONDS];
+    const existing = clientsOf(this.pool).length;
     const job = new Job(() => this.#start({ text, values, query_timeout: 1000 * QUERY_SECONDS }));
-    const hasEnded = await job.ended.wait(seconds, this.signal);
+    const opened = clientsOf(this.pool).slice(existing);
+    const hasEnded = await job.ended.wait(seconds, this.signal).finally(() => {
+      // A connection that was opened for an abandoned statement would delay `pool.end()` and the process's exit.
+      if (!job.ended.isSet) opened.forEach(disconnect);
+    });
     // The limit grows, so that it cannot lock the relay out of a pool that is only slow.
     const isSlow = now() - started > CONNECT_SECONDS / 2;
     this.#connectSeconds = isSlow ? Math.min(2 * this.#connectSeconds, MAX_CONNECT_SECONDS) : CONNECT_SECONDS;

@@ -8,7 +8,7 @@ import { textOf } from "../log.js";
 import { Job, Latch, now, onAbort } from "../time.js";
 import type { RunOptions } from "../worker.js";
 import type { TableOptions } from "./application.js";
-import { Database, DatabaseFailure } from "./database.js";
+import { clientsOf, Database, DatabaseFailure, disconnect } from "./database.js";
 import { Distributor } from "./distributor.js";
 import { isPool, type Queryable, type Statements, statements } from "./sql.js";
 import { Table } from "./table.js";
@@ -132,7 +132,11 @@ export class Relay {
     } finally {
       abandon.abort();
       if (pool === this.#database) pool.off("error", onError);
-      else await new Job(() => pool?.end()).ended.wait(SHUTDOWN_SECONDS);
+      else {
+        const clients = [...clientsOf(pool)];
+        await new Job(() => pool?.end()).ended.wait(SHUTDOWN_SECONDS);
+        clients.forEach(disconnect);
+      }
       if (this.client !== this.#options.client) this.client.close();
       this.#stopping = undefined;
     }
