@@ -84,6 +84,21 @@ async def test_a_retry_delay_that_does_not_apply_is_logged(shop: Shop, option: d
     assert shop.log().count("default backoff") == 1
 
 
+@pytest.mark.parametrize("language", ["python", "typescript"])
+async def test_a_field_that_outlives_its_option_is_logged(shop: Shop) -> None:
+    fields = {"operationKey": "/id", "providerDedupSeconds": 86400, "retryWithinProviderWindow": True}
+    deployments: list[tuple[dict[str, Any], int]] = [
+        ({"contract": fields, "ordered": True}, 0),
+        ({}, 1),
+        ({"update_contract": True}, 4),
+    ]
+    for order, (options, total) in zip("abc", deployments, strict=True):
+        await shop.push(order)
+        await stop(shop, shop.worker(**options))
+        assert shop.log().count("It stays in force") == total
+    assert all(text in shop.log() for text in ("has retryWithinProviderWindow", "operationKey '/id'", "order 'block'"))
+
+
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
     results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "17"}
     shop.provider.script |= {order: [DECLINED] for order in results}

@@ -28,17 +28,20 @@ async def catch_own_cancellation(*_: object) -> None:
 
 
 async def test_a_returned_failure_or_unfinished_work_decides_the_outcome(shop: Shop) -> None:
-    async def fail() -> None:
-        raise DeadLetter("coroutine")
+    async def fail(reason: str = "coroutine") -> None:
+        raise DeadLetter(reason)
 
-    def future() -> Future[None]:
-        (failed := Future[None]()).set_exception(DeadLetter("future"))
+    def future(reason: str = "future") -> Future[None]:
+        (failed := Future[None]()).set_exception(DeadLetter(reason))
         return failed
 
     results: dict[str, Callable[[], object]] = {
         "coroutine": fail,
         "future": future,
-        "TypeError": lambda: [fail()],
+        "coroutines": lambda: [asyncio.sleep(0), fail("coroutines")],
+        "futures": lambda: {future("futures")},
+        "mixed": lambda: (1, future("mixed"), asyncio.sleep(0)),
+        "resolved": lambda: [asyncio.sleep(0, DeadLetter("resolved"))],
         "dead": lambda: DeadLetter("dead"),
         "busy": lambda: Retry("busy"),
         "failed": lambda: Retry,
@@ -53,6 +56,32 @@ async def test_a_returned_failure_or_unfinished_work_decides_the_outcome(shop: S
             await shop.drained(queue=f"async-{name}")
             await shop.drained(queue=f"plain-{name}")
     assert [text.partition(":")[0] for text in await shop.dead_letters()] == sorted([*results] * 2)
+
+
+async def test_all_returned_tasks_end_before_the_message_is_retried(shop: Shop) -> None:
+    worker, failed, events = Worker(shop.client), asyncio.Event(), []
+
+    async def fail() -> None:
+        failed.set()
+        raise OSError
+
+    async def send() -> None:
+        await failed.wait()
+        await shop.client.push("mail", 1)
+        events.append("sent")
+
+    @worker.consume("orders", start="all", backoff=0)
+    async def handle(message: Message) -> object:
+        events.append(message.delivery_attempt)
+        if message.delivery_attempt == 1:
+            return [asyncio.create_task(fail()), asyncio.create_task(send())]
+        await (finished := asyncio.sleep(0))
+        return [finished]
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await shop.drained(queue="orders")
+    assert events == [1, "sent", 2]
 
 
 async def test_the_functions_of_an_effect_may_return_their_work_or_their_failure(shop: Shop) -> None:
@@ -98,7 +127,15 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
         "returned the exception OSError": returning(OSError),
         "returned a generator": lambda message: (each for each in [message]),
         "own task was cancelled": catch_own_cancellation,
+        "returned the exception KeyError": returning(lambda: KeyError),
+        "returned a lazy map": lambda message: map(print, [message]),
+        "returned a lazy filter": lambda message: filter(print, [message]),
+        "contains ZeroDivisionError": returning(
+            lambda: asyncio.gather(asyncio.to_thread(divmod, 1, 0), return_exceptions=True)
+        ),
+        "nested futures": returning(lambda: asyncio.wait([asyncio.create_task(asyncio.sleep(0))])),
         "model": returning(Model),
+        "models": returning(lambda: [Model()]),
     }
     for number, handler in enumerate(handlers.values()):
         worker.consume(f"q{number}", start="all")(handler)
@@ -106,7 +143,7 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
     async with worker.running():
         for number in range(len(handlers)):
             await shop.drained(queue=f"q{number}")
-    assert [caplog.text.count(text) for text in handlers] == [1, 1, 1, 0]
+    assert [caplog.text.count(text) for text in handlers] == [1] * 8 + [0, 0]
     assert not await shop.dead_letters()
 
 
@@ -154,6 +191,32 @@ def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pyt
     assert all(map(is_logged, [forgets, forgets_in_a_branch, decorated, functools.partial(forgets)]))
     valid = [finds, raises, charges.get, lambda key: charges.get(key) or None, lambda key: key if charges else None]
     assert not any(map(is_logged, valid))
+
+
+async def test_a_status_or_a_prefixed_placeholder_is_no_result_id(shop: Shop) -> None:
+    invalid = ["failed", "Error: no card", "NOT_FOUND", "not found", '"declined"', "cancelled", "ch_None", "ch_undefined"]
+    valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "sent"]
+    worker = Worker(shop.client)
+    worker.effect("orders", group="billing", start="all", pause_after=0)(lambda text, key: text)
+    worker.effect("refunds", group="billing", start="all")(lambda order, key: NoEffect(permanent=True)).failed(
+        lambda message, reason: "cancelled"
+    )
+
+    async def confirmed() -> list[str]:
+        return [each["evidence"]["resultId"] for each in await shop.operations("state=acknowledged")]
+
+    async def has_confirmed(text: str) -> bool:
+        return text in await confirmed()
+
+    await shop.client.push("refunds", 1)
+    for text in invalid + valid:
+        await shop.client.push("orders", text)
+    async with worker.running():
+        await until(shop.dead_letters)
+        await until(lambda: has_confirmed(valid[-1]))
+    assert sorted(await confirmed()) == sorted(valid)
+    assert len(await shop.operations("state=effect_indeterminate")) == len(invalid)
+    assert [each["verdict"] for each in await shop.operations("state=terminal_failure")] == ["failed"]
 
 
 async def test_a_result_that_may_mean_failure_is_rejected_or_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,7 +1,6 @@
 """Calls user code under a deadline."""
 
 import asyncio
-import concurrent.futures
 import inspect
 import time
 import types
@@ -13,7 +12,7 @@ from typing import Any, TypeVar, cast
 from ._errors import ConfigurationError
 from ._late import finish_later, is_at_last_await, work_behind
 from ._messages import Message, Push, ResultId
-from ._returns import awaitable, checked, is_failure, is_pending
+from ._returns import awaitable, checked, is_failure, is_pending, joined
 from ._threads import Job, Threads
 from ._transport import log
 
@@ -161,16 +160,12 @@ async def call(
 ) -> Any:
     """Calls user code, on a thread unless it is asynchronous. Raises `Overdue` if that thread exceeds the timeout.
 
-    An awaitable or a future that the code returns is part of the call, and has the same deadline.
+    A returned awaitable or future, or a collection of them, is part of the call, and has the same deadline.
     """
 
     def start() -> Any:
         handle.check()  # the thread may have been scheduled late
-        result = function(*arguments)
-        # Its work cannot be cancelled either, so the thread stays until it ends.
-        while isinstance(result, concurrent.futures.Future):
-            result = result.result()
-        return checked(result)
+        return joined(function(*arguments))
 
     token = CURRENT.set(handle)
     try:
@@ -192,7 +187,7 @@ async def call(
 
 def late_result(job: Job) -> Any:
     """The outcome of an overdue thread that has ended."""
-    if inspect.isawaitable(result := job.result()):
+    if is_pending(result := job.result()):
         raise TimeoutError("the function returned an awaitable after its timeout")
     return result
 

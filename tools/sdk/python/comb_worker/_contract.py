@@ -23,6 +23,11 @@ from ._transport import log, segment
 DEFAULT_GRACE_SECONDS = 30
 # What a missing field becomes when it is converted to text.
 PLACEHOLDERS = ("", "none", "null", "undefined", "false", "nan")
+# The same after a prefix, as in f"ch_{None}". Only these spellings match, because "plan-none" can be an id.
+PREFIXED_PLACEHOLDER = re.compile(r"[A-Za-z]+[_:-](None|null|undefined|NaN)")
+FAILURE_STATUS = re.compile(
+    r"(?is)(failed|failure|error|declined|cancell?ed|not[ _-]?found|timeout|timed[ _-]out|unknown|n/a)(: .*)?"
+)
 PYTHON_DOCUMENT = r"(?s)\{'.*': .*\}|\[(\{'.*\}|'.*')\]"
 WRITE_STATUS = r"(?i)ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
 
@@ -73,8 +78,11 @@ class Terms:
         text, limit = str(result), self.contract["privacy"]["maxValueBytes"]
         if not 0 < len(text.encode()) <= limit:
             raise ValueError(f"the result id must have 1 to {limit} bytes (privacy.maxValueBytes)")
-        if text.strip().strip('"').lower() in PLACEHOLDERS:
+        bare = text.strip().strip('"')
+        if bare.lower() in PLACEHOLDERS or PREFIXED_PLACEHOLDER.fullmatch(bare):
             raise ValueError(f"the result {text!r} stands for a missing value; return the provider's id")
+        if status := FAILURE_STATUS.fullmatch(bare):
+            raise ValueError(f"the result {status[1]!r} is a status; return the provider's id")
         if re.fullmatch(PYTHON_DOCUMENT, text.strip()):
             raise ValueError("the result is a dict or list that was converted to text; return only the provider's id")
         if text.lstrip().startswith(("{", "[")):
@@ -217,6 +225,27 @@ class Requirements:
                 log.warning("WARNING about %s: %s", label, warning)
         return self._check(merged(OMITTED, response["contract"]), response["version"], options, ledger, label)
 
+    def _leftovers(self, stored: Json) -> list[str]:
+        """The stored fields that change how messages are handled, and that may stem from a removed option.
+
+        An administrator may have set them too, so they are kept. Only the one that can repeat an effect is reported
+        without `update`.
+        """
+        stated, found = self._explicit(), []
+        if stored["retryWithinProviderWindow"] and "retryWithinProviderWindow" not in stated:
+            found.append("retryWithinProviderWindow, which repeats a call without a lookup if its outcome is unknown")
+        if not self.update:
+            return found
+        if stored["operationKey"].startswith("/") and "operationKey" not in stated:
+            found.append(f"the operationKey {stored['operationKey']!r}")
+        if stored["indeterminate"]["order"] == "block" and "order" not in stated.get("indeterminate", {}):
+            found.append("the indeterminate.order 'block', and not 'park'")
+        if stored["attempt"] == "optional" and "attempt" not in stated:
+            found.append("the attempt 'optional', and not 'required'")
+        if stored.get("commitBoundary") == "pending_effect" and "commitBoundary" not in stated:
+            found.append("the commitBoundary 'pending_effect', and not 'effect_confirmed'")
+        return found
+
     def _check(self, stored: Json, version: int, options: Options, ledger: Ledger, label: str) -> Terms:
         problems = list(differences(stored, self._explicit()))
         if self.source and stored["evidence"]["source"] not in ("", self.source):
@@ -251,6 +280,13 @@ class Requirements:
                 "%s lets other workers skip the failed step; pass update_contract=True. "
                 "Until then, cancelled work can run again after a restore",
                 label,
+            )
+        for leftover in self._leftovers(stored):
+            log.warning(
+                "%s has %s. It stays in force although the effect does not set it; "
+                "state the value that you want in the contract option, and pass update_contract=True to change it",
+                label,
+                leftover,
             )
         if stored["lease"]["requireProgress"] and self.timeout > options.lease:
             log.warning("%s requires progress: a slow handler keeps its lease only with Call.progress", label)

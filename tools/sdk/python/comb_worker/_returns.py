@@ -2,53 +2,105 @@
 
 import asyncio
 import concurrent.futures
+import contextlib
 import dis
 import functools
 import inspect
 import itertools
 import types
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Collection, Iterator
 from typing import Any
 
 from ._errors import Failure
 
+FUTURES = (asyncio.Future, concurrent.futures.Future)
+WORK = (*FUTURES, types.CoroutineType)
+LAZY = (types.GeneratorType, types.AsyncGeneratorType, map, filter, itertools.starmap)
+
+
+def _members(value: Any) -> Collection[Any]:
+    return value if type(value) in (list, set, frozenset) or isinstance(value, tuple) else ()
+
+
+def _is_work(member: object) -> bool:
+    """Excludes other awaitables, such as the models of an ORM, and coroutines that the function has awaited."""
+    return isinstance(member, WORK) and (
+        not inspect.iscoroutine(member) or inspect.getcoroutinestate(member) == inspect.CORO_CREATED
+    )
+
 
 def is_pending(result: object) -> bool:
-    return inspect.isawaitable(result) or isinstance(result, concurrent.futures.Future)
+    return inspect.isawaitable(result) or isinstance(result, FUTURES) or any(map(_is_work, _members(result)))
 
 
 def awaitable(pending: Any) -> Awaitable[Any]:
     async def wait() -> Any:
         return await asyncio.wrap_future(pending)
 
-    return pending if inspect.isawaitable(pending) else wait()
+    if inspect.isawaitable(pending):
+        return pending
+    return wait() if isinstance(pending, FUTURES) else _gather(list(pending))
+
+
+async def _gather(members: list[Any]) -> list[Any]:
+    """Raises the first failure only after all work has ended, so that none is running when the message is retried."""
+    tasks = {id(each): each for each in members if _is_work(each)}
+    tasks = {key: asyncio.ensure_future(awaitable(each)) for key, each in tasks.items()}
+    await asyncio.gather(*tasks.values(), return_exceptions=True)
+    return [checked(tasks[id(each)].result()) if id(each) in tasks else each for each in members]
+
+
+def joined(result: Any) -> Any:
+    """Blocks until returned `concurrent.futures` have ended, because their work cannot be cancelled."""
+    while isinstance(result, concurrent.futures.Future):
+        result = result.result()
+    members = list(_members(result))
+    if not (futures := [each for each in members if isinstance(each, concurrent.futures.Future)]):
+        return checked(result)
+    for future in futures:
+        # `concurrent.futures.wait` never returns for a future that an executor's shutdown has cancelled.
+        with contextlib.suppress(concurrent.futures.CancelledError):
+            future.exception()
+    if sum(map(_is_work, members)) > len(futures):
+        return members  # the event loop waits for the others
+    return [joined(each) if isinstance(each, concurrent.futures.Future) else each for each in members]
 
 
 def is_failure(result: object) -> bool:
     return isinstance(result, Failure) or (isinstance(result, type) and issubclass(result, Failure))
 
 
-def _is_unstarted(value: object) -> bool:
-    return inspect.iscoroutine(value) and inspect.getcoroutinestate(value) == inspect.CORO_CREATED
-
-
 def checked(result: Any) -> Any:
-    """Raises a returned `Retry`, `DeadLetter` or `NoEffect`, and an error for work that can never run."""
+    """Raises a returned `Retry`, `DeadLetter` or `NoEffect`."""
     if is_failure(result):
         raise result
-    if type(result) in (list, tuple) and (unstarted := list(filter(_is_unstarted, result))):
-        for coroutine in unstarted:
-            coroutine.close()
-        raise TypeError("the function returned coroutines that it did not await; use `await asyncio.gather(...)`")
     return result
+
+
+def _parts(result: Any) -> Iterator[object]:
+    """The members of a collection, and those of the two sets that `asyncio.wait` returns."""
+    if type(result) is dict:
+        return itertools.chain(result, result.values())
+    if isinstance(result, tuple):
+        return itertools.chain(result, *map(_members, result))
+    return iter(_members(result))
 
 
 def doubt_about(result: object) -> str | None:
     """Describes a result that counts as success, although the function may have meant something else."""
-    if isinstance(result, BaseException):
-        return f"returned the exception {type(result).__name__}, which counts as success; raise it to report a failure"
-    if isinstance(result, types.GeneratorType | types.AsyncGeneratorType):
-        return "returned a generator, which is not run and counts as success; do the work before returning"
+    if result is None:
+        return None
+    if issubclass(kind := result if isinstance(result, type) else type(result), BaseException):
+        return f"returned the exception {kind.__name__}, which counts as success; raise it to report a failure"
+    if isinstance(result, LAZY):
+        name = "generator" if inspect.isgenerator(result) or inspect.isasyncgen(result) else f"lazy {kind.__name__}"
+        return f"returned a {name}, which is not run and counts as success; do the work before returning"
+    for part in _parts(result):
+        if isinstance(part, BaseException):
+            name = type(part).__name__
+            return f"returned a collection that contains {name}, which counts as success; raise it to report a failure"
+        if _is_work(part):
+            return "returned nested futures or coroutines, whose failures count as success; return them in a flat list"
     return None
 
 

@@ -174,7 +174,7 @@ class Worker:
         Raise `NoEffect` if the provider certainly did nothing. After any other exception the outcome is unknown, and
         the handler is not called again until `Effect.lookup` or an operator finds that the effect did not happen.
 
-        A result that is None, blank, too long, a JSON document or a placeholder such as "null" is an unknown outcome. A
+        A result that is None, blank, too long, a JSON document or a word like "null" or "error" is an unknown outcome. A
         lookup can confirm it, but only an operator can allow another attempt. The text of an exception other than
         `NoEffect` goes to the logger `comb_worker`, and not to the ledger. The handler does not start if recording the
         attempt took more than half of `timeout`. A replayed dead letter is dead-lettered again unless its operation was

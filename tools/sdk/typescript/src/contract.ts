@@ -123,6 +123,25 @@ function checkOlderDaemon(options: EffectOptions, log: Logger): void {
   );
 }
 
+/**
+ * The stored fields that change how messages are handled, and that may stem from a removed option. An administrator
+ * may have set them too, so they are kept. Only the one that can repeat an effect is reported without `updateContract`.
+ */
+function leftovers(options: EffectOptions, stored: Contract): string[] {
+  const [stated, found] = [explicit(options) as Partial<Contract>, [] as string[]];
+  if (stored.retryWithinProviderWindow && !stated.retryWithinProviderWindow)
+    found.push("retryWithinProviderWindow, which repeats a call without a lookup if its outcome is unknown");
+  if (!options.updateContract) return found;
+  if (stored.operationKey.startsWith("/") && !stated.operationKey)
+    found.push(`the operationKey ${show(stored.operationKey)}`);
+  if (stored.indeterminate.order === "block" && !stated.indeterminate?.order)
+    found.push("the indeterminate.order 'block', and not 'park'");
+  if (stored.attempt === "optional" && !stated.attempt) found.push("the attempt 'optional', and not 'required'");
+  if (stored.commitBoundary === "pending_effect" && !stated.commitBoundary)
+    found.push("the commitBoundary 'pending_effect', and not 'effect_confirmed'");
+  return found;
+}
+
 function agree(
   options: EffectOptions,
   { contract, version }: Stored,
@@ -169,6 +188,12 @@ function agree(
     log.warn(
       `${label} lets other workers skip the failed step; set updateContract. ` +
         "Until then, cancelled work can run again after a restore",
+    );
+  }
+  for (const leftover of leftovers(options, contract)) {
+    log.warn(
+      `${label} has ${leftover}. It stays in force although the effect does not set it; ` +
+        "state the value that you want in the contract option, and set updateContract to change it",
     );
   }
   if (contract.lease.requireProgress && timeout > (options.leaseSeconds ?? DEFAULT_LEASE_SECONDS)) {

@@ -32,11 +32,25 @@ function hiddenType(value: object): string | undefined {
   return isVisible || Object.keys(value).length ? undefined : type;
 }
 
+/** The class of an instance that has no public fields, but has getters or private fields. */
+function privateType(value: object): string | undefined {
+  let prototype = Object.getPrototypeOf(value) as object | null;
+  if (prototype === Object.prototype || Array.isArray(value) || types.isTypedArray(value)) return undefined;
+  if (Object.keys(value).length) return undefined;
+  // The last prototype is `Object.prototype`, possibly of another realm, and has a getter of its own.
+  for (; prototype && Object.getPrototypeOf(prototype); prototype = Object.getPrototypeOf(prototype) as object) {
+    const hasGetter = Object.values(Object.getOwnPropertyDescriptors(prototype)).some((each) => "get" in each);
+    if (hasGetter || String(prototype.constructor).includes("this.#")) return value.constructor.name || "object";
+  }
+  return undefined;
+}
+
 /**
  * Accepts bigints, and rejects `NaN`, `Infinity`, maps, sets and promises, which `JSON.stringify` would turn into `null`
- * or `{}`. `onLoss` receives the type of any other value that loses its contents.
+ * or `{}`. `onLoss` receives the type of any other value that loses its contents. That is not certain for an
+ * instance of the application's own class, which may have no data to send.
  */
-export function stringify(document: unknown, onLoss?: (type: string) => void): string {
+export function stringify(document: unknown, onLoss?: (type: string, isCertain: boolean) => void): string {
   return JSON.stringify(document, function (this: Json, key, value: unknown) {
     const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise;
     if (isOpaque || (typeof value === "number" && !Number.isFinite(value))) {
@@ -45,7 +59,8 @@ export function stringify(document: unknown, onLoss?: (type: string) => void): s
     }
     if (onLoss && typeof value === "object") {
       const type = value ? hiddenType(value) : types.isDate(this[key]) && "invalid Date";
-      if (type) onLoss(type);
+      const name = type || (value && privateType(value));
+      if (name) onLoss(name, Boolean(type));
     }
     return typeof value === "bigint" ? `${MARK}${value}` : value;
   }).replace(MARKED, "$1");

@@ -142,15 +142,23 @@ export function ownerStep(operation: Operation, step: string, fields: Json = {})
   return { step, operationId: operation.id, ownerToken: operation.ownerToken, fence: operation.fence, ...fields };
 }
 
+/** As in `ch_${undefined}`. Only these spellings match, because "plan-none" can be an id. */
+const PREFIXED_PLACEHOLDER = /^"*[A-Za-z]+[_:-](None|null|undefined|NaN)"*$/;
+const FAILURE_STATUS =
+  /^"*(failed|failure|error|declined|cancell?ed|not[ _-]?found|timeout|timed[ _-]out|unknown|n\/a)("*$|: )/i;
+
 /** Throws for a value that proves nothing, such as a missing field that was converted to text. */
 export function resultText(result: unknown): string {
   if (typeof result !== "string" && typeof result !== "bigint" && !Number.isSafeInteger(result)) {
     throw new TypeError(`the result has the type ${typeof result}; return the provider's id as a string`);
   }
   const text = String(result);
-  if (/^"*(|none|null|undefined|false|nan|\[object \w+\])"*$|\p{Cs}/iu.test(text.trim())) {
+  const bare = text.trim();
+  if (/^"*(|none|null|undefined|false|nan|\[object \w+\])"*$|\p{Cs}/iu.test(bare) || PREFIXED_PLACEHOLDER.test(bare)) {
     throw new TypeError(`the result ${show(text)} stands for a missing value; return the provider's id`);
   }
+  const status = FAILURE_STATUS.exec(bare)?.[1];
+  if (status) throw new TypeError(`the result ${show(status)} is a status; return the provider's id`);
   if (!/^\s*[{[]/.test(text)) return text;
   try {
     JSON.parse(text);

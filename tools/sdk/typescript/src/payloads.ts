@@ -10,12 +10,12 @@ const YEAR_MS = 365 * 24 * 3600 * 1000;
 
 /** Rejects data of which nothing would be left. A program may work although a part is lost, so that is a warning. */
 export function encodeData(queue: string, data: unknown, warn: Warn): string {
-  const lost = new Set<string>();
-  const text = stringify(data, (type) => lost.add(type));
-  for (const type of lost) {
+  const lost = new Map<string, boolean>();
+  const text = stringify(data, (type, isCertain) => lost.set(type, isCertain));
+  for (const [type, isCertain] of lost) {
     const cause = `JSON cannot represent the ${type} in the data for ${show(queue)}`;
     const remedy = "convert it to a string or a plain object first";
-    if (text === "{}" || text === "null") throw new ConfigurationError(`${cause}; ${remedy}`);
+    if (isCertain && (text === "{}" || text === "null")) throw new ConfigurationError(`${cause}; ${remedy}`);
     warn(`${cause}, so its contents are lost; ${remedy}`);
   }
   return text;

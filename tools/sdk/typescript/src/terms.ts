@@ -11,13 +11,14 @@ export type Contract = {
   operationKey: string;
   operationScope: string;
   attempt: string;
+  commitBoundary: string;
   attemptMaxSeconds: number;
   providerDedupSeconds: number;
   retryWithinProviderWindow?: boolean;
   localCommit?: string;
   failureStep?: string;
   evidence: { source: string };
-  indeterminate: { owner: string };
+  indeterminate: { owner: string; order: string };
   lease: { requireProgress: boolean };
   privacy: { maxValueBytes: number };
   terminal: { afterAttempts: number };

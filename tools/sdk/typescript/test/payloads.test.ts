@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { runInNewContext } from "node:vm";
 import { Client, ConfigurationError } from "comb-worker";
 import { add } from "comb-worker/outbox";
 import { shop } from "./support.js";
@@ -56,4 +57,34 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
   const lines = [...log().split("\n"), ...warnings];
   assert.equal(lines.length, expected.length);
   expected.forEach((text, index) => assert.match(lines[index]!, text));
+});
+
+test("an instance with only private fields or getters is logged once", async (t) => {
+  const { worker, log } = await shop(t);
+  class Order {
+    readonly #id = 4711;
+    id() {
+      return this.#id;
+    }
+  }
+  class Tick {
+    get time() {
+      return Date.now();
+    }
+  }
+  class Refund extends Order {}
+  class Public extends Order {
+    total = 1;
+  }
+  class Converted extends Order {
+    toJSON() {
+      return { id: this.id() };
+    }
+  }
+  for (const data of [new Public(), new Converted(), runInNewContext("({})") as object])
+    await worker.client.push("mail", data);
+  assert.equal(log(), "");
+  for (const data of [new Order(), new Order(), new Tick(), { refund: new Refund() }])
+    await worker.client.push("mail", data);
+  assert.deepEqual(log().match(/\w+(?= in the data)/g), ["Order", "Tick", "Refund"]);
 });

@@ -7,10 +7,21 @@ import { shop, until } from "./support.js";
 
 test("a returned failure or a list of promises decides the outcome, and a doubtful success is logged", async (t) => {
   const { comb, worker, operation, log } = await shop(t);
+  let queries = 0;
   const handlers = {
     dead: () => Promise.reject(new Error("dead")).catch((error: Error) => new DeadLetter(error.message)),
     busy: () => new Retry("busy"),
     list: () => [Promise.resolve(), Promise.reject(new DeadLetter("list"))],
+    set: () => new Set([Promise.reject(new DeadLetter("set"))]),
+    query: () => [{ then: (resolve: (value: unknown) => void) => resolve(new DeadLetter(`query ${++queries}`)) }],
+    retryClass: () => Retry,
+    deadClass: () => DeadLetter,
+    errorClass: () => TypeError,
+    settled: () => Promise.allSettled([Promise.resolve(), Promise.reject(new Error("lost"))]),
+    fulfilled: () => Promise.allSettled([Promise.resolve()]),
+    caught: () => [Promise.resolve(new Error("lost"))],
+    nested: () => ({ mails: [Promise.resolve()] }),
+    lazy: () => ({ [Symbol.toStringTag]: "Iterator Helper" }), // Node 20 lacks `Iterator.prototype.map`
     error: () => new RangeError("swallowed"),
     generator: () => (function* () {})(),
   };
@@ -26,10 +37,52 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
   });
   await comb.runUntilIdle(worker);
   const { messages } = await comb.client.request<{ messages: { errorMessage: string }[] }>("GET", "/api/v1/dlq");
-  assert.deepEqual(messages.map((each) => each.errorMessage).sort(), ["busy", "dead", "declined", "list"]);
+  assert.deepEqual(messages.map((each) => each.errorMessage).sort(), [
+    "DeadLetter",
+    "Retry",
+    "busy",
+    "dead",
+    "declined",
+    "list",
+    "query 1",
+    "set",
+  ]);
   assert.deepEqual([(await operation())?.verdict, steps], ["failed", 2]);
   assert.match(log(), /'error' returned the error RangeError/);
   assert.match(log(), /'generator' returned a generator/);
+  assert.match(log(), /'errorClass' returned the error TypeError/);
+  assert.match(log(), /'settled' returned a list that contains an error/);
+  assert.match(log(), /'caught' returned a list that contains an error/);
+  assert.match(log(), /'nested' returned nested promises/);
+  assert.match(log(), /'lazy' returned a lazy iterator/);
+  assert.doesNotMatch(log(), /'fulfilled' returned/);
+});
+
+test("a status or a prefixed placeholder is no result id", async (t) => {
+  const { comb, worker, operation } = await shop(t);
+  const invalid = [
+    "failed",
+    "Error: no card",
+    "NOT_FOUND",
+    "not found",
+    '"declined"',
+    "cancelled",
+    "ch_None",
+    "ch_undefined",
+  ];
+  const valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "sent"];
+  worker.effect("charges", { group: "billing", handler: (text) => text as string });
+  worker.effect("orders", {
+    group: "billing",
+    handler: () => Promise.reject(new NoEffect("declined", { permanent: true })),
+    failed: () => "cancelled",
+  });
+  for (const text of [...invalid, ...valid]) await comb.client.push("charges", text);
+  await comb.runUntilIdle(worker);
+  const operations = await comb.operations("charges");
+  assert.deepEqual(operations.flatMap(({ evidence }) => evidence?.resultId ?? []).sort(), valid.sort());
+  assert.equal(operations.filter(({ state }) => state === "effect_indeterminate").length, invalid.length);
+  assert.equal((await operation())?.verdict, "failed");
 });
 
 test("the log explains a failure that does something else than it says", async (t) => {
