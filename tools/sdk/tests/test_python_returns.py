@@ -194,12 +194,12 @@ def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pyt
 
 
 async def test_a_status_or_a_prefixed_placeholder_is_no_result_id(shop: Shop) -> None:
-    invalid = ["failed", "Error: no card", "NOT_FOUND", "not found", '"declined"', "cancelled", "ch_None", "ch_undefined"]
-    valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "sent"]
+    invalid = ["failed", "Error: no card", "NOT_FOUND", "not found", '"timeout"', "ch_None", "ch_undefined"]
+    valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "cancelled"]
     worker = Worker(shop.client)
     worker.effect("orders", group="billing", start="all", pause_after=0)(lambda text, key: text)
     worker.effect("refunds", group="billing", start="all")(lambda order, key: NoEffect(permanent=True)).failed(
-        lambda message, reason: "cancelled"
+        lambda message, reason: "failed"
     )
 
     async def confirmed() -> list[str]:

@@ -25,9 +25,8 @@ DEFAULT_GRACE_SECONDS = 30
 PLACEHOLDERS = ("", "none", "null", "undefined", "false", "nan")
 # The same after a prefix, as in f"ch_{None}". Only these spellings match, because "plan-none" can be an id.
 PREFIXED_PLACEHOLDER = re.compile(r"[A-Za-z]+[_:-](None|null|undefined|NaN)")
-FAILURE_STATUS = re.compile(
-    r"(?is)(failed|failure|error|declined|cancell?ed|not[ _-]?found|timeout|timed[ _-]out|unknown|n/a)(: .*)?"
-)
+# "declined" and "cancelled" are left out, because a released effect may end with either on purpose.
+FAILURE_STATUS = re.compile(r"(?is)(failed|failure|error|not[ _-]?found|timeout|timed[ _-]out|unknown|n/a)(: .*)?")
 PYTHON_DOCUMENT = r"(?s)\{'.*': .*\}|\[(\{'.*\}|'.*')\]"
 WRITE_STATUS = r"(?i)ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
 

@@ -297,6 +297,11 @@ pub(crate) fn check_result_id(result_id: &str) -> Result<(), String> {
     if ["", "none", "null", "undefined", "false", "nan"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
         return Err(format!("the result {result_id:?} stands for a missing value; return the provider's id"));
     }
+    let status = bare.split(": ").next().unwrap_or_default().to_lowercase().replace([' ', '_', '-'], "");
+    if ["failed", "failure", "error", "notfound", "timeout", "timedout", "unknown", "n/a"].contains(&&*status)
+    {
+        return Err(format!("the result {status:?} is a status; return the provider's id"));
+    }
     if result_id.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(result_id).is_ok()
     {
         return Err("the result is a JSON document; return only the provider's id".to_owned());
@@ -399,4 +404,15 @@ pub(crate) async fn was_deleted(session: &Session, subscription: &Subscription) 
     };
     let path = contract_path(subscription)?;
     Ok(exists(format!("{path}?version=1")).await? && !exists(path).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_result_id;
+
+    #[test]
+    fn a_status_is_no_result_id() {
+        assert!(["failed", "Error: no card", "NOT_FOUND"].iter().all(|text| check_result_id(text).is_err()));
+        assert!(["error-17", "ch_1"].iter().all(|text| check_result_id(text).is_ok()));
+    }
 }

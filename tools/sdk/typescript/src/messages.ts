@@ -144,8 +144,8 @@ export function ownerStep(operation: Operation, step: string, fields: Json = {})
 
 /** As in `ch_${undefined}`. Only these spellings match, because "plan-none" can be an id. */
 const PREFIXED_PLACEHOLDER = /^"*[A-Za-z]+[_:-](None|null|undefined|NaN)"*$/;
-const FAILURE_STATUS =
-  /^"*(failed|failure|error|declined|cancell?ed|not[ _-]?found|timeout|timed[ _-]out|unknown|n\/a)("*$|: )/i;
+/** "declined" and "cancelled" are left out, because a released effect may end with either on purpose. */
+const FAILURE_STATUS = /^"*(failed|failure|error|not[ _-]?found|timeout|timed[ _-]out|unknown|n\/a)("*$|: )/i;
 
 /** Throws for a value that proves nothing, such as a missing field that was converted to text. */
 export function resultText(result: unknown): string {

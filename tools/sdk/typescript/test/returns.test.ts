@@ -60,22 +60,13 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
 
 test("a status or a prefixed placeholder is no result id", async (t) => {
   const { comb, worker, operation } = await shop(t);
-  const invalid = [
-    "failed",
-    "Error: no card",
-    "NOT_FOUND",
-    "not found",
-    '"declined"',
-    "cancelled",
-    "ch_None",
-    "ch_undefined",
-  ];
-  const valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "sent"];
+  const invalid = ["failed", "Error: no card", "NOT_FOUND", "not found", '"timeout"', "ch_None", "ch_undefined"];
+  const valid = ["error-17", "plan-none", "order-17-None", "ch_Nonesuch", "cancelled"];
   worker.effect("charges", { group: "billing", handler: (text) => text as string });
   worker.effect("orders", {
     group: "billing",
     handler: () => Promise.reject(new NoEffect("declined", { permanent: true })),
-    failed: () => "cancelled",
+    failed: () => "failed",
   });
   for (const text of [...invalid, ...valid]) await comb.client.push("charges", text);
   await comb.runUntilIdle(worker);
