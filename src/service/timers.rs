@@ -311,7 +311,15 @@ impl Service {
     ) -> Result<(f64, Option<WallTime>), Error> {
         let bad = |text: String| invalid("timers_bad_delay", text);
         match (operation.delay_ms.flatten(), given(&operation.at).filter(|_| is_push)) {
-            (Some(delay_ms), None) => Ok((delay_ms, None)),
+            (Some(delay_ms), None) => {
+                if given(&operation.at).is_some() {
+                    super::ignored::advise(
+                        "at",
+                        "is ignored with this op, so only delayMs counts; use the op push",
+                    );
+                }
+                Ok((delay_ms, None))
+            }
             (None, Some(text)) => {
                 let at = instant(text).ok_or_else(|| bad(bad_time("at", text).into_text()))?;
                 Ok(((at.0 as f64 - self.wall_time()?.0 as f64) / 1000.0, Some(at)))

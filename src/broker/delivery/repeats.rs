@@ -158,6 +158,25 @@ struct DeletedGroup {
     name: Arc<str>,
     progress: Option<GroupProgress>,
     backlog: Option<Backlog>,
+    /// The older groups whose place it had taken, until they return.
+    predecessors: Vec<GroupId>,
+}
+
+/// The groups whose place this one has taken, among the newest of its queue.
+fn predecessors(cx: &Staging<'_>, id: GroupId) -> Vec<GroupId> {
+    let Some(successor) = cx.state.groups.get(&id) else { return Vec::new() };
+    let is_replaced = |it: &&Group| {
+        it.created.0 + TOGETHER_US <= successor.created.0
+            && has_taken_over(cx, successor, it, successor.created)
+    };
+    newest_groups(cx, successor.queue).filter(is_replaced).map(|it| it.id).collect()
+}
+
+fn newest_groups<'a>(cx: &'a Staging<'_>, queue: QueueId) -> impl Iterator<Item = &'a Group> {
+    let groups = cx.state.queues.get(&queue).into_iter().flat_map(|queue| queue.groups.values());
+    let mut ids: Vec<u64> = groups.map(|it| it.0).collect();
+    ids.shared_sort();
+    ids.into_iter().rev().take(SUCCESSORS_MAX).filter_map(|id| cx.state.groups.get(&GroupId(id)))
 }
 
 /// What the checks remember about recent changes.
@@ -181,7 +200,8 @@ impl GroupChanges {
             if self.deleted.len() == REMEMBERED_MAX {
                 self.deleted.pop_front();
             }
-            self.deleted.push_back(DeletedGroup { queue, name, progress, backlog });
+            let predecessors = predecessors(cx, id);
+            self.deleted.push_back(DeletedGroup { queue, name, progress, backlog, predecessors });
         }
     }
 
@@ -192,13 +212,13 @@ impl GroupChanges {
         &mut self,
         cx: &'a Staging<'_>,
         id: GroupId,
-    ) -> Option<(&'a Group, &'a Group)> {
+    ) -> Option<(&'a Group, Arc<str>)> {
         let group = cx.state.groups.get(&id)?;
-        let mut others: Vec<u64> =
-            cx.state.queues.get(&group.queue)?.groups.values().map(|it| it.0).collect();
-        others.shared_sort();
-        let newest = others.into_iter().rev().take(SUCCESSORS_MAX);
-        let successor = newest.filter_map(|other| cx.state.groups.get(&GroupId(other))).find(|other| {
+        if let Some(deleted) = self.deleted.iter_mut().rfind(|it| it.predecessors.contains(&id)) {
+            deleted.predecessors.retain(|it| *it != id);
+            return Some((group, Arc::clone(&deleted.name)));
+        }
+        let successor = newest_groups(cx, group.queue).find(|other| {
             let returned = self.rollbacks.iter().rfind(|it| (it.0, it.1) == (other.id, id)).map(|it| it.2);
             let created = Some(other.created).filter(|it| it.0 >= group.created.0 + TOGETHER_US);
             returned.or(created).is_some_and(|since| has_taken_over(cx, other, group, since))
@@ -207,7 +227,7 @@ impl GroupChanges {
             self.rollbacks.pop_front();
         }
         self.rollbacks.push_back((id, successor.id, cx.moment()));
-        Some((group, successor))
+        Some((group, Arc::clone(&successor.name)))
     }
 
     fn take_deleted(&mut self, group: &Group) -> Option<DeletedGroup> {
@@ -297,7 +317,7 @@ impl Dispatcher {
             || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
         if returns
             && let [(_, group)] = groups.as_slice()
-            && let Some((group, Group { name, .. })) = self.changes.note_return(cx, *group)
+            && let Some((group, name)) = self.changes.note_return(cx, *group)
         {
             let what =
                 format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
@@ -375,6 +395,16 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn a_rollback_is_reported_after_the_deletion_of_the_newer_group() {
+        let mut bench = finished_by("old");
+        deploy(&mut bench, 5, "new", StartRequest::New);
+        finish_one(&mut bench, &["new"]);
+        delete(&mut bench, "new");
+        deploy(&mut bench, 1, "old", StartRequest::All);
+        assert_eq!(reported(&bench), ["old"]);
     }
 
     #[test]

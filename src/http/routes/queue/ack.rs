@@ -230,6 +230,12 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
                 ("partitionId", given(&single.partition_id).is_some()),
                 ("error", single.has_error() && list.iter().any(|item| item.word().is_none())),
             ]);
+            if shared_delay.is_some() && list.iter().all(|item| item.word().is_none()) {
+                ignored::advise(
+                    "retryAfterMs",
+                    "is ignored, because acks without a status complete their messages; set the status retry",
+                );
+            }
             list
         }
         _ => vec![single],

@@ -75,7 +75,14 @@ async fn extend(request: &mut Request) -> Reply {
 /// shortens, so less than that asks for nothing. Whatever else is there is checked.
 fn seconds(body: &[u8], limit: u32) -> Result<u32, ApiError> {
     let members = || {
-        let members = parse_borrowed::<Members<'_>>(body, DEPTH_MAX, "extend").ok()?;
+        let members = parse_borrowed::<Members<'_>>(body, DEPTH_MAX, "extend").ok();
+        if members.is_none() && !matches!(body.trim_ascii(), b"" | b"null") {
+            ignored::advise(
+                "seconds",
+                "cannot be read, so it counts as 60; send a JSON object such as {\"seconds\": 600}",
+            );
+        }
+        let members = members?;
         let seconds = members.get("seconds");
         for (name, _) in
             members.0.iter().filter(|(name, value)| name.as_str() != "seconds" && value.get() != "null")

@@ -43,7 +43,8 @@ const HARMLESS: [(&[&str], &str); 2] = [
 
 /// Names with which a client may try to say that a message has failed.
 const OUTCOMES: &str = "fail* isfail* nack* nak requeue* reject* retry abandon* release redeliver dlq deadletter* error* err \
-                        exception reason ok isok success* issuccess* succeeded state result outcome action type completed done";
+                        exception reason ok isok success* issuccess* succeeded state result outcome action type completed done \
+                        op ackstatus acktype iserror haserror processed handled";
 
 /// Names that a pop's query lacks, and for which the most similar parameter would be the wrong advice.
 const POP_OPTIONS: [(&str, &str); 2] = [
@@ -55,6 +56,13 @@ const POP_OPTIONS: [(&str, &str); 2] = [
         "start startat startfrom startposition from position frombeginning",
         "use \"subscriptionMode\" for all or new, or \"subscriptionFrom\" for a time",
     ),
+];
+
+/// Names that the replay of one dead letter lacks.
+const REPLAY_OPTIONS: [(&str, &str); 3] = [
+    ("group* consumergroup*", "to deliver only to the group that failed, set \"scope\" to group"),
+    ("intopart* topart* targetpart* destpart* destinationpart* newpart*", "use \"partition\""),
+    ("into* to toqueue target* dest* newqueue", "use \"queue\""),
 ];
 
 /// The parts of a transaction, which the routes for pushes or acks alone lack.
@@ -181,6 +189,9 @@ fn remedy(
     if *place == BESIDE_LIST {
         return Some("next to a list, it must be set on each element".to_owned());
     }
+    if name.starts_with("amp;") {
+        return Some("separate parameters with & alone".to_owned());
+    }
     // An operation of a transaction is an ack if it has a `partitionId`.
     let is_ack = is_one_of(ACKS) || (is_one_of(MESSAGES) && known.contains(&("partitionId", true)));
     if is_ack && known.contains(&("status", false)) && is_in(OUTCOMES, name) {
@@ -200,6 +211,8 @@ fn remedy(
         &MESSAGE_OPTIONS
     } else if *place == Place::Query && names.contains(&"subscriptionMode") && names.contains(&"partitions") {
         &POP_OPTIONS
+    } else if is_one_of(&["ReplayRequest"]) {
+        &REPLAY_OPTIONS
     } else {
         &[]
     };

@@ -249,6 +249,12 @@ impl Schedule {
 impl Set {
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (schedule, client) = (&self.schedule, &session.client);
+        let payload = self.payload.read_optional()?;
+        if self.skip_if_unfinished && payload.as_deref() == Some("false") {
+            warn(
+                "--skip-if-unfinished takes no value, so it is on and the payload is false; to turn it off, leave it out",
+            );
+        }
         let body = definition::request(&self.headers.added_to(json!({
             "cron": self.cron,
             "timezone": self.timezone,
@@ -256,7 +262,7 @@ impl Set {
             "partition": self.partition,
             "catchUp": self.catch_up,
             "skipIfUnfinished": self.skip_if_unfinished,
-            definition::PAYLOAD_JSON: self.payload.read_optional()?,
+            definition::PAYLOAD_JSON: payload,
         })));
         let checked = definition::check(client, &schedule.route(), &body)?;
         let old = found(schedule.get(client))?.map(|current| definition::of_stored(&current.fields));
