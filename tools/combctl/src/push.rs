@@ -679,7 +679,8 @@ pub(crate) fn replay(
         || groups.report_repeated_effects(),
         |client| {
             let may_be_repeat = pusher.duplicates > 0 || pusher.stored == 0;
-            groups.report_repeated_work(client, due(&directory.state))
+            let due = due(&directory.state);
+            groups.report_repeated_work(client, directory, due)
                 || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
         },
     );

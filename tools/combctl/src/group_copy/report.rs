@@ -1,9 +1,28 @@
 //! Names the groups that behave differently in the target.
 
-use super::{Group, GroupCopy, Outcome};
+use std::collections::HashMap;
+
+use serde::Deserialize;
+
+use super::{Group, GroupCopy, Outcome, cursor};
 use crate::copy_effects::pending_messages;
-use crate::live::Client;
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::live::{Client, Route};
 use crate::output::warn;
+
+/// A group's backlog in the target.
+#[derive(Deserialize)]
+struct Depth {
+    pending: u64,
+    partitions: Vec<PartitionDepth>,
+}
+
+#[derive(Deserialize)]
+struct PartitionDepth {
+    partition: String,
+    pending: u64,
+}
 
 impl GroupCopy<'_> {
     /// Names the groups that an interrupted move may have left paused.
@@ -22,7 +41,7 @@ impl GroupCopy<'_> {
 
     /// Names the groups for which a move would repeat work, and returns whether there are any. `due` is the number of the
     /// source's timers that may have fired in the target.
-    pub(crate) fn report_repeated_work(&self, client: &Client, due: u64) -> bool {
+    pub(crate) fn report_repeated_work(&self, client: &Client, directory: &mut Directory, due: u64) -> bool {
         // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
         let is_second_pass =
             self.is_move && (self.had_copies || self.has_more) && self.is_target_unused(client);
@@ -49,6 +68,15 @@ impl GroupCopy<'_> {
                     "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
                      work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
                 )
+            } else if is_second_pass
+                && matches!(group.outcome, Outcome::Existed)
+                && !has_contract
+                && let Ok(Some(partition)) = self.skipped_partition(client, directory, group)
+            {
+                format!(
+                    "is further in the target's partition {partition:?} than in the source, so it would skip work. Compare them \
+                     with `combctl peek --group`, and move it with `combctl groups seek`"
+                )
             } else {
                 continue;
             };
@@ -56,6 +84,32 @@ impl GroupCopy<'_> {
             repeats = true;
         }
         repeats
+    }
+
+    /// A partition in which a group has fewer messages to handle in the target than in the source. The target lists
+    /// a limited number.
+    fn skipped_partition(
+        &self,
+        client: &Client,
+        directory: &mut Directory,
+        group: &Group,
+    ) -> Result<Option<String>, Failure> {
+        let route = Route::api(&["resources", "queues", self.queue, "depth"]).with("group", &*group.name);
+        let depth: Depth = client.get(&route)?;
+        let pending: HashMap<_, _> = depth.partitions.iter().map(|it| (&*it.partition, it.pending)).collect();
+        let is_complete = pending.values().sum::<u64>() == depth.pending;
+        let (mut messages, state) = (directory.messages(), &mut directory.state);
+        let mut walk = self.walk(state)?;
+        while let Some(id) = walk.next(state)? {
+            let Some((name, end)) = state.partitions.get(&id).map(|it| (it.name.to_string(), it.next)) else {
+                continue;
+            };
+            let unfinished = end.0.saturating_sub(cursor(&mut messages, state, id, group)?.0);
+            if pending.get(&*name).copied().or(is_complete.then_some(0)).is_some_and(|it| it < unfinished) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
     }
 
     /// Like `report_repeated_work` for the groups with a contract in an offline target, where none can be paused.

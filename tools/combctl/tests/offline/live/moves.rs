@@ -562,3 +562,16 @@ async fn a_resumed_replay_fails_if_the_target_has_lost_the_earlier_copies() {
     cli.text("queues delete-partition q a --yes");
     assert!(replay(&source, &cli, &flags, 1).error.contains("the target lacks at least 2"));
 }
+
+#[tokio::test]
+async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
+    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    let [a, b] = ["a", "b"].map(|name| source.partition(name).group("billing"));
+    a.push(&["a1"]).await;
+    b.push(&["b1"]).await;
+    b.complete(&b.pop(1).await).await;
+    replay(&source, &cli, "", 0);
+    a.complete(&a.pop(1).await).await;
+    from.text("groups seek billing --queue q --partition b --to-offset 0 --yes");
+    assert!(replay(&source, &cli, "", 1).error.contains("would skip work"));
+}
