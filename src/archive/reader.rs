@@ -12,6 +12,7 @@ use super::{ArchiveError, Location, Result, batch};
 use crate::engine::Layout;
 use crate::engine::export::Import;
 use crate::engine::rebuild::Rebuild;
+use crate::engine::tier::STUB_BYTES_MAX;
 use crate::engine::tier::copies::Receipt;
 use crate::engine::tier::offload::write_stub;
 use crate::format::stub::{FOLDER, Half, segment_in};
@@ -90,6 +91,11 @@ impl Store {
         }
         Ok((None, next))
     }
+}
+
+/// The segment of which a snapshot has only the stub. A well compressed segment can be as small.
+fn stubbed_segment(file: &StoredFile) -> Option<FileNumber> {
+    file.segment().filter(|_| file.copy.is_none() && !file.is_index() && file.file_bytes < STUB_BYTES_MAX)
 }
 
 fn expired() -> ArchiveError {
@@ -258,7 +264,7 @@ impl Archive {
         });
         for file in files.filter(|file| file.segment().is_some() && !file.is_index()) {
             sources.extend(file.copy.clone());
-            if file.file_bytes < crate::engine::tier::STUB_BYTES_MAX {
+            if file.file_bytes < STUB_BYTES_MAX {
                 sources.extend(parts(file));
             }
         }
@@ -287,15 +293,12 @@ impl Archive {
     pub fn audit(&self, progress: Progress<'_>) -> Result<Audit> {
         let (snapshots, _, end) = self.survey()?;
         let (mut audit, mut parts) = (Audit::default(), SortedSet::new());
-        let (mut segments, mut newest) = (SortedSet::new(), SortedSet::new());
+        let (mut segments, mut stubs, mut last_segment) = (SortedSet::new(), SortedSet::new(), 0);
         for (name, data) in self.store.get_all(snapshots.iter().map(SnapshotId::name)) {
             let manifest = audit.check(&name, data, "this snapshot", |manifest: Manifest, _| Ok(manifest))?;
             let files = manifest.iter().flat_map(|manifest| &manifest.files);
-            newest = files
-                .clone()
-                .filter(|file| file.copy.is_none() && !file.is_index())
-                .filter_map(StoredFile::segment)
-                .collect();
+            stubs = files.clone().filter_map(stubbed_segment).collect();
+            last_segment = manifest.as_ref().map_or(last_segment, |manifest| manifest.last_segment);
             segments.extend(files.clone().filter_map(StoredFile::segment));
             parts.extend(files.flat_map(|file| file.parts().map(|(name, _)| name)));
         }
@@ -320,7 +323,8 @@ impl Archive {
         }
         // The check of the latest state reads its offloaded segments.
         let is_unread = |name: &&String| {
-            segment_in(name).is_some_and(|it| segments.contains(&it) && !newest.contains(&it))
+            segment_in(name)
+                .is_some_and(|it| (segments.contains(&it) || it.0 >= last_segment) && !stubs.contains(&it))
         };
         for name in self.store.receipts()?.iter().filter(is_unread) {
             let mut count = |_, data: &[u8]| {
@@ -367,7 +371,12 @@ impl Archive {
         };
         create_data_dir(directory)?;
         let mut skipped = Vec::new();
-        let candidates = snapshots.iter().filter(precedes).rev().enumerate();
+        let unwanted = if tolerance == Tolerance::Commits {
+            self.since_offloading_damaged(&snapshots, head)?
+        } else {
+            0
+        };
+        let candidates = snapshots.iter().filter(precedes).rev().skip(unwanted).enumerate();
         // An older snapshot and the log may still have a lost segment, so accepting the loss is the last resort.
         for ((newer, id), accepts_loss) in
             [false, true].into_iter().flat_map(|it| candidates.clone().zip(repeat(it)))
@@ -418,6 +427,33 @@ impl Archive {
                 None => "the archive has no snapshot yet, so nothing can be restored".to_owned(),
             })
         }))
+    }
+
+    /// The number of the newest snapshots that refer to a damaged copy of an offloaded segment, if an older one and the log
+    /// after it still have that segment. Otherwise 0.
+    fn since_offloading_damaged(&self, snapshots: &[SnapshotId], head: Option<Entry>) -> Result<usize> {
+        let mut damaged = SortedSet::new();
+        let without_gap =
+            snapshots.iter().rev().take_while(|id| head.is_some_and(|head| id.entry > head.base));
+        for (newer, id) in without_gap.enumerate() {
+            let Some((manifest, _)) = readable(self.store.manifest(id))? else { continue };
+            if newer == 0 {
+                let stubs: SortedSet<_> = manifest.files.iter().filter_map(stubbed_segment).collect();
+                for name in self.store.receipts()? {
+                    if let Some(segment) = segment_in(&name).filter(|it| stubs.contains(it))
+                        && readable(self.store.read_copy(&name, Half::Messages, |_, _| Ok(())))?.is_none()
+                    {
+                        damaged.insert(segment);
+                    }
+                }
+            }
+            let referred =
+                |file: &StoredFile| stubbed_segment(file).or(file.copy.as_ref().and(file.segment()));
+            if !manifest.files.iter().filter_map(referred).any(|it| damaged.contains(&it)) {
+                return Ok(newer);
+            }
+        }
+        Ok(0)
     }
 
     /// With a tolerance, a segment or index whose copy has lost an object becomes a stub. `damaged` receives the damaged

@@ -62,6 +62,8 @@ pub(super) struct Checkpointing {
     /// The seq at which the newest checkpoint began. No second checkpoint is taken at the same seq.
     newest: Seq,
     requested: bool,
+    /// The log has a single checkpoint, as after a restore, and may lack the commits from which to rebuild it.
+    needs_second: bool,
     /// Set while the log has records that the state lacks, which a checkpoint would lose.
     is_suspended: bool,
     /// Whether the last checkpoint failed.
@@ -213,6 +215,11 @@ impl<R: Ring> Engine<R> {
         self.checkpointing.requested = true;
     }
 
+    /// Makes a checkpoint follow the next commit, so that damage to the only one does not cost the whole state.
+    pub(crate) fn request_second_checkpoint(&mut self) {
+        self.checkpointing.needs_second = true;
+    }
+
     /// While this is set, no checkpoint begins, so every file since the kept checkpoints stays.
     #[inline]
     pub(crate) fn suspend_checkpoints(&mut self, is_suspended: bool) {
@@ -275,6 +282,7 @@ impl<R: Ring> Engine<R> {
             false => self.settings.checkpoint_cursor_bytes.max(4 * this.file_bytes),
         };
         let is_due = this.requested
+            || (this.needs_second && !self.is_checkpoint_current())
             || this.cursor_bytes > cursor_bytes
             || this.message_bytes > self.settings.checkpoint_message_bytes.max(4 * this.file_bytes);
         is_due && !this.is_suspended
@@ -321,6 +329,7 @@ impl<R: Ring> Engine<R> {
             segment_position: self.segments.active.position(),
             records: 0,
         };
+        self.checkpointing.needs_second = false;
         self.checkpointing.cursor_bytes = 0;
         self.checkpointing.message_bytes = 0;
         let (encoder, manifest) =

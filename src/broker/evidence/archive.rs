@@ -23,6 +23,7 @@ use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::messages::Fetched;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
+use crate::broker::state::ledger::archive_options;
 use crate::broker::state::ledger::rows::Row;
 use crate::broker::state::ledger::unresolved::is_parked;
 use crate::broker::state::{Partition, State};
@@ -34,7 +35,7 @@ use crate::format::note;
 use crate::format::run::{Packing, RUN_HEADER_BYTES};
 use crate::index::Lookup;
 use crate::types::{
-    GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
+    GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, WallTime,
 };
 
 /// The fingerprint of what cannot be read. No hash comes out like this.
@@ -371,12 +372,7 @@ fn archive_for(cx: &mut Staging<'_>, horizon_seconds: u32) -> PartitionId {
         return partition;
     }
     let (queue, created) = (cx.state.next_queue, cx.stamp());
-    let options = QueueOptions {
-        retention_enabled: true,
-        retention_seconds: horizon_seconds,
-        dedup_window_seconds: 0,
-        ..QueueOptions::configured()
-    };
+    let options = archive_options(horizon_seconds);
     cx.stage_one(&Delta::Queue(QueueDef { queue, name: "", namespace: "", task: "", created, options }));
     let (partition, created) = (cx.state.next_partition, cx.stamp());
     cx.stage_one(&Delta::Partition(PartitionDef::empty(partition, queue, "", created)));

@@ -1,9 +1,10 @@
 //! Applies the commits that follow a lost one to a state, for `combctl salvage` (`docs/adr/0109`).
 //!
 //! Records are absolute, so most of them apply as they are. The others show what the lost commit must have done:
-//! - An unknown queue, group or partition was created there. It gets the name `salvaged-ID`.
+//! - An unknown queue, group or partition was created there. Unless a later record names it, it gets the name `salvaged-ID`.
 //! - A name that is in use was given up there.
 //! - Missing offsets were appended there. They become placeholders, which read as corrupt messages.
+//! - An unknown partition whose messages are operations is an archive of the ledger.
 //! - A copy in a dead-letter partition that no record names lost its dead letter there. It gets a new one.
 //!
 //! The lost commit can also have confirmed or parked an operation, and nothing shows which. A cursor therefore stays
@@ -14,14 +15,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
+use super::key_ranges::change_at;
+use super::ledger::archive_options;
 use super::store::offline::load_named;
 use crate::engine::machine::Machine as _;
+use crate::format::attribute::catalog::ContractVersion;
+use crate::format::attribute::encryption::KeyChange;
+use crate::format::attribute::id_times::IdTimes;
+use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::{
     Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
 };
-use crate::format::ledger::{Effect, LedgerDelta, Place as MessagePlace, Settlement};
+use crate::format::entry::Entry;
+use crate::format::envelope::KeyId;
+use crate::format::ledger::{Effect, LedgerDelta, Operation, Place as MessagePlace, Settlement};
 use crate::format::record::Record;
+use crate::format::row::{RowRecord, Space};
 use crate::format::run::{Packing, RunForm, RunHeader};
+use crate::format::stream::{Query, StateId, name_key, query_key};
 use crate::index::runs::Place;
 use crate::types::{
     BLOCK_BYTES, DeadLetterId, FileNumber, GroupId, IdHash, MessageId, Offset, PartitionId, QueueId,
@@ -36,6 +47,12 @@ const LETTERS_PARTITION: &str = "salvaged-dead-letters";
 pub struct GapRepairs {
     /// Each queue and group whose name is lost, in words.
     pub renamed: Vec<String>,
+    /// Each group whose start is lost, in words.
+    pub restarted: Vec<String>,
+    /// The queues that have later encrypted messages, but whose option `encryptionEnabled` is off.
+    pub unencrypted: BTreeSet<String>,
+    /// The state has stream queries, or later commits have state of lost ones.
+    pub has_streams: bool,
     /// The number of partitions whose name is lost.
     pub renamed_partitions: u64,
     /// The number of dead letters whose partition and reason are lost.
@@ -50,11 +67,14 @@ pub struct GapRepairs {
     pub lacks_contract: bool,
 }
 
-/// Call `record` for all readable records in order, then `run` for all readable runs in order, and then `finish`.
+/// Call `foresee` and then `record` for all readable records in order, then `run` for all readable runs in order, and then `finish`.
 pub struct GapReplay<'a> {
     state: &'a mut State,
     /// The ids that were unused before the gap.
     first: (QueueId, GroupId, PartitionId),
+    /// What any later record says about the queues and groups that are newer than the gap.
+    queue_names: BTreeMap<QueueId, String>,
+    group_names: BTreeMap<GroupId, (QueueId, String, Option<StartPolicy>)>,
     /// The later ids that a record or this replay has defined.
     queues: BTreeSet<QueueId>,
     groups: BTreeSet<GroupId>,
@@ -78,6 +98,8 @@ impl<'a> GapReplay<'a> {
         GapReplay {
             first: (state.next_queue, state.next_group, state.next_partition),
             state,
+            queue_names: BTreeMap::new(),
+            group_names: BTreeMap::new(),
             queues: BTreeSet::new(),
             groups: BTreeSet::new(),
             partitions: BTreeSet::new(),
@@ -88,13 +110,56 @@ impl<'a> GapReplay<'a> {
         }
     }
 
+    /// Notes the names in a record, which earlier records may need.
+    pub fn foresee(&mut self, record: &Record<'_>) {
+        let (queue, group) = match record {
+            Record::Delta(Delta::Queue(def)) => (Some((def.queue, def.name)), None),
+            Record::Delta(Delta::Group(def)) => {
+                (None, Some((def.group, def.queue, def.name, Some(def.start))))
+            }
+            Record::Attribute(attribute) => {
+                let Some(it) = attribute.value::<ContractVersion>() else { return };
+                (Some((it.queue_id, &*it.queue)), Some((it.def.group, it.queue_id, &*it.group, None)))
+            }
+            _ => return,
+        };
+        if let Some((id, name)) = queue.filter(|it| it.0 >= self.first.0) {
+            self.queue_names.entry(id).or_insert_with(|| name.to_owned());
+        }
+        if let Some((id, queue, name, start)) = group.filter(|it| it.0 >= self.first.1) {
+            let known = self.group_names.entry(id).or_insert_with(|| (queue, name.to_owned(), start));
+            known.2 = known.2.or(start);
+        }
+    }
+
     /// Applies a record, after whatever it needs of the lost commits.
     pub fn record(&mut self, record: &Record<'_>) {
+        if let Record::Attribute(attribute) = record {
+            match attribute.key.owner {
+                Owner::Queue(queue) => self.need_queue(queue),
+                Owner::Group(group) => self.need_named_group(group),
+                _ => {}
+            }
+        }
         match record {
             Record::Delta(delta) => self.delta(delta),
+            Record::Row(row) if row.value.is_some() && self.is_state_of_lost_query(row) => {
+                self.repairs.has_streams = true;
+                self.repairs.skipped += 1;
+            }
             other => self.repairs.skipped += u64::from(self.state.apply_record(other).is_err()),
         }
         self.state.forget_notes();
+    }
+
+    /// Whether the lost commit has registered or reset the query that a row belongs to.
+    fn is_state_of_lost_query(&self, row: &RowRecord<'_>) -> bool {
+        let Some((id, ..)) = StateId::split(row.key).filter(|_| row.space == Space::Streams) else {
+            return false;
+        };
+        let rows = self.state.rows(Space::Streams);
+        let query = rows.get(&name_key(id.query)).and_then(|name| rows.get(&query_key(name.value())));
+        query.and_then(|it| Query::decode(it.value()).ok()).is_none_or(|query| query.state != id)
     }
 
     fn apply(&mut self, delta: &Delta<'_>) -> bool {
@@ -106,9 +171,7 @@ impl<'a> GapReplay<'a> {
     fn delta(&mut self, delta: &Delta<'_>) {
         match delta {
             Delta::Queue(def) => {
-                if let Some(other) = self.state.queue_named(def.name).filter(|it| it.id != def.queue) {
-                    self.apply(&Delta::QueueDeleted(other.id));
-                }
+                self.free_queue_name(def.name, def.queue);
                 self.queues.insert(def.queue);
             }
             Delta::Group(def) => {
@@ -145,6 +208,7 @@ impl<'a> GapReplay<'a> {
                 let next = self.first_unproven(*partition, *group, *next).unwrap_or(*next);
                 return self.state.ledger.passed((*partition, *group), next, *time);
             }
+            Delta::Ledger(LedgerDelta::Contract(def)) => self.need_named_group(def.group),
             Delta::Ledger(delta) => {
                 for operation in delta.operations() {
                     self.need_queue(operation.queue);
@@ -159,7 +223,9 @@ impl<'a> GapReplay<'a> {
         self.apply(delta);
     }
 
-    fn is_lost(&self, id: PartitionId) -> bool {
+    /// Whether a lost commit has created this partition, and nothing has shown its queue so far.
+    #[must_use]
+    pub fn is_lost(&self, id: PartitionId) -> bool {
         id >= self.first.2 && !self.partitions.contains(&id)
     }
 
@@ -168,18 +234,50 @@ impl<'a> GapReplay<'a> {
         *reach = offset.max(*reach);
     }
 
+    fn free_queue_name(&mut self, name: &str, queue: QueueId) {
+        if let Some(other) = self.state.queue_named(name).filter(|it| it.id != queue) {
+            self.apply(&Delta::QueueDeleted(other.id));
+        }
+    }
+
     fn need_queue(&mut self, queue: QueueId) {
         if queue >= self.first.0 && self.queues.insert(queue) {
-            let (name, created) = (&made_up_name(queue), self.state.last_stamp);
-            let options = QueueOptions::created_on_use();
+            let name = &self.queue_names.remove(&queue).unwrap_or_else(|| {
+                self.repairs.renamed.push(format!("queue {:?}", made_up_name(queue)));
+                made_up_name(queue)
+            });
+            let (created, options) = (self.state.last_stamp, QueueOptions::created_on_use());
+            self.free_queue_name(name, queue);
             self.apply(&Delta::Queue(QueueDef { queue, name, namespace: "", task: "", created, options }));
-            self.repairs.renamed.push(format!("queue {name:?}"));
+        }
+    }
+
+    fn need_named_group(&mut self, group: GroupId) {
+        if let Some((queue, ..)) = self.group_names.get(&group).filter(|_| !self.groups.contains(&group)) {
+            let queue = *queue;
+            self.need_queue(queue);
+            self.need_group(group, queue);
         }
     }
 
     fn need_group(&mut self, group: GroupId, queue: QueueId) {
-        if group >= self.first.1 && self.groups.insert(group) {
-            self.rename_group(GroupDef::new(group, queue, "", StartPolicy::All, self.state.last_stamp));
+        if group < self.first.1 || !self.groups.insert(group) {
+            return;
+        }
+        let (name, start) =
+            self.group_names.remove(&group).map(|(_, name, start)| (name, start)).unwrap_or_default();
+        let def =
+            GroupDef::new(group, queue, &name, start.unwrap_or(StartPolicy::All), self.state.last_stamp);
+        let is_free = self.state.queues.get(&queue).is_some_and(|it| !it.groups.contains_key(def.name));
+        if name.is_empty() || !is_free {
+            self.rename_group(def);
+        } else {
+            self.apply(&Delta::Group(def));
+        }
+        if let Some((group, queue)) = self.state.groups.get(&group).zip(self.state.queues.get(&queue)) {
+            self.repairs
+                .restarted
+                .extend(start.is_none().then(|| format!("group {:?} of queue {:?}", group.name, queue.name)));
         }
     }
 
@@ -272,6 +370,16 @@ impl<'a> GapReplay<'a> {
         })
     }
 
+    /// Makes a lost partition an archive of the ledger, if this message of it is an operation. Call it before the first run.
+    pub fn identify(&mut self, partition: PartitionId, message: &Entry<'_>) {
+        let is_unnamed = self.is_lost(partition) && *message.transaction_id == *message.id.text();
+        let Some(operation) = Operation::decode(message.payload).ok().filter(|_| is_unnamed) else { return };
+        let (queue, created) = (self.state.next_queue, self.state.last_stamp);
+        let options = archive_options(operation.horizon_seconds);
+        self.apply(&Delta::Queue(QueueDef { queue, name: "", namespace: "", task: "", created, options }));
+        self.make_up_partition(&PartitionDef::empty(partition, queue, "", created));
+    }
+
     /// Applies a run, after placeholders for the offsets that are missing before it.
     pub fn run(&mut self, run: &RunHeader, ids: &[(IdHash, MessageId)], place: Place) {
         if self.is_lost(run.partition) {
@@ -289,6 +397,22 @@ impl<'a> GapReplay<'a> {
         self.state.forget_notes();
     }
 
+    /// Records the encryption key of a run after the run itself, because the lost commit may have changed the key.
+    pub fn note_key(&mut self, run: &RunHeader, message: &Entry<'_>) {
+        let key = KeyId::of_payload(message.payload).filter(|_| !run.packing.is_packed());
+        let queue = self.state.resident(run.partition).and_then(|it| self.state.queues.get(&it.queue));
+        let Some(queue) = queue.filter(|it| !it.name.is_empty()) else { return };
+        if key.is_some() && !queue.options.encryption_enabled {
+            self.repairs.unencrypted.insert(queue.name.to_string());
+        }
+        if key != self.state.key_at(run.partition, run.base) {
+            self.record(&Record::Attribute(AttributeRecord::set(
+                change_at(run.partition, run.base),
+                KeyChange(key),
+            )));
+        }
+    }
+
     /// Extends a partition to `end`, with placeholders in `segment` for the messages that it retains.
     fn fill(&mut self, id: PartitionId, end: Offset, segment: FileNumber) {
         let _ = self.state.will_change(id);
@@ -302,6 +426,7 @@ impl<'a> GapReplay<'a> {
         let (form, packing) = (RunForm::Pushed, Packing::NONE);
         let run = RunHeader { form, packing, partition: id, base, count, bytes: count, created, logged };
         let ids: Vec<_> = (base.0..end.0).map(|offset| (IdHash(offset.into()), MessageId(0))).collect();
+        self.name_copies(&run, &ids);
         let applied = self.state.apply_run(&run, &ids, Place { segment, position: BLOCK_BYTES as u64 });
         self.repairs.skipped += u64::from(applied.is_err());
         self.repairs.placeholders.insert(segment);
@@ -319,7 +444,8 @@ impl<'a> GapReplay<'a> {
                 && let Some(partition) = self.letters_partition(queue)
             {
                 self.repairs.dead_letters += u64::from(self.apply(&Delta::DeadLetter(DeadLetterDef {
-                    id: DeadLetterId(id.0 ^ u128::from(group.0)),
+                    // A placeholder has no message id.
+                    id: DeadLetterId(id.0 ^ (u128::from(group.0) << 64 | u128::from(copy_offset.0))),
                     partition,
                     group,
                     offset: Offset(0),
@@ -369,6 +495,9 @@ impl<'a> GapReplay<'a> {
                 self.apply(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Seek, state }));
             }
         }
+        // The lost commit may have recorded a fast clock of a producer. Without this record, deduplication searches everything.
+        self.record(&Record::Attribute(AttributeRecord::remove::<IdTimes>(Owner::Log)));
+        self.repairs.has_streams |= !self.state.rows(Space::Streams).is_empty();
         self.state.forget_notes();
         self.repairs
     }

@@ -201,13 +201,15 @@ impl Remote<'_> {
         let (mut id, layout) = (DefaultHasher::new(), Layout::new(target));
         target.canonicalize()?.hash(&mut id);
         let inside = target.join(format!("{}{:032x}", copy::WORK_DIR_PREFIX, id.finish()));
-        if !inside.is_dir() || layout.superblock().exists() {
+        // A daemon that has run on the result has left its lock file.
+        if !inside.is_dir() || target.join("LOCK").exists() {
             copy::require_empty(target)?;
         }
         let mut work = self.work_dir(target, id.finish().into())?;
         let folders =
             [FileKind::Segment, FileKind::Cursor, FileKind::Checkpoint].map(|kind| layout.dir(kind));
-        for path in folders.into_iter().chain([layout.spare_dir(), target.join("ORIGIN")]) {
+        let others = [layout.spare_dir(), layout.quarantine_dir(), target.join("ORIGIN")];
+        for path in [layout.superblock()].into_iter().chain(folders).chain(others) {
             let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
         }
         work.is_kept = true;
@@ -284,7 +286,13 @@ impl Remote<'_> {
         }
         let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
         pass_later_commits(&mut directory, archived_time, downloaded.epoch);
-        copy::write_restored(&mut directory, &lost, target, offloaded, output)
+        let is_whole = copy::write_restored(&mut directory, &lost, target, offloaded, output)?;
+        if !is_whole && matches!(point, Point::Latest) {
+            warn(
+                "`combctl salvage --from` can save more, because it also looks for lost messages in older snapshots",
+            );
+        }
+        Ok(is_whole)
     }
 
     /// Runs `inspect`. The result is whether the last commit can be restored.

@@ -8,7 +8,7 @@ use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
 use comb::io::{BLOCK_BYTES, FsFile as _, ReadAt as _};
 use comb::log::appender::Resume;
 use comb::log::walk::{Found, Walk};
-use comb::types::{FileNumber, LogId};
+use comb::types::{FileNumber, LogId, Seq};
 
 use crate::view::ViewFile;
 
@@ -41,8 +41,10 @@ impl Scan {
         // What follows may be whole, and the frame or header that it is chained to is not.
         let mut position = stopped.position;
         while position < file_bytes {
-            if let Some(chain) = self.chain_at(position)? {
-                self.walk.rewind(Resume { position, chain, ..stopped });
+            if let Some(header) = self.header_at(position)?
+                && !self.is_misplaced(&header, position, stopped.last_seq)?
+            {
+                self.walk.rewind(Resume { position, chain: header.chain, ..stopped });
                 if let Some(found) = self.walk.next_frame()? {
                     if position > stopped.position {
                         self.damaged.push((stopped.position, position));
@@ -60,13 +62,25 @@ impl Scan {
         Ok(None)
     }
 
-    /// What chains to the header at a block, if one of this file is there.
-    fn chain_at(&self, position: u64) -> io::Result<Option<u64>> {
+    /// The header at a block, if one of this file is there.
+    fn header_at(&self, position: u64) -> io::Result<Option<FrameHeader>> {
         let header = *self.walk.header();
         let bytes = self.walk.file().read_at(position, FRAME_HEADER_BYTES)?;
         let found = FrameHeader::decode(&bytes, header.number).ok();
-        let found = found.filter(|found| found.mark == mark(header.log, header.number));
-        Ok(found.map(|found| found.chain))
+        Ok(found.filter(|found| found.mark == mark(header.log, header.number)))
+    }
+
+    /// Whether a frame is out of order, because a disk has written its block to the wrong place.
+    fn is_misplaced(&self, header: &FrameHeader, position: u64, last_seq: Seq) -> io::Result<bool> {
+        if header.seq < last_seq {
+            return Ok(true);
+        }
+        for later in (position + header.frame_bytes()..self.walk.file().bytes()?).step_by(BLOCK_BYTES) {
+            if let Some(next) = self.header_at(later)? {
+                return Ok(header.kind == FrameKind::Seal || (last_seq < next.seq && next.seq < header.seq));
+            }
+        }
+        Ok(false)
     }
 }
 

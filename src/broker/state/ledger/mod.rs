@@ -36,7 +36,9 @@ use crate::format::contract::Contract;
 use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
 use crate::format::note;
 use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime};
+use crate::types::{
+    GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
+};
 
 /// Versions of one contract that are remembered. A reopened operation of an older one is judged by the oldest of them.
 const VERSIONS_MAX: usize = 64;
@@ -48,6 +50,16 @@ pub struct Bound {
     pub version: u32,
     /// Versions by number, the newest at least.
     pub versions: BTreeMap<u32, ContractDef>,
+}
+
+/// The options of the nameless queue that keeps settled operations for so long.
+pub(in crate::broker) fn archive_options(horizon_seconds: u32) -> QueueOptions {
+    QueueOptions {
+        retention_enabled: true,
+        retention_seconds: horizon_seconds,
+        dedup_window_seconds: 0,
+        ..QueueOptions::configured()
+    }
 }
 
 impl Bound {

@@ -7,11 +7,12 @@ use std::ops::RangeInclusive;
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
+use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
 use comb::format::index::RunRow;
 use comb::format::run::{RunForm, RunHeader, Runs};
-use comb::index::runs::Place;
+use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, IdHash, LogId, MessageId, PartitionId, Seq};
@@ -39,7 +40,16 @@ impl Gap {
     }
 
     pub(super) fn text(&self) -> String {
-        let GapRepairs { renamed, renamed_partitions, dead_letters, skipped, .. } = &self.repairs;
+        let GapRepairs {
+            renamed,
+            restarted,
+            unencrypted,
+            has_streams,
+            renamed_partitions,
+            dead_letters,
+            skipped,
+            ..
+        } = &self.repairs;
         let mut lines = Vec::new();
         if !self.lost.is_empty() {
             let span = |seqs: &RangeInclusive<u64>| crate::unreadable::span(&(*seqs.start()..seqs.end() + 1));
@@ -48,12 +58,30 @@ impl Gap {
                  streams; the later commits are kept",
                 self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
             ));
+            lines.push(
+                "if a group was registered there or its queue was deleted, its next pop needs subscriptionMode=all; if a dead letter was replayed there, \
+                 every group gets the replay, and the dead letter is listed again"
+                    .to_owned(),
+            );
+            lines.extend(has_streams.then(|| {
+                "the state of stream queries may lack changes that their cursors have passed; reset them, and seek their groups back"
+                    .to_owned()
+            }));
         }
         lines.extend(renamed.iter().map(|what| {
-            format!("{what} has lost its name; rename a group before its workers start, and move a queue with `combctl replay --into`")
+            format!("{what} has lost its name; rename a group before its workers start, and let workers finish a queue under this name")
+        }));
+        lines.extend(restarted.iter().map(|what| {
+            format!("{what} has lost its start, and begins at the first message wherever it has no cursor; seek it if it began later")
+        }));
+        lines.extend(unencrypted.iter().map(|queue| {
+            format!("queue {queue:?} has later encrypted messages, but encryptionEnabled is off; if it was on, set it before producers resume")
         }));
         let counts = [
-            (renamed_partitions, "partitions that have lost their name, and are now named salvaged-ID"),
+            (
+                renamed_partitions,
+                "partitions that are now named salvaged-ID, so that a push under the lost name is neither deduplicated nor ordered with them",
+            ),
             (
                 dead_letters,
                 "dead letters that have lost their reason, and are now in the partition salvaged-dead-letters",
@@ -149,6 +177,17 @@ fn each_run(
     Ok(())
 }
 
+/// Calls `read` with the first readable message of a run.
+fn with_first(messages: &mut Messages, run: &RunHeader, place: Place, read: impl FnOnce(&Entry<'_>)) {
+    let RunHeader { partition, base, count, bytes, packing, created, logged, .. } = *run;
+    let mut read = (run.form != RunForm::Bare).then_some(read);
+    if read.is_some() {
+        let run = Run { base, count, bytes, packing, created, logged, place };
+        messages
+            .each_readable(partition, &run, |_, entry| read.take().into_iter().for_each(|read| read(entry)));
+    }
+}
+
 /// Applies the readable commits after a directory's last one. `None` if none of them is whole; nothing has changed then.
 pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option<Gap>, Failure> {
     let (layout, log, before) = (&directory.layout.clone(), directory.log(), directory.last_seq);
@@ -164,18 +203,31 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
 
     let (mut replay, mut lost, mut reached) = (GapReplay::new(&mut directory.state), Vec::new(), before);
     each_commit(&view, layout, log, |found| {
+        if let Ok((_, deltas)) = read_body(&found.body)
+            && (before.next()..=end.header.seq).contains(&found.header.seq)
+        {
+            deltas.records().map_while(Result::ok).for_each(|record| replay.foresee(&record));
+        }
+    })?;
+    each_commit(&view, layout, log, |found| {
         let (seq, body) = (found.header.seq, read_body(&found.body));
         let Some((_, deltas)) = body.ok().filter(|_| reached < seq && seq <= end.header.seq) else { return };
         lost.extend((seq > reached.next()).then(|| reached.0 + 1..=seq.0 - 1));
         reached = seq;
         deltas.records().map_while(Result::ok).for_each(|record| replay.record(&record));
     })?;
-    let mut last_partition = PartitionId(0);
-    each_run((&view, layout, log), range, &mut |run, _, _| {
-        last_partition = last_partition.max(run.partition)
+    let (mut last_partition, mut messages) = (PartitionId(0), Messages::new(layout, &view, log));
+    each_run((&view, layout, log), range, &mut |run, _, place| {
+        last_partition = last_partition.max(run.partition);
+        if replay.is_lost(run.partition) {
+            with_first(&mut messages, run, place, |entry| replay.identify(run.partition, entry));
+        }
     })?;
     replay.reserve(last_partition);
-    each_run((&view, layout, log), range, &mut |run, ids, place| replay.run(run, ids, place))?;
+    each_run((&view, layout, log), range, &mut |run, ids, place| {
+        replay.run(run, ids, place);
+        with_first(&mut messages, run, place, |entry| replay.note_key(run, entry));
+    })?;
     let repairs = replay.finish(end.messages.0);
 
     let gap = Gap { before: (before, directory.segment_end.0), lost, repairs };

@@ -55,6 +55,7 @@ impl Rest<'_> {
             "notRestored": self.why,
             "groupsBehind": groups + lost_commits,
             "renamed": self.gap.as_ref().map(|gap| gap.repairs.renamed.clone()).unwrap_or_default(),
+            "notes": self.gap.as_ref().map(|gap| gap.text().lines().map(str::to_owned).collect::<Vec<_>>()).unwrap_or_default(),
             "messages": self.saved.messages,
             "messagesImported": self.contracted.messages,
             "inDoubt": self.in_doubt.rows(),
@@ -77,10 +78,8 @@ impl Rest<'_> {
         };
         let mut checked = restored.map(check).transpose()?.unwrap_or_default();
         checked.has_loss |= lost_commits > 0;
-        if loss.is_minimum {
-            // The source may lack the commits that name them.
-            loss.messages = loss.messages.max(checked.lost_locally);
-        }
+        // The source may lack the commits that name them.
+        loss.messages = loss.messages.max(checked.lost_locally);
         loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
         if output.is_json {

@@ -175,3 +175,134 @@ async fn a_backup_whose_checkpoint_is_damaged_is_restored_from_the_second_copy()
     let daemon = Daemon::start_on(&backup, SMALL_FILES);
     assert!(!daemon.data().join("spare/checkpoint-copy.tmp").exists());
 }
+
+/// Damages the first commit with a record of this kind that `is_meant`, and salvages. Returns the report.
+fn salvage_without(daemon: &Daemon, saved: &Path, kind: &str, is_meant: impl Fn(&Value) -> bool) -> Value {
+    daemon.terminate(Duration::from_secs(20));
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    let line = dump.iter().find(|line| line["kind"] == kind && is_meant(&line["fields"])).unwrap();
+    write(&daemon.data(), line["file"].as_str().unwrap(), line["position"].as_u64().unwrap(), b"damage");
+    let said = ctl(&daemon.data(), &["--json", "salvage", saved.to_str().unwrap()]);
+    assert_eq!(said.status, 1, "{said:?}");
+    said.json()
+}
+
+#[tokio::test]
+async fn a_replay_keeps_its_operation_if_the_commit_that_began_the_evidence_archive_is_lost() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "aliased", json!({})).await;
+    let mail = desk.lane.group("mail");
+    mail.pop(1).await;
+    desk.push("order", json!(1)).await;
+    let job = desk.reserve().await;
+    desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
+    assert!(desk.ack_proven(&job, "charge").await.success);
+    assert!(mail.settle(&mail.pop(1).await, &[("order", "dlq")]).await[0].success);
+    Cli::of(&desk.lane).text("dlq replay Q --scope queue --yes");
+    desk.lane.partition("later").push(&["other"]).await;
+    let (_home, saved) = target();
+    let report = salvage_without(&daemon, &saved, "queue", |queue| queue["name"] == "");
+    assert_eq!(report["messages"], 0, "{report}");
+    let new = Desk { lane: lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane) };
+    assert_eq!(unowned(&new).await["id"], job.id());
+}
+
+#[tokio::test]
+async fn names_come_from_later_commits_and_a_lost_start_is_named() {
+    for kind in ["queue", "group"] {
+        let (daemon, lane) = small("named");
+        lane.push(&["a"]).await;
+        lane.complete(&lane.pop(1).await).await;
+        lane.configure(json!({"retryLimit": 9})).await;
+        let cli = Cli::of(&lane);
+        cli.text("contracts set Q G requiredEffect=charge");
+        lane.push(&["b"]).await;
+        let (_home, saved) = target();
+        let report = salvage_without(&daemon, &saved, kind, |_| true);
+        assert_eq!(report["renamed"], json!([]), "{report}");
+        assert_eq!(report["notes"].to_string().contains("has lost its start"), kind == "group", "{report}");
+        let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+        assert_eq!(Cli::of(&new).rows("contracts list")[0]["queue"], lane.queue);
+    }
+}
+
+#[tokio::test]
+async fn the_state_of_a_lost_stream_query_is_named() {
+    let (daemon, lane) = small("streamed");
+    lane.push(&["a"]).await;
+    let query = json!({"name": "total", "source_queue": lane.queue, "config_hash": "1"});
+    let id = lane.api.post("/streams/v1/queries", &query).await.json()["query_id"].take();
+    let registered = frames(&daemon.data()).pop_last().unwrap();
+    let pop = format!("/api/v1/pop/queue/{}?consumerGroup=streams.total&subscriptionMode=all", lane.queue);
+    let message = lane.api.get(&pop).await.json()["messages"][0].take();
+    let cycle = json!({"query_id": id, "partition_id": message["partitionId"], "state_ops": [{"type": "upsert", "key": "k", "value": 1}],
+        "ack": {"leaseId": message["leaseId"], "transactionId": "a"}});
+    assert_eq!(lane.api.post("/streams/v1/cycle", &cycle).await.status, 200);
+    daemon.terminate(Duration::from_secs(20));
+    write(&daemon.data(), &registered.1, registered.2, b"damage");
+    let (_home, saved) = target();
+    let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
+    assert!(said.out.contains("reset them") && said.out.contains("are left out: 1"), "{said:?}");
+}
+
+#[tokio::test]
+async fn a_restored_daemon_soon_survives_damage_to_either_checkpoint() {
+    let lane = history().await;
+    let (_home, restored) = target();
+    assert_eq!(ctl(&lane.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &lane);
+    new.push(&["new"]).await;
+    let data = new.api.daemon.data();
+    let inspect = |data: &Path| ctl(data, &["--json", "inspect"]).json();
+    testkit::wait::block_until(|| inspect(&data)["superblock"]["previousCheckpoint"].as_u64() > Some(0));
+    new.api.daemon.terminate(Duration::from_secs(20));
+    for path in testkit::fixtures::children(&data.join("checkpoints")) {
+        let damaged = copy(&data);
+        write(
+            damaged.path(),
+            &format!("checkpoints/{}", path.file_name().unwrap().display()),
+            4200,
+            b"damage",
+        );
+        assert_eq!(inspect(damaged.path())["groups"], inspect(&data)["groups"]);
+    }
+}
+
+#[tokio::test]
+async fn later_messages_keep_their_key_if_the_commit_that_changed_it_is_lost() {
+    let keys = testkit::keys::KeyFile::new(&[1]);
+    let flags = [SMALL_FILES, &[&keys.flag()]].concat().into_iter().map(str::to_owned).collect::<Vec<_>>();
+    let daemon = std::sync::Arc::new(Daemon::start(&flags.iter().map(String::as_str).collect::<Vec<_>>()));
+    let lane = Lane::on(daemon.clone(), "rekeyed");
+    lane.push(&["plain"]).await;
+    lane.configure(json!({"encryptionEnabled": true})).await;
+    for id in ["a", "b", "c"] {
+        lane.push(&[id]).await;
+    }
+    let used = |data: &Path| ctl(data, &["--json", "keys", &keys.flag()]).json();
+    let (_home, saved) = target();
+    let before = used(&daemon.data());
+    salvage_without(&daemon, &saved, "keyChange", |_| true);
+    assert_eq!(used(&saved), before);
+}
+
+#[tokio::test]
+async fn ids_from_a_fast_clock_stay_duplicates_if_the_commit_that_recorded_it_is_lost() {
+    let (daemon, lane) = small("skewed");
+    lane.push(&["first"]).await;
+    let ahead_ms = jiff::Timestamp::now().as_millisecond() + 1_800_000;
+    let item = |number: u64| {
+        let id = format!("{:08x}-{:04x}-7000-8000-{number:012x}", ahead_ms >> 16, ahead_ms & 0xffff);
+        json!([{"queue": lane.queue, "partition": lane.partition, "transactionId": id, "payload": "x".repeat(90_000)}])
+    };
+    for number in 0..25 {
+        lane.api.push_items(item(number)).await;
+    }
+    let (_home, saved) = target();
+    salvage_without(&daemon, &saved, "idTimes", |times| {
+        !times["value"].as_str().unwrap().contains("ends: []")
+    });
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    let again = new.api.post("/api/v1/push", &json!({"items": item(1)})).await.json();
+    assert_eq!(again[0]["status"], "duplicate", "{again}");
+}

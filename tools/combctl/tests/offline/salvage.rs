@@ -423,3 +423,19 @@ async fn no_daemon_starts_on_the_result_of_a_salvage_that_has_not_finished() {
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(!output.status.success() && text.contains("unfinished salvage"), "{text}");
 }
+
+#[tokio::test]
+async fn a_block_that_was_written_to_the_wrong_place_costs_only_what_it_replaced() {
+    let (daemon, lane) = filled("misdirected").await;
+    daemon.terminate(Duration::from_secs(20));
+    let bytes = fs::read(daemon.data().join(FIRST_SEGMENT)).unwrap();
+    let frames: Vec<_> =
+        (0..bytes.len()).step_by(4096).filter(|at| bytes[*at..].starts_with(b"CbFr")).collect();
+    let (middle, seal) = (frames[frames.len() / 2], frames[frames.len() - 1]);
+    let damaged = copy(&daemon.data());
+    write(damaged.path(), FIRST_SEGMENT, middle as u64, &bytes[seal..seal + 4096]);
+    let readable = messages(damaged.path(), &lane.queue);
+    let (_home, saved, said) = salvage(damaged.path());
+    assert_eq!(messages(&saved, &lane.queue), readable, "{said:?}");
+    assert_eq!(said.json()["lostMessages"], messages(&daemon.data(), &lane.queue).len() - readable.len());
+}

@@ -248,13 +248,43 @@ async fn no_daemon_starts_on_an_unfinished_restore_and_the_restore_continues() {
     fs::create_dir(&path).unwrap();
     let mut id = std::hash::DefaultHasher::new();
     std::hash::Hash::hash(&path.canonicalize().unwrap(), &mut id);
-    fs::create_dir(path.join(format!(".combctl-download-{:032x}", std::hash::Hasher::finish(&id)))).unwrap();
+    let download = path.join(format!(".combctl-download-{:032x}", std::hash::Hasher::finish(&id)));
+    fs::create_dir(&download).unwrap();
     let output = testkit::run(&["--data=copy", "--port=0"], home.path());
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(!output.status.success() && text.contains("unfinished restore"), "{text}");
-    // The state after a kill while the result was being written.
-    fs::create_dir(path.join("segments")).unwrap();
-    fs::write(path.join(FIRST_SEGMENT), "partial").unwrap();
-    let said = archive.ctl(&["restore", path.to_str().unwrap()]);
-    assert_eq!((said.status, ctl(&path, &["export", &lane.queue]).lines().len()), (0, 1), "{said:?}");
+    // The second run finds what a kill during the final check leaves.
+    for _ in 0..2 {
+        fs::create_dir_all(&download).unwrap();
+        let said = archive.ctl(&["restore", path.to_str().unwrap()]);
+        assert_eq!((said.status, ctl(&path, &["export", &lane.queue]).lines().len()), (0, 1), "{said:?}");
+    }
+    let used = Daemon::start_through(&[], Some(&path), SMALL_FILES);
+    used.terminate(PATIENCE);
+    fs::create_dir(&download).unwrap();
+    assert!(archive.ctl(&["restore", path.to_str().unwrap()]).error.contains("is not empty"));
+}
+
+#[tokio::test]
+async fn a_dead_letter_in_a_lost_log_object_is_listed_as_unreadable() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    lane.push(&["a", "b", "c"]).await;
+    let mut lost = String::new();
+    for id in ["a", "b", "c"] {
+        let popped = lane.pop(1).await;
+        archived(&lane).await;
+        assert!(lane.settle(&popped, &[(id, "dlq")]).await[0].success);
+        archived(&lane).await;
+        lost = if id == "b" { archive.objects("log").pop().unwrap() } else { lost };
+    }
+    daemon.terminate(PATIENCE);
+    write(&archive.path(), &lost, 30, b"damage");
+    let (_home, saved) = target();
+    assert!(archive.ctl(&["salvage", saved.to_str().unwrap()]).out.contains("salvaged-dead-letters: 1"));
+    let new = crate::setups::lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    let cli = crate::live::Cli::of(&new);
+    assert_eq!(cli.rows("dlq list Q").len(), 3);
+    cli.text("dlq purge Q --yes");
+    assert!(cli.rows("dlq list Q").is_empty());
 }

@@ -209,3 +209,24 @@ async fn a_restore_from_the_archive_needs_no_receipt() {
         let _ = fs::remove_file(archive.path().join(&receipt));
     }
 }
+
+#[tokio::test]
+async fn a_corrupt_object_is_found_before_a_snapshot_lists_it_and_salvaged_from_an_older_one() {
+    let archive = Archive::new(TIERED);
+    let (daemon, lane) = tiered(&archive).await;
+    daemon.terminate(PATIENCE);
+    let object = copy_of(&archive, 2).pop().unwrap();
+    crate::setups::write(&archive.path(), &object, 20_000, b"damage");
+    let verified = archive.ctl(&["verify"]);
+    assert!(verified.status == 1 && verified.out.contains(&object), "{verified:?}");
+
+    daemon.add_flag("--archive-snapshot-interval-seconds=1");
+    daemon.restart();
+    snapshot(&archive, &lane).await;
+    daemon.terminate(PATIENCE);
+    let [(_home, restored), (_other, saved)] = [target(), target()];
+    let said = archive.ctl(&["restore", restored.to_str().unwrap()]);
+    assert!(said.status == 1 && said.error.contains("salvage --from"), "{said:?}");
+    let said = archive.ctl(&["salvage", saved.to_str().unwrap()]);
+    assert_eq!((said.status, unexported(&saved, &lane).len()), (0, 0), "{said:?}");
+}
