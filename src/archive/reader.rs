@@ -438,18 +438,25 @@ impl Archive {
         for (newer, id) in without_gap.enumerate() {
             let Some((manifest, _)) = readable(self.store.manifest(id))? else { continue };
             if newer == 0 {
-                let stubs: SortedSet<_> = manifest.files.iter().filter_map(stubbed_segment).collect();
+                damaged = manifest.files.iter().filter_map(stubbed_segment).collect();
                 for name in self.store.receipts()? {
-                    if let Some(segment) = segment_in(&name).filter(|it| stubs.contains(it))
-                        && readable(self.store.read_copy(&name, Half::Messages, |_, _| Ok(())))?.is_none()
+                    if let Some(segment) = segment_in(&name).filter(|it| damaged.contains(it))
+                        && readable(self.store.read_copy(&name, Half::Messages, |_, _| Ok(())))?.is_some()
                     {
-                        damaged.insert(segment);
+                        damaged.remove(&segment);
                     }
                 }
             }
             let referred =
                 |file: &StoredFile| stubbed_segment(file).or(file.copy.as_ref().and(file.segment()));
             if !manifest.files.iter().filter_map(referred).any(|it| damaged.contains(&it)) {
+                // A damaged log object between them would cost more than the copy.
+                let between = id.entry..snapshots.last().map_or(0, |newest| newest.entry);
+                for (name, data) in self.store.get_all(between.map(Entry::name)) {
+                    if readable(data.and_then(|data| object::decode::<Entry>(&name, &data)))?.is_none() {
+                        return Ok(0);
+                    }
+                }
                 return Ok(newer);
             }
         }

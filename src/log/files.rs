@@ -184,6 +184,16 @@ impl Layout {
         let root = std::path::absolute(self.root())?;
         let has_log = |path: &Path| Layout::new(path).superblock().is_file();
         let usual = [root.join("data")].into_iter().chain(root.parent().map(Path::to_owned));
+        let entries = OsFs::buffered().list(&root).unwrap_or_default();
+        // A released restore can have left its download in a directory that has been in use since.
+        if entries.iter().any(|entry| entry.name.starts_with(DOWNLOAD_PREFIX))
+            && entries.iter().all(|entry| entry.name != "LOCK")
+        {
+            return Err(io::Error::other(format!(
+                "{} holds an unfinished restore from an archive; repeat that command to resume it",
+                root.display()
+            )));
+        }
         if self.is_used() {
             for other in usual.filter(|path| has_log(path)) {
                 tracing::warn!(
@@ -193,12 +203,8 @@ impl Layout {
             }
             return Ok(());
         }
-        let entries = OsFs::buffered().list(&root).unwrap_or_default();
         let mut nearby = usual.chain(entries.iter().map(|entry| root.join(&entry.name)));
         let problem = match nearby.find(|path| has_log(path)) {
-            _ if entries.iter().any(|entry| entry.name.starts_with(DOWNLOAD_PREFIX)) => {
-                "holds an unfinished restore from an archive; repeat that command to resume it".to_owned()
-            }
             Some(other) => format!(
                 "holds no log, but {0} does; use --data {0}, or an empty directory elsewhere for a new log",
                 other.display()

@@ -49,6 +49,8 @@ pub struct GapRepairs {
     pub renamed: Vec<String>,
     /// Each group whose start is lost, in words.
     pub restarted: Vec<String>,
+    /// Each group whose contract was changed in a lost commit, in words.
+    pub outdated_contracts: Vec<String>,
     /// The queues that have later encrypted messages, but whose option `encryptionEnabled` is off.
     pub unencrypted: BTreeSet<String>,
     /// The state has stream queries, or later commits have state of lost ones.
@@ -83,6 +85,8 @@ pub struct GapReplay<'a> {
     unstarted: BTreeSet<PartitionId>,
     /// For each partition, the offset up to which records show that it had messages.
     reach: BTreeMap<PartitionId, Offset>,
+    /// The highest version of each group's contract that a later operation cites.
+    cited: BTreeMap<GroupId, u32>,
     /// The copies that a dead letter's record has named.
     copies: BTreeSet<(PartitionId, Offset)>,
     repairs: GapRepairs,
@@ -105,6 +109,7 @@ impl<'a> GapReplay<'a> {
             partitions: BTreeSet::new(),
             unstarted: BTreeSet::new(),
             reach: BTreeMap::new(),
+            cited: BTreeMap::new(),
             copies: BTreeSet::new(),
             repairs: GapRepairs::default(),
         }
@@ -213,6 +218,8 @@ impl<'a> GapReplay<'a> {
                 for operation in delta.operations() {
                     self.need_queue(operation.queue);
                     self.need_group(operation.group, operation.queue);
+                    let cited = self.cited.entry(operation.group).or_default();
+                    *cited = operation.version.max(*cited);
                     operation.lane.inspect(|lane| self.need_internal(*lane, operation.group, true));
                     self.repairs.lacks_contract |= operation.settlement == Settlement::Open
                         && self.state.ledger.contract(operation.group).is_none();
@@ -274,11 +281,14 @@ impl<'a> GapReplay<'a> {
         } else {
             self.apply(&Delta::Group(def));
         }
-        if let Some((group, queue)) = self.state.groups.get(&group).zip(self.state.queues.get(&queue)) {
-            self.repairs
-                .restarted
-                .extend(start.is_none().then(|| format!("group {:?} of queue {:?}", group.name, queue.name)));
+        if start.is_none() {
+            self.repairs.restarted.extend(self.describe(group));
         }
+    }
+
+    fn describe(&self, group: GroupId) -> Option<String> {
+        let group = self.state.groups.get(&group)?;
+        Some(format!("group {:?} of queue {:?}", group.name, self.state.queues.get(&group.queue)?.name))
     }
 
     fn rename_group(&mut self, def: GroupDef<'_>) {
@@ -493,6 +503,12 @@ impl<'a> GapReplay<'a> {
             if unproven.is_some() {
                 let state = CursorState { next, ..CursorState::default() };
                 self.apply(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Seek, state }));
+            }
+        }
+        for (group, cited) in std::mem::take(&mut self.cited) {
+            let current = self.state.ledger.contract(group).and_then(|it| it.current());
+            if current.is_some_and(|def| def.version < cited) {
+                self.repairs.outdated_contracts.extend(self.describe(group));
             }
         }
         // The lost commit may have recorded a fast clock of a producer. Without this record, deduplication searches everything.

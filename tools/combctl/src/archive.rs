@@ -357,8 +357,8 @@ impl Remote<'_> {
             }
         }
         let work = self.temporary_dir()?;
-        let downloaded = self.download(Point::Latest, &work).map(|(downloaded, damaged)| {
-            for error in damaged {
+        let downloaded = self.download(Point::Latest, &work).map(|(mut downloaded, damaged)| {
+            for error in damaged.into_iter().chain(std::mem::take(&mut downloaded.skipped)) {
                 if audit.damaged.iter().all(|(known, _)| known.damaged_object() != error.damaged_object()) {
                     audit.damaged.push((error, "what the check of the latest state names".to_owned()));
                 }
@@ -376,6 +376,7 @@ impl Remote<'_> {
         let size = table::size(audit.bytes);
         let _ =
             writeln!(text, "{} valid objects, {size}; {} missing or corrupt", audit.objects, findings.len());
+        text += "With tiering, also verify the node's directory: only it knows all segments that it has offloaded.\n";
         let (latest, is_restorable) = match downloaded {
             Ok(Downloaded { obstacle: None, seq, .. }) => {
                 let report = crate::verify::examine(&work.path)?;

@@ -75,8 +75,8 @@ impl LostWork {
         format!(
             "\nWork under a contract may have run after this state. In the new directory it is held,\n\
              unless the source has its evidence:\n\n{}\n\
-             First repeat any rename of a group. If the old daemon is still in use, run `combctl contracts declare-restore`\n\
-             on the new one after it has stopped.\n\
+             First repeat any rename of a group and any change of a contract. If the old daemon is still in use,\n\
+             run `combctl contracts declare-restore` on the new one after it has stopped.\n\
              The lookups of your workers find what has happened. Terminate what was cancelled meanwhile, then run:\n  \
              combctl contracts release QUEUE GROUP --reason TEXT\n\
              Bring lost pushes back with `combctl replay` before that, so that they are held too. If producers\n\

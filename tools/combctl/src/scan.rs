@@ -93,22 +93,30 @@ pub(crate) fn headed(
     log: LogId,
     segment: FileNumber,
 ) -> io::Result<impl Iterator<Item = io::Result<Found>>> {
-    let (end, mut position) = (file.bytes()?, BLOCK_BYTES as u64);
-    let mut next = move || {
-        while position < end {
-            let header = FrameHeader::decode(&file.read_at(position, FRAME_HEADER_BYTES)?, segment).ok();
-            let at = position;
-            let Some(header) = header.filter(|header| header.mark == mark(log, segment)) else {
-                position += BLOCK_BYTES as u64;
-                continue;
-            };
-            position += header.frame_bytes();
-            if matches!(header.kind, FrameKind::Commit | FrameKind::Rewrite) {
-                let body = file.read_at(at + FRAME_HEADER_BYTES as u64, header.body_bytes as usize)?;
-                return Ok(Some(Found { header, position: at, body }));
+    // The length in a header is not used, because a disk may have written that block to the wrong place.
+    let mut headers = Vec::new();
+    for position in (BLOCK_BYTES as u64..file.bytes()?).step_by(BLOCK_BYTES) {
+        let header = FrameHeader::decode(&file.read_at(position, FRAME_HEADER_BYTES)?, segment).ok();
+        let header = header.filter(|header| header.mark == mark(log, segment));
+        headers.extend(
+            header
+                .filter(|it| matches!(it.kind, FrameKind::Commit | FrameKind::Rewrite))
+                .map(|it| (position, it)),
+        );
+    }
+    let (mut headers, mut last) = (headers.into_iter().peekable(), None::<FrameHeader>);
+    Ok(std::iter::from_fn(move || {
+        loop {
+            let (position, header) = headers.next()?;
+            let last_seq = last.map_or(Seq(0), |last| last.seq);
+            let is_misplaced = header.seq < last_seq
+                || last.is_some_and(|last| last.body_hash == header.body_hash)
+                || headers.peek().is_some_and(|(_, next)| last_seq < next.seq && next.seq < header.seq);
+            if !is_misplaced {
+                last = Some(header);
+                let body = file.read_at(position + FRAME_HEADER_BYTES as u64, header.body_bytes as usize);
+                return Some(body.map(|body| Found { header, position, body }));
             }
         }
-        Ok(None)
-    };
-    Ok(std::iter::from_fn(move || next().transpose()))
+    }))
 }

@@ -68,15 +68,18 @@ impl GroupCopy<'_> {
                     "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
                      work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
                 )
-            } else if is_second_pass
+            } else if self.is_move
+                && (self.had_copies || self.has_more)
                 && matches!(group.outcome, Outcome::Existed)
-                && !has_contract
                 && let Ok(Some(partition)) = self.skipped_partition(client, directory, group)
             {
-                format!(
-                    "is further in the target's partition {partition:?} than in the source, so it would skip work. Compare them \
-                     with `combctl peek --group`, and move it with `combctl groups seek`"
-                )
+                warn(&format!(
+                    "group {name:?} is further in the target's partition {partition:?} than in the source, so it would skip work, \
+                     unless its workers there have done it. Compare them with `combctl peek --group`, and move it with \
+                     `combctl groups seek`"
+                ));
+                repeats |= is_second_pass && !has_contract;
+                continue;
             } else {
                 continue;
             };

@@ -43,6 +43,8 @@ impl Gap {
         let GapRepairs {
             renamed,
             restarted,
+            outdated_contracts,
+            orphans,
             unencrypted,
             has_streams,
             renamed_partitions,
@@ -59,6 +61,11 @@ impl Gap {
                 self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
             ));
             lines.push(
+                "if options or a contract were changed there, repeat that as soon as the daemon has started, because the earlier \
+                 ones, such as a shorter retention, apply to the later messages"
+                    .to_owned(),
+            );
+            lines.push(
                 "if a group was registered there or its queue was deleted, its next pop needs subscriptionMode=all; if a dead letter was replayed there, \
                  every group gets the replay, and the dead letter is listed again"
                     .to_owned(),
@@ -73,6 +80,19 @@ impl Gap {
         }));
         lines.extend(restarted.iter().map(|what| {
             format!("{what} has lost its start, and begins at the first message wherever it has no cursor; seek it if it began later")
+        }));
+        lines.extend(outdated_contracts.iter().map(|what| {
+            format!(
+                "{what} has lost a change of its contract; repeat that change before its workers start, or their lookups can \
+                 miss effects and repeat them"
+            )
+        }));
+        lines.extend((!orphans.is_empty()).then(|| {
+            format!(
+                "partitions whose queue is unknown: {}. Their messages are in the file, under the queue salvaged-0; import \
+                 them with --into QUEUE",
+                orphans.len()
+            )
         }));
         lines.extend(unencrypted.iter().map(|queue| {
             format!("queue {queue:?} has later encrypted messages, but encryptionEnabled is off; if it was on, set it before producers resume")

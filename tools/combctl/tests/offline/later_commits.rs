@@ -306,3 +306,18 @@ async fn ids_from_a_fast_clock_stay_duplicates_if_the_commit_that_recorded_it_is
     let again = new.api.post("/api/v1/push", &json!({"items": item(1)})).await.json();
     assert_eq!(again[0]["status"], "duplicate", "{again}");
 }
+
+#[tokio::test]
+async fn a_lost_change_of_a_contract_is_named() {
+    let (daemon, _) = small("unused");
+    let desk = Desk::on(daemon.clone(), "rekeyed", json!({})).await;
+    Cli::of(&desk.lane).text("contracts set Q G operationKey=/order --yes");
+    let (_, file, position) = frames(&daemon.data()).pop_last().unwrap();
+    desk.push("first", json!({"order": 1})).await;
+    charge(&desk).await;
+    daemon.terminate(Duration::from_secs(20));
+    write(&daemon.data(), &file, position, b"damage");
+    let (_home, saved) = target();
+    let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
+    assert!(said.status == 1 && said.out.contains("has lost a change of its contract"), "{said:?}");
+}

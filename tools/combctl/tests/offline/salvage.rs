@@ -439,3 +439,25 @@ async fn a_block_that_was_written_to_the_wrong_place_costs_only_what_it_replaced
     assert_eq!(messages(&saved, &lane.queue), readable, "{said:?}");
     assert_eq!(said.json()["lostMessages"], messages(&daemon.data(), &lane.queue).len() - readable.len());
 }
+
+#[tokio::test]
+async fn a_misplaced_header_of_a_large_commit_hides_no_later_commit() {
+    let (daemon, lane) = small("shadowed");
+    for (id, bytes) in
+        [("large", 100_000), ("a", 9000), ("victim", 30_000), ("b", 9000), ("c", 9000), ("d", 30_000)]
+    {
+        lane.api.push_items(json!([{"queue": lane.queue, "partition": id, "transactionId": id, "payload": "x".repeat(bytes)}])).await;
+    }
+    daemon.terminate(Duration::from_secs(20));
+    let bytes = fs::read(daemon.data().join(FIRST_SEGMENT)).unwrap();
+    let frames: Vec<_> =
+        (0..bytes.len()).step_by(4096).filter(|at| bytes[*at..].starts_with(b"CbFr")).collect();
+    let victim = bytes.windows(6).position(|it| it == b"victim").unwrap() / 4096 * 4096;
+    write(&daemon.data(), FIRST_SEGMENT, victim as u64, &bytes[frames[0]..frames[0] + 4096]);
+    let (_home, saved, said) = salvage(&daemon.data());
+    assert_eq!(
+        Vec::from_iter(messages(&saved, &lane.queue).into_keys()),
+        ["a", "b", "c", "d", "large"],
+        "{said:?}"
+    );
+}

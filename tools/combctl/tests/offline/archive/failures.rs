@@ -250,12 +250,12 @@ async fn no_daemon_starts_on_an_unfinished_restore_and_the_restore_continues() {
     std::hash::Hash::hash(&path.canonicalize().unwrap(), &mut id);
     let download = path.join(format!(".combctl-download-{:032x}", std::hash::Hasher::finish(&id)));
     fs::create_dir(&download).unwrap();
-    let output = testkit::run(&["--data=copy", "--port=0"], home.path());
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(!output.status.success() && text.contains("unfinished restore"), "{text}");
     // The second run finds what a kill during the final check leaves.
     for _ in 0..2 {
         fs::create_dir_all(&download).unwrap();
+        let output = testkit::run(&["--data=copy", "--port=0"], home.path());
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(!output.status.success() && text.contains("unfinished restore"), "{text}");
         let said = archive.ctl(&["restore", path.to_str().unwrap()]);
         assert_eq!((said.status, ctl(&path, &["export", &lane.queue]).lines().len()), (0, 1), "{said:?}");
     }

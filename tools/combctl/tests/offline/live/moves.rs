@@ -565,7 +565,7 @@ async fn a_resumed_replay_fails_if_the_target_has_lost_the_earlier_copies() {
 
 #[tokio::test]
 async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
-    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    let ((source, from), (moved, cli)) = (fresh(), fresh());
     let [a, b] = ["a", "b"].map(|name| source.partition(name).group("billing"));
     a.push(&["a1"]).await;
     b.push(&["b1"]).await;
@@ -574,4 +574,7 @@ async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
     a.complete(&a.pop(1).await).await;
     from.text("groups seek billing --queue q --partition b --to-offset 0 --yes");
     assert!(replay(&source, &cli, "", 1).error.contains("would skip work"));
+    // After a pop, the target's workers may have done that work.
+    assert!(moved.partition("b").group("billing").pop(1).await.messages.is_empty());
+    assert!(replay(&source, &cli, "", 0).error.contains("would skip work"));
 }
