@@ -137,9 +137,11 @@ impl Checkpointing {
         }
     }
 
-    /// Abandons the checkpoint. If its final job has already been sent, that job fails too and reports the error.
+    /// Abandons the checkpoint. If its final job has already been sent, that job fails too, but does not know why.
     fn abandon(&mut self, error: &io::Error, now_us: u64) {
-        if !matches!(self.stage, CheckpointStage::Ending) {
+        if matches!(self.stage, CheckpointStage::Ending) {
+            tracing::error!("a checkpoint is abandoned: {error}");
+        } else {
             self.failed(error, now_us);
         }
     }
