@@ -370,8 +370,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
     let channels =
         Channels { jobs, outcomes: outcomes_receiver, lookups: Lookups::new(asks, looked_up_receiver) };
     let mut engine = Engine::new(ring, clock.clone(), settings.engine.clone(), recovered.parts, channels);
-    let block = &maintenance.superblock.0;
-    if block.checkpoint.0 > 0 && block.previous_checkpoint.0 == 0 {
+    if maintenance.depends_on_one_checkpoint() {
         engine.request_second_checkpoint();
     }
     engine.write_behind.share(status.pins(), maintenance.frame_sizes());

@@ -103,6 +103,14 @@ pub(in crate::engine) fn find_rebuildable(
 }
 
 impl<F: Fs> Maintenance<F> {
+    /// Whether there is neither an older checkpoint nor the beginning of the log, as in a restored directory.
+    pub(crate) fn depends_on_one_checkpoint(&self) -> bool {
+        let block = &self.superblock.0;
+        block.checkpoint > Seq(0)
+            && block.previous_checkpoint == Seq(0)
+            && needed_from(&self.fs, &self.layout, block, Seq(0)).is_none()
+    }
+
     pub(crate) fn table_queues(&self) -> TableQueues {
         self.removal.tables.queues.clone()
     }
