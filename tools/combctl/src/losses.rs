@@ -67,6 +67,17 @@ fn is_retained(state: &mut State, id: PartitionId, offset: Offset) -> bool {
     }
 }
 
+/// Whether compaction has moved a message out of this segment, and that copy is readable.
+fn is_moved(
+    messages: &mut Messages,
+    state: &mut State,
+    (id, offset): (PartitionId, Offset),
+    from: FileNumber,
+) -> bool {
+    let run = messages.run(state, id, offset).ok().flatten().filter(|run| run.place.segment != from);
+    run.is_some_and(|run| messages.read(id, &run, (offset, offset), |_, _| ()).is_ok())
+}
+
 /// Counts the loss in these segments.
 ///
 /// # Errors
@@ -86,7 +97,11 @@ pub(crate) fn count(
         for (id, run) in runs.iter().flatten() {
             let offsets = messages.lost(*id, run).into_iter();
             lost += offsets
-                .filter(|it| state.as_mut().is_none_or(|state| is_retained(state, *id, *it)))
+                .filter(|it| {
+                    state.as_mut().is_none_or(|state| {
+                        is_retained(state, *id, *it) && !is_moved(&mut messages, state, (*id, *it), segment)
+                    })
+                })
                 .count() as u64;
         }
         losses.insert(segment, Loss { messages: lost, is_minimum: runs.is_none(), uncounted_bytes: 0 });

@@ -112,3 +112,18 @@ fn what_salvage_does_not_name_as_lost_is_saved_whatever_is_damaged() {
         }
     }
 }
+
+#[test]
+fn messages_that_compaction_has_moved_are_not_lost_with_their_old_segment() {
+    let daemon = Daemon::start_on(&copy(Path::new(FIXTURE)).keep(), SMALL_FILES);
+    let (data, old) = (daemon.data(), "segments/0000000000000003");
+    testkit::wait::block_until(|| !data.join(format!("{old}.seg")).exists());
+    daemon.terminate(Duration::from_secs(20));
+    // The files of a dropped segment stay until two checkpoints have passed it.
+    let fixture = |extension| fs::read(format!("{FIXTURE}/{old}.{extension}")).unwrap();
+    fs::write(data.join(format!("{old}.idx")), fixture("idx")).unwrap();
+    fs::write(data.join(format!("{old}.seg")), &fixture("seg")[..32_868]).unwrap();
+    let home = TempDir::with_prefix("combctl-test-").unwrap();
+    let said = ctl(&data, &["--json", "salvage", home.path().join("saved").to_str().unwrap()]);
+    assert_eq!(said.json()["lostMessages"], 0, "{said:?}");
+}
