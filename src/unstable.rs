@@ -13,6 +13,7 @@ pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, other_shards,
     timer_prefix,
 };
+pub use crate::broker::state::lost_settings::suspend_expiry;
 pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{held_queues, register_group, retained};
 pub use crate::engine::recovery::redo::Redo;

@@ -9,7 +9,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::broker::staging::Staging;
 use crate::broker::state::Queue;
 use crate::format::attribute::dispatch::{EACH, FormerCounts, SINCE_FORMAT};
-use crate::format::attribute::{Key, Owner};
 use crate::format::entry::peek_transaction_id;
 use crate::index::{IdHit, Lookup};
 use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, PartitionId, QueueId};
@@ -49,14 +48,10 @@ pub(in crate::broker) fn destination(partition: &str, entry: &[u8], count: u32) 
     }
 }
 
-fn former_key(queue: QueueId, is_each: bool) -> Key {
-    Key::new(Owner::Queue(queue), is_each.into())
-}
-
 /// A queue's former counts, or its former `"each"`, while messages that they placed can be in its deduplication window.
 fn former_counts(cx: &Staging<'_>, queue: &Queue, is_each: bool) -> Option<FormerCounts> {
     let seconds = u64::from(queue.options.dedup_window_seconds) + SLACK_SECONDS;
-    let former = cx.state.attributes.get::<FormerCounts>(former_key(queue.id, is_each));
+    let former = cx.state.attributes.get::<FormerCounts>(FormerCounts::key(queue.id, is_each));
     former.copied().filter(|former| former.replaced.plus_seconds(seconds) >= cx.now)
 }
 
@@ -71,7 +66,7 @@ pub(in crate::broker) fn remember_count(cx: &mut Staging<'_>, queue: QueueId, co
     let former = cx.state.queues.get(&queue).and_then(|queue| former_counts(cx, queue, count == EACH));
     let (min, max) = former.map_or((count, count), |former| (former.min.min(count), former.max.max(count)));
     let replaced = cx.now;
-    cx.set_attribute(former_key(queue, count == EACH), FormerCounts { min, max, replaced });
+    cx.set_attribute(FormerCounts::key(queue, count == EACH), FormerCounts { min, max, replaced });
 }
 
 /// The partitions that share their transaction ids with one partition: `Default`, the automatic ones of a range of

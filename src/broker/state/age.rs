@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::journal::DELTA_BYTES;
 use super::{Partition, Queue, State};
 use crate::format::attribute::Owner;
-use crate::format::attribute::delivery::Downtime;
+use crate::format::attribute::delivery::{Downtime, SuspendedExpiry};
 use crate::io::Clock;
 use crate::types::{Epoch, LogTime, QueueOptions, WallTime};
 
@@ -190,7 +190,29 @@ pub(in crate::broker) struct Cutoffs {
     pub(in crate::broker) completed: Option<LogTime>,
 }
 
+/// The age at which a retention option removes messages, if it is in effect.
+fn retention_limit(options: &QueueOptions, seconds: u32) -> Option<u32> {
+    // There is no archive that could say what it has, so what is held for one is held for the longest time.
+    let is_held = !options.retention_sink_hold.is_empty();
+    let held = if is_held { options.retention_sink_hold_max_seconds } else { 0 };
+    (options.retention_enabled && seconds > 0).then_some(seconds.max(held))
+}
+
+fn is_suspended(state: &State, queue: &Queue, limit_seconds: u32, now: LogTime) -> bool {
+    state.attributes.count::<SuspendedExpiry>() > 0
+        && state
+            .attributes
+            .get::<SuspendedExpiry>(Owner::Queue(queue.id))
+            .is_some_and(|it| it.limit_seconds == limit_seconds && now < it.until)
+}
+
 impl Cutoffs {
+    /// The age in seconds at which these options remove a message, even an unread one.
+    pub(in crate::broker) fn age_limit(options: &QueueOptions) -> Option<u32> {
+        let wait = (options.max_wait_seconds > 0).then_some(options.max_wait_seconds);
+        retention_limit(options, options.retention_seconds).into_iter().chain(wait).min()
+    }
+
     pub(in crate::broker) fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
         Cutoffs::under(&queue.options, state, queue, now)
     }
@@ -202,16 +224,13 @@ impl Cutoffs {
         queue: &Queue,
         now: LogTime,
     ) -> Cutoffs {
-        let gate = options.retention_enabled;
-        // There is no archive that could say what it has, so what is held for one is held for the longest time.
-        let is_held = !options.retention_sink_hold.is_empty();
-        let held = if is_held { options.retention_sink_hold_max_seconds } else { 0 };
-        let limit = |seconds: u32| (gate && seconds > 0).then_some(seconds.max(held));
-        let age = limit(options.retention_seconds);
-        let wait = (options.max_wait_seconds > 0).then_some(options.max_wait_seconds);
-        let all = age.into_iter().chain(wait).min();
-        let completed = limit(options.completed_retention_seconds);
-        let completed = completed.filter(|seconds| all.is_none_or(|all| *seconds < all));
+        let age = retention_limit(options, options.retention_seconds);
+        let mut all = Cutoffs::age_limit(options);
+        let mut completed = retention_limit(options, options.completed_retention_seconds)
+            .filter(|seconds| all.is_none_or(|all| *seconds < all));
+        if let Some(limit) = all.take_if(|limit| is_suspended(state, queue, *limit, now)) {
+            completed = completed.or(Some(limit));
+        }
         // Evidence archives, like deduplication windows, do not age during downtime.
         let since = |seconds: u32| {
             if queue.name.is_empty() {

@@ -35,8 +35,8 @@ use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::format::stream::{Query, StateId, name_key, query_key};
 use crate::index::runs::Place;
 use crate::types::{
-    BLOCK_BYTES, DeadLetterId, FileNumber, GroupId, IdHash, MessageId, Offset, PartitionId, QueueId,
-    QueueOptions,
+    BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
+    PartitionId, QueueId, QueueOptions,
 };
 
 /// The partition of the dead letters whose records are lost.
@@ -49,7 +49,7 @@ pub struct GapRepairs {
     pub renamed: Vec<String>,
     /// Each group whose start is lost, in words.
     pub restarted: Vec<String>,
-    /// Each group whose contract was changed in a lost commit, in words.
+    /// Each group whose contract was changed in a lost commit, in words. These groups are paused.
     pub outdated_contracts: Vec<String>,
     /// The queues that have later encrypted messages, but whose option `encryptionEnabled` is off.
     pub unencrypted: BTreeSet<String>,
@@ -89,6 +89,8 @@ pub struct GapReplay<'a> {
     cited: BTreeMap<GroupId, u32>,
     /// The copies that a dead letter's record has named.
     copies: BTreeSet<(PartitionId, Offset)>,
+    /// The queues that have later pushes in partitions that are named like automatic ones.
+    spread: BTreeSet<QueueId>,
     repairs: GapRepairs,
 }
 
@@ -111,6 +113,7 @@ impl<'a> GapReplay<'a> {
             reach: BTreeMap::new(),
             cited: BTreeMap::new(),
             copies: BTreeSet::new(),
+            spread: BTreeSet::new(),
             repairs: GapRepairs::default(),
         }
     }
@@ -402,6 +405,10 @@ impl<'a> GapReplay<'a> {
         let run = &RunHeader { form: if is_moved { RunForm::Moved } else { run.form }, ..*run };
         if run.form == RunForm::Pushed {
             self.name_copies(run, ids);
+            let is_automatic =
+                |name: &str| name.strip_prefix(DEFAULT_PARTITION).is_some_and(|it| it.starts_with('-'));
+            let partition = self.state.resident(run.partition).filter(|it| is_automatic(&it.name));
+            self.spread.extend(partition.map(|it| it.queue));
         }
         self.repairs.skipped += u64::from(self.state.apply_run(run, ids, place).is_err());
         self.state.forget_notes();
@@ -485,9 +492,9 @@ impl<'a> GapReplay<'a> {
         self.state.next_partition = self.state.next_partition.max(PartitionId(last.0 + 1));
     }
 
-    /// Completes the state. `segment` is that of the last run.
+    /// Completes the state. `segment` is that of the last run. `lost_by` is the log time of the last commit, if any records are lost.
     #[must_use]
-    pub fn finish(mut self, segment: FileNumber) -> GapRepairs {
+    pub fn finish(mut self, segment: FileNumber, lost_by: Option<LogTime>) -> GapRepairs {
         for (partition, end) in std::mem::take(&mut self.reach) {
             self.fill(partition, end, segment);
         }
@@ -509,6 +516,12 @@ impl<'a> GapReplay<'a> {
             let current = self.state.ledger.contract(group).and_then(|it| it.current());
             if current.is_some_and(|def| def.version < cited) {
                 self.repairs.outdated_contracts.extend(self.describe(group));
+                self.state.pause_outdated(group);
+            }
+        }
+        for queue in std::mem::take(&mut self.spread) {
+            if let Some(now) = lost_by.filter(|_| self.state.queues.contains_key(&queue)) {
+                self.state.search_all_auto_partitions(queue, now);
             }
         }
         // The lost commit may have recorded a fast clock of a producer. Without this record, deduplication searches everything.

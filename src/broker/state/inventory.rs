@@ -194,7 +194,9 @@ mod tests {
     fn attributes(part: QueuePart) -> &'static str {
         match part {
             QueuePart::Messages => "keyChange firstOffset",
-            QueuePart::Options => "queuePolicy dispatchOptions partitionIdle ownOptions keyRequired",
+            QueuePart::Options => {
+                "queuePolicy dispatchOptions partitionIdle ownOptions keyRequired suspendedExpiry"
+            }
             QueuePart::Policies => "teamPolicy",
             QueuePart::Groups => "subscriber retries isolation excused failureHistory positionMetadata",
             QueuePart::Pauses => "groupControls",

@@ -24,6 +24,8 @@ pub(super) mod key_ranges;
 mod leases;
 pub(crate) mod ledger;
 pub(crate) mod letters;
+#[cfg(feature = "unstable")]
+pub(crate) mod lost_settings;
 mod machine;
 pub(super) mod memory;
 pub(crate) mod names;

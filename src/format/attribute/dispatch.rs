@@ -1,9 +1,9 @@
 //! Attributes for `autoPartitions`, `windowBufferMax` and an enforced `retryDelay`.
 
-use super::{Attribute, attribute};
+use super::{Attribute, Key, Owner, attribute};
 use crate::format::DecodeError;
 use crate::format::wire::{FieldReader, put_varint};
-use crate::types::LogTime;
+use crate::types::{LogTime, QueueId};
 
 /// The format version that introduced everything in this file.
 pub(crate) const SINCE_FORMAT: u16 = 4;
@@ -11,6 +11,9 @@ pub(crate) const SINCE_FORMAT: u16 = 4;
 /// The value of `auto_partitions` that stands for the setting `"each"`.
 pub(crate) const EACH: u32 = u32::MAX;
 pub(crate) const EACH_SINCE_FORMAT: u16 = 5;
+
+/// The highest count that `autoPartitions` accepts.
+pub(crate) const AUTO_PARTITIONS_MAX: u32 = 65_536;
 
 /// The options of a `QueuePolicy` that are stored separately, because its released encoding cannot gain fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,6 +67,12 @@ pub(crate) struct FormerCounts {
     pub(crate) min: u32,
     pub(crate) max: u32,
     pub(crate) replaced: LogTime,
+}
+
+impl FormerCounts {
+    pub(crate) fn key(queue: QueueId, is_each: bool) -> Key {
+        Key::new(Owner::Queue(queue), is_each.into())
+    }
 }
 
 attribute!(FormerCounts = 102, "formerCounts" {

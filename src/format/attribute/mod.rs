@@ -55,6 +55,7 @@ const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<steady_clock::SteadyAnchor>(steady_clock::SINCE_FORMAT),
     AttributeKind::of::<delivery::Subscriber>(2),
     AttributeKind::of::<delivery::Downtime>(2),
+    AttributeKind::of::<delivery::SuspendedExpiry>(lost_interval::SINCE_FORMAT),
     AttributeKind::of::<encryption::KeyChange>(3),
     AttributeKind::of::<encryption::KeyRequired>(3),
     AttributeKind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),

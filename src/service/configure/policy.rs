@@ -10,6 +10,7 @@ use super::{Fields, QueueSettings, whole_units, wrong};
 use crate::broker::protocol::Patch;
 use crate::broker::protocol::settings::PolicyPatch;
 use crate::config::parse;
+use crate::format::attribute::dispatch::AUTO_PARTITIONS_MAX;
 use crate::format::attribute::dispatch::EACH;
 use crate::format::attribute::policy::{BacklogLimit, Backoff, MAX_DELAY_MS, QueuePolicy, RetryScope};
 use crate::service::Error;
@@ -27,8 +28,6 @@ pub(super) const NAMES: [&str; 8] = [
     "windowBufferMax",
     "retryDelayEnforced",
 ];
-
-const AUTO_PARTITIONS_MAX: u32 = 65_536;
 
 envelope!(
     /// The options that are objects, at the top level of a body or in its `options`.

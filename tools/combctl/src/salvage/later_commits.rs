@@ -61,8 +61,7 @@ impl Gap {
                 self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
             ));
             lines.push(
-                "if options or a contract were changed there, repeat that as soon as the daemon has started, because the earlier \
-                 ones, such as a shorter retention, apply to the later messages"
+                "if options, a pause or a contract were changed there, repeat that before producers and workers resume"
                     .to_owned(),
             );
             lines.push(
@@ -83,8 +82,8 @@ impl Gap {
         }));
         lines.extend(outdated_contracts.iter().map(|what| {
             format!(
-                "{what} has lost a change of its contract; repeat that change before its workers start, or their lookups can \
-                 miss effects and repeat them"
+                "{what} has lost a change of its contract, and is paused, because its lookups could miss effects and repeat them; \
+                 repeat that change, and then run `combctl groups resume`"
             )
         }));
         lines.extend((!orphans.is_empty()).then(|| {
@@ -248,7 +247,7 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
         replay.run(run, ids, place);
         with_first(&mut messages, run, place, |entry| replay.note_key(run, entry));
     })?;
-    let repairs = replay.finish(end.messages.0);
+    let repairs = replay.finish(end.messages.0, (!lost.is_empty()).then_some(end.header.log_time));
 
     let gap = Gap { before: (before, directory.segment_end.0), lost, repairs };
     directory.with_placeholders.clone_from(&gap.repairs.placeholders);

@@ -123,7 +123,7 @@ pub(crate) fn run(
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;
-    let mut in_doubt = LostWork::default();
+    let (mut in_doubt, mut unexpiring) = (LostWork::default(), Vec::new());
     let (restored, why) = loop {
         let mut directory = match found {
             Ok(directory) if directory.last_seq == Seq(0) => break (None, Some(NEVER_WRITTEN.to_owned())),
@@ -137,6 +137,9 @@ pub(crate) fn run(
         download
             .end
             .inspect(|(_, time, epoch)| crate::archive::pass_later_commits(&mut directory, *time, *epoch));
+        if gap.as_ref().map_or(may_lack, |gap| gap.lost_commits() > 0) {
+            unexpiring = comb::unstable::suspend_expiry(&mut directory.state, directory.log_time);
+        }
         match restore(&mut directory, target)? {
             Ok(damaged) if gap.is_some() => {
                 // Recovery of the source would stop at the damage.
@@ -195,7 +198,7 @@ pub(crate) fn run(
     } else if comb::replication::is_member(path) {
         warn(member::MAY_BE_BEHIND);
     }
-    rest.why = why;
+    (rest.why, rest.unexpiring) = (why, if restored.is_some() { unexpiring } else { Vec::new() });
     if restored.is_none() && download.end.is_some() {
         // Otherwise the download in the target would keep a log from being created there.
         Layout::new(target).create(&OsFs::buffered())?;

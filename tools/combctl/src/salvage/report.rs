@@ -16,6 +16,19 @@ use crate::output::{Output, relative};
 use crate::partitions::Loading;
 
 impl Rest<'_> {
+    /// What the lost commits mean for the restored state, in lines.
+    fn notes(&self) -> String {
+        let mut text = self.gap.as_ref().map(Gap::text).unwrap_or_default();
+        if !self.unexpiring.is_empty() {
+            text += &format!(
+                "these queues keep their unread messages for the daemon's first hour, in case a longer retentionSeconds or \
+                 maxWaitTimeSeconds is lost; check their limits within that time: {:?}\n",
+                self.unexpiring
+            );
+        }
+        text
+    }
+
     /// Returns whether nothing was lost.
     pub(super) fn report(
         &self,
@@ -55,7 +68,7 @@ impl Rest<'_> {
             "notRestored": self.why,
             "groupsBehind": groups + lost_commits,
             "renamed": self.gap.as_ref().map(|gap| gap.repairs.renamed.clone()).unwrap_or_default(),
-            "notes": self.gap.as_ref().map(|gap| gap.text().lines().map(str::to_owned).collect::<Vec<_>>()).unwrap_or_default(),
+            "notes": self.notes().lines().collect::<Vec<_>>(),
             "messages": self.saved.messages,
             "messagesImported": self.contracted.messages,
             "inDoubt": self.in_doubt.rows(),
@@ -92,7 +105,7 @@ impl Rest<'_> {
                 format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
             }
         };
-        text.extend(self.gap.as_ref().map(Gap::text));
+        text += &self.notes();
         if groups > 0 {
             text += &format!(
                 "the acknowledgements and settings of {groups} later commits are lost, as are their changes to keys, timers and streams\n"

@@ -53,6 +53,8 @@ pub(super) struct Rest<'a> {
     pub(super) timers: LostTimers,
     /// The damaged commits that the restored state has passed.
     pub(super) gap: Option<Gap>,
+    /// The queues whose age limit is suspended, because a lost commit may have changed it.
+    pub(super) unexpiring: Vec<String>,
     /// The Raft log or the archive is incomplete, so confirmed commits may be missing.
     pub(super) lacks_commits: bool,
     /// How many of the saved messages are replays of dead letters.
@@ -92,6 +94,7 @@ impl<'a> Rest<'a> {
             in_doubt: LostWork::default(),
             timers: LostTimers::default(),
             gap: None,
+            unexpiring: Vec::new(),
             lacks_commits: false,
             replays: 0,
             deletions: 0,

@@ -308,16 +308,65 @@ async fn ids_from_a_fast_clock_stay_duplicates_if_the_commit_that_recorded_it_is
 }
 
 #[tokio::test]
-async fn a_lost_change_of_a_contract_is_named() {
+async fn a_lost_change_of_a_contract_pauses_its_group() {
     let (daemon, _) = small("unused");
     let desk = Desk::on(daemon.clone(), "rekeyed", json!({})).await;
     Cli::of(&desk.lane).text("contracts set Q G operationKey=/order --yes");
     let (_, file, position) = frames(&daemon.data()).pop_last().unwrap();
     desk.push("first", json!({"order": 1})).await;
     charge(&desk).await;
+    desk.push("second", json!({"order": 1})).await;
     daemon.terminate(Duration::from_secs(20));
     write(&daemon.data(), &file, position, b"damage");
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
     assert!(said.status == 1 && said.out.contains("has lost a change of its contract"), "{said:?}");
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane);
+    let status = format!("/api/v1/consumer-groups/{}/queues/{}/limits", new.group, new.queue);
+    let status = new.api.get(&status).await.json();
+    assert!(status["paused"] == true && status["pauseReason"].to_string().contains("salvage"), "{status}");
+}
+
+#[tokio::test]
+async fn unread_messages_outlast_an_age_limit_whose_change_may_be_lost() {
+    let (daemon, lane) = small("aging");
+    lane.configure(json!({"maxWaitTimeSeconds": 1})).await;
+    lane.pop(1).await;
+    lane.configure(json!({"maxWaitTimeSeconds": 86_400})).await;
+    let (_, file, position) = frames(&daemon.data()).pop_last().unwrap();
+    lane.partition("kept").push(&["kept"]).await;
+    lane.partition("expired").push(&["expired"]).await;
+    daemon.terminate(Duration::from_secs(20));
+    write(&daemon.data(), &file, position, b"damage");
+    let (_home, saved) = target();
+    let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
+    assert!(said.out.contains(&format!("within that time: [{:?}]", lane.queue)), "{said:?}");
+
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    // A delayed message shows when the others are older than both limits.
+    let delay = Lane::on(new.api.daemon.clone(), "delay");
+    delay.configure(json!({"delayedProcessing": 3})).await;
+    delay.pop(1).await;
+    delay.push(&["tick"]).await;
+    testkit::wait::until(async || !delay.pop(1).await.messages.is_empty()).await;
+    assert_eq!(new.partition("kept").pop(1).await.messages.len(), 1);
+    new.configure(json!({"maxWaitTimeSeconds": 2})).await;
+    assert!(new.partition("expired").pop(1).await.messages.is_empty());
+}
+
+#[tokio::test]
+async fn resent_messages_stay_duplicates_if_the_commit_that_set_auto_partitions_is_lost() {
+    for count in [json!(16), json!("each")] {
+        let (daemon, lane) = small("spread");
+        lane.configure(json!({})).await;
+        lane.configure(json!({"autoPartitions": count})).await;
+        let item = |id| json!({"queue": lane.queue, "transactionId": format!("t{id}"), "payload": 1});
+        let items = json!({"items": (0..8).map(item).collect::<Vec<_>>()});
+        lane.api.post("/api/v1/push", &items).await;
+        let (_home, saved) = target();
+        salvage_without(&daemon, &saved, "dispatchOptions", |_| true);
+        let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+        let again = new.api.post("/api/v1/push", &items).await.json();
+        assert!(again.as_array().unwrap().iter().all(|it| it["status"] == "duplicate"), "{again}");
+    }
 }
