@@ -128,6 +128,20 @@ fn is_unused(client: &Client, queue: &str, group: &str) -> bool {
     client.get::<Value>(&route).is_ok_and(|status| status.get("lastPopAt").is_none_or(Value::is_null))
 }
 
+/// Whether a group's workers have yet to begin in the target: it is paused, or has not popped since the queue has messages.
+fn is_waiting(client: &Client, queue: &str, group: &str) -> bool {
+    let time = |object: &Value, field: &str| parse_time(object.get(field)?.as_str()?);
+    let first_stored = || {
+        let detail: Value = client.get(&Route::api(&["resources", "queues", queue])).ok()?;
+        detail.get("partitions")?.as_array()?.iter().filter_map(|it| time(it, "oldestMessage")).min()
+    };
+    let route = Route::api(&["consumer-groups", group, "queues", queue, "limits"]);
+    client.get::<Value>(&route).is_ok_and(|status| {
+        status.get("paused").is_some_and(|it| it == true)
+            || time(&status, "lastPopAt").is_none_or(|last_pop| Some(last_pop) < first_stored())
+    })
+}
+
 fn is_incomplete(client: &Client, queue: &str, group: &str) -> bool {
     pause_of(client, queue, group).is_some_and(|(_, is_own)| is_own)
 }
@@ -327,9 +341,9 @@ impl<'a> GroupCopy<'a> {
         self.is_move && is_own && has_worked && !(group.has_contract && self.is_held)
     }
 
-    /// Whether the source has groups, and none of them has popped in the target. It is then being filled for a move.
+    /// Whether the source has groups, and none of them has begun in the target. It is then being filled for a move.
     pub(crate) fn is_target_unused(&self, client: &Client) -> bool {
-        !self.groups.is_empty() && self.groups.iter().all(|group| is_unused(client, self.queue, &group.name))
+        !self.groups.is_empty() && self.groups.iter().all(|group| is_waiting(client, self.queue, &group.name))
     }
 
     /// How many of the groups are in the target as they were in the source.

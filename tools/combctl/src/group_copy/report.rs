@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::Deserialize;
 
-use super::{Group, GroupCopy, Outcome, cursor};
+use super::{Group, GroupCopy, Outcome, cursor, is_waiting};
 use crate::copy_effects::pending_messages;
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -78,7 +78,7 @@ impl GroupCopy<'_> {
                      unless its workers there have done it. Compare them with `combctl peek --group`, and move it with \
                      `combctl groups seek`"
                 ));
-                repeats |= is_second_pass && !has_contract;
+                repeats |= !has_contract && is_waiting(client, self.queue, name);
                 continue;
             } else {
                 continue;
