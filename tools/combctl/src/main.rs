@@ -52,6 +52,7 @@ mod member;
 mod mend;
 mod messages;
 mod ndjson;
+mod originals;
 mod output;
 mod partitions;
 mod pending_timers;

@@ -12,6 +12,7 @@ use comb::types::{DEFAULT_PARTITION, WallTime};
 use crate::destination::{Item, Rejection, patiently};
 use crate::export::parse_time;
 use crate::failure::Failure;
+use crate::originals::ExportFile;
 use crate::output::warn;
 use crate::pending_timers::{PUSH_PREFIX, now};
 use crate::target_view::{TargetQueue, TargetTimer, TargetView, Twin};
@@ -37,6 +38,10 @@ struct Known {
     timers: HashMap<String, Vec<TargetTimer>>,
     has_exported_lines: bool,
     was_spread: bool,
+    /// The last partition that was searched for an original, and how many searches remain.
+    originals: (String, u32),
+    /// The import brings deleted partitions back to their queue; see `originals`.
+    is_undo: bool,
 }
 
 impl Known {
@@ -46,6 +51,11 @@ impl Known {
 
     fn window_end(&self, start: WallTime) -> u64 {
         start.0 + self.queue.window_seconds * 1_000_000
+    }
+
+    /// Whether a message from this time may have left the deduplication window before the copy ends.
+    fn is_old(&self, stored: WallTime) -> bool {
+        self.window_end(stored) < now().0 + MARGIN_SECONDS * 1_000_000
     }
 
     /// The timer that would store nothing after this item.
@@ -70,8 +80,7 @@ pub(crate) struct Precheck {
     copies: u64,
     /// The messages that are older than the target's deduplication window.
     pub(crate) revived_ids: u64,
-    /// The last partition that was searched for an original, and how many searches remain.
-    originals: (String, u32),
+    pub(crate) file: Option<ExportFile>,
     has_failed: bool,
     /// The target was restored lately. The copy is then meant to add what it lacks, and not to repeat what it has.
     pub(crate) is_restored: bool,
@@ -85,7 +94,7 @@ impl Precheck {
             previous: (String::new(), false),
             copies: 0,
             revived_ids: 0,
-            originals: (String::new(), ORIGINALS_MAX),
+            file: None,
             has_failed: false,
             is_restored: false,
         }
@@ -108,7 +117,15 @@ impl Precheck {
                 timers.entry(timer.txn.clone()).or_default().push(timer);
             }
         }
-        Ok(Some(Known { queue, timers, has_exported_lines: false, was_spread: false }))
+        let originals = (String::new(), ORIGINALS_MAX);
+        Ok(Some(Known {
+            queue,
+            timers,
+            has_exported_lines: false,
+            was_spread: false,
+            originals,
+            is_undo: false,
+        }))
     }
 
     /// Reads a queue at its first use, and returns whether it has `autoPartitions`.
@@ -127,8 +144,41 @@ impl Precheck {
         Ok(self.queues.get(queue).and_then(Option::as_ref).is_some_and(|it| it.queue.has_auto_partitions))
     }
 
+    /// Finds out whether the target is the source of messages that it would store again, and what the import is for then.
+    fn look_for_original(&mut self, item: &Item) -> Result<(), Failure> {
+        let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Ok(()) };
+        let Some(created) = item.created.filter(|it| known.queue.exists && known.is_old(*it)) else {
+            return Ok(());
+        };
+        if self.is_restored || known.originals.1 == 0 || known.originals.0 == item.partition {
+            return Ok(());
+        }
+        known.originals = (item.partition.clone(), known.originals.1 - 1);
+        let place = (&*item.queue, &*item.partition);
+        if !patiently(|| self.view.has_original(place, &item.transaction_id, created))? {
+            return Ok(());
+        }
+        known.originals.1 = 0;
+        if let Some(file) = &self.file {
+            known.is_undo = patiently(|| file.has_lost_partition(&mut self.view, &item.queue))?;
+        }
+        if !known.is_undo && known.window_end(created) < now().0 {
+            warn(&format!(
+                "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so \
+                 they are stored and delivered again",
+                item.transaction_id, item.partition
+            ));
+        }
+        Ok(())
+    }
+
     /// Call it for the messages in order, after `load`.
     pub(crate) fn decide(&mut self, item: &Item, begins_batch: bool) -> Decision {
+        if !self.has_failed
+            && let Err(failure) = self.look_for_original(item)
+        {
+            self.note_failure(&failure);
+        }
         let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Decision::Send };
         let is_routed = known.is_routed(item);
         known.has_exported_lines |= item.created.is_some();
@@ -142,11 +192,14 @@ impl Precheck {
         let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
         let mut failure = None;
         let expects_copies = self.copies > 0 || self.is_restored;
-        if known.queue.exists && !self.has_failed && (begins_batch || (expects_copies && is_next)) {
+        if known.queue.exists
+            && !self.has_failed
+            && (begins_batch || known.is_undo || (expects_copies && is_next))
+        {
             let twin = patiently(|| self.view.twin_of(item, is_routed)).map_err(|it| failure = Some(it));
-            let twin = twin.ok().flatten().filter(|twin| self.is_restored || !twin.is_original);
-            let is_old = |twin: &Twin| known.window_end(twin.stored) < now().0 + MARGIN_SECONDS * 1_000_000;
-            let twin = twin.filter(is_old);
+            let twin =
+                twin.ok().flatten().filter(|twin| self.is_restored || known.is_undo || !twin.is_original);
+            let twin = twin.filter(|twin| known.is_old(twin.stored));
             self.previous = (item.partition.clone(), twin.is_some());
             // Within the window, the target would have treated the original push as a duplicate too.
             let is_distinct =
@@ -160,18 +213,6 @@ impl Precheck {
         }
         let is_unprotected = item.created.is_some_and(|created| known.window_end(created) < now().0);
         self.revived_ids += u64::from(is_unprotected && known.queue.window_seconds > 0);
-        if known.queue.exists && is_unprotected && self.originals.1 > 0 && self.originals.0 != item.partition
-        {
-            self.originals = (item.partition.clone(), self.originals.1 - 1);
-            if self.view.has_original(item) {
-                self.originals.1 = 0;
-                warn(&format!(
-                    "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so \
-                     they are stored and delivered again",
-                    item.transaction_id, item.partition
-                ));
-            }
-        }
         // A later message with the same payload is the timer's own, or has replaced it in the source too.
         let ended = known.timer_for(item).filter(|timer| {
             item.created <= parse_time(&timer.created_at) || self.view.timer_differs(&timer.timer_key, item)
@@ -227,7 +268,11 @@ impl Precheck {
             warn(&format!(
                 "messages that were skipped because {}an earlier run has copied them: {}; to deliver them again, use \
                  `combctl groups seek`, or --into with another queue",
-                if self.is_restored { "the restore has kept them or " } else { "" },
+                match self.queues.values().flatten().any(|it| it.is_undo) {
+                    true => "the target still has them or ",
+                    false if self.is_restored => "the restore has kept them or ",
+                    false => "",
+                },
                 self.copies
             ));
         }

@@ -38,6 +38,7 @@ use crate::left_behind;
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
+use crate::originals::ExportFile;
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
 use crate::pending_timers::{self, Delay, Met};
@@ -539,6 +540,8 @@ pub(crate) fn import(
         ));
     }
     let mut pusher = Pusher::new(target, connection, keys, "line", true)?;
+    let is_file = file.is_file() && file != Path::new("-");
+    pusher.precheck.file = is_file.then(|| ExportFile { path: file.to_owned(), into: target.into.clone() });
     let resume = |place: Option<&str>| Some(format!("--skip {}", place.unwrap_or(&skip.to_string())));
     pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
     if let count @ 1.. = pusher.precheck.revived_ids {

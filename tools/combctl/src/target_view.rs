@@ -4,7 +4,9 @@ use comb::format::entry::Entry;
 use comb::format::id_hash;
 use comb::format::row::Space;
 use comb::format::timer::Timer;
-use comb::types::{DEFAULT_PARTITION, WallTime};
+use comb::index::IdHit;
+use comb::index::runs::Run;
+use comb::types::{DEFAULT_PARTITION, PartitionId, WallTime};
 use comb::unstable::tables::load_named;
 use comb::unstable::{has_auto_partitions, timer_prefix};
 use serde::Deserialize;
@@ -64,6 +66,22 @@ pub(crate) struct Twin {
 fn time_in(id: &str) -> Option<WallTime> {
     let (seconds, nanos) = uuid::Uuid::parse_str(id).ok()?.get_timestamp()?.to_unix();
     Some(WallTime(seconds * 1_000_000 + u64::from(nanos) / 1000))
+}
+
+/// The retained messages of an offline target that have this transaction id.
+fn stored_with_id(
+    (directory, messages): &mut (Directory, Messages),
+    (queue, partition): (&str, &str),
+    transaction_id: &str,
+) -> Result<Vec<(PartitionId, IdHit, Run)>, Failure> {
+    let (hash, state) = (id_hash(directory.log(), transaction_id), &mut directory.state);
+    comb::unstable::tables::release_partitions(state);
+    let Some(id) = load_named(state, queue, partition)? else { return Ok(Vec::new()) };
+    let (start, mut found) = (state.partitions.get(&id).map(|it| it.start).unwrap_or_default(), Vec::new());
+    for hit in messages.find(state, id, hash)?.into_iter().filter(|hit| hit.offset >= start) {
+        found.extend(messages.run(state, id, hit.offset)?.map(|run| (id, hit, run)));
+    }
+    Ok(found)
 }
 
 impl TargetView {
@@ -182,18 +200,12 @@ impl TargetView {
                     .max())
             }
             TargetView::Offline(view) => {
-                let (directory, messages) = &mut **view;
-                let (hash, state) = (id_hash(directory.log(), &item.transaction_id), &mut directory.state);
-                comb::unstable::tables::release_partitions(state);
-                let Some(id) = load_named(state, &item.queue, &item.partition)? else {
-                    return Ok(None);
-                };
-                let start = state.partitions.get(&id).map(|it| it.start).unwrap_or_default();
                 let mut newest = None;
-                for hit in messages.find(state, id, hash)?.iter().filter(|hit| hit.offset >= start) {
-                    let Some(run) = messages.run(state, id, hit.offset)? else { continue };
+                for (id, hit, run) in
+                    stored_with_id(view, (&item.queue, &item.partition), &item.transaction_id)?
+                {
                     let mut is_same = false;
-                    messages.read(id, &run, (hit.offset, hit.offset), |_, entry| {
+                    view.1.read(id, &run, (hit.offset, hit.offset), |_, entry| {
                         is_same = is_payload_of(item, entry.payload);
                     })?;
                     newest = newest.max(twin(Some(&hit.id.text()), run.created).filter(|_| is_same));
@@ -204,19 +216,28 @@ impl TargetView {
         }
     }
 
-    /// Whether a running target has the exported message itself, so that it is the source.
-    pub(crate) fn has_original(&self, item: &Item) -> bool {
-        let (TargetView::Running(client), Some(created)) = (self, item.created) else { return false };
-        let shard = client
-            .map()
-            .map_or(0, |map| map.owner_of_message(&item.queue, &item.partition, &item.transaction_id));
-        let found =
-            fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), &item.transaction_id);
-        found
-            .into_iter()
-            .flatten()
-            .filter_map(|it| parse_time(&it.created_at))
-            .any(|stored| stored.0 / 1000 == created.0 / 1000)
+    /// Whether the target has an exported message itself, so that it is the source.
+    pub(crate) fn has_original(
+        &mut self,
+        (queue, partition): (&str, &str),
+        transaction_id: &str,
+        created: WallTime,
+    ) -> Result<bool, Failure> {
+        // A line has whole milliseconds.
+        let is_same = |stored: WallTime| stored.0 / 1000 == created.0 / 1000;
+        match self {
+            TargetView::Running(client) => {
+                let shard =
+                    client.map().map_or(0, |map| map.owner_of_message(queue, partition, transaction_id));
+                let found = fetch::with_id(&client.shard(shard), queue, Some(partition), transaction_id)?;
+                Ok(found.iter().filter_map(|it| parse_time(&it.created_at)).any(is_same))
+            }
+            TargetView::Offline(view) => {
+                let found = stored_with_id(view, (queue, partition), transaction_id)?;
+                Ok(found.iter().any(|(_, _, run)| is_same(run.created)))
+            }
+            TargetView::Empty => Ok(false),
+        }
     }
 
     /// Whether an offline target has this group.

@@ -178,6 +178,27 @@ async fn a_copy_is_not_repeated_in_a_queue_that_does_not_deduplicate() {
     assert!(said.json()["stored"] == 2 && said.error.contains("stored and delivered again"), "{said:?}");
 }
 
+#[tokio::test]
+async fn an_import_that_undoes_a_deletion_does_not_repeat_the_other_partitions() {
+    for is_offline in [false, true] {
+        let ((lane, cli), (home, _)) = (fresh(), target());
+        cli.text("queues configure q dedupWindowSeconds=0");
+        for partition in ["a", "b", "c"] {
+            lane.partition(partition).push(&["1", "2"]).await;
+        }
+        let file = home.path().join("q.ndjson");
+        std::fs::write(&file, cli.text("export q")).unwrap();
+        cli.text("queues delete-partition q b --yes");
+        let mut import = format!("import {} --json", file.display());
+        if is_offline {
+            lane.api.daemon.kill();
+            import += &format!(" --to-data {}", lane.api.daemon.data().display());
+        }
+        assert_eq!(cli.feed(&import, "", 0).json(), json!({"stored": 2, "duplicates": 4}));
+        assert_eq!(cli.feed(&import, "", 0).json(), json!({"stored": 0, "duplicates": 6}));
+    }
+}
+
 /// The URL of a proxy that loses the response to the first push.
 fn lossy_proxy(daemon: &Daemon) -> String {
     let (listener, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), daemon.address().to_string());
@@ -574,7 +595,13 @@ async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
     a.complete(&a.pop(1).await).await;
     from.text("groups seek billing --queue q --partition b --to-offset 0 --yes");
     assert!(replay(&source, &cli, "", 1).error.contains("would skip work"));
-    // After a pop, the target's workers may have done that work.
+    // The pops of a paused group, or of another one, have not done that work.
+    assert!(moved.partition("c").group("other").pop(1).await.messages.is_empty());
+    cli.text("groups pause billing --queue q");
+    assert!(moved.partition("b").group("billing").pop(1).await.messages.is_empty());
+    assert!(replay(&source, &cli, "", 1).error.contains("would skip work"));
+    cli.text("groups resume billing --queue q");
+    // After a pop, the target's workers may have done it.
     assert!(moved.partition("b").group("billing").pop(1).await.messages.is_empty());
     assert!(replay(&source, &cli, "", 0).error.contains("would skip work"));
 }
