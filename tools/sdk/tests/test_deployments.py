@@ -84,7 +84,6 @@ async def test_a_retry_delay_that_does_not_apply_is_logged(shop: Shop, option: d
     assert shop.log().count("default backoff") == 1
 
 
-@pytest.mark.parametrize("language", ["python", "typescript"])
 async def test_a_field_that_outlives_its_option_is_logged(shop: Shop) -> None:
     fields = {"operationKey": "/id", "providerDedupSeconds": 86400, "retryWithinProviderWindow": True}
     deployments: list[tuple[dict[str, Any], int]] = [

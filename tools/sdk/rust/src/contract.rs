@@ -202,6 +202,38 @@ impl Requirements {
         }
     }
 
+    /// The stored fields that change how messages are handled, and that may stem from a removed option.
+    ///
+    /// An administrator may have set them too, so they are kept. Only the one that can repeat an effect is reported without
+    /// `update`.
+    fn leftovers(&self, stored: &Value) -> Vec<String> {
+        let stated = self.explicit();
+        let unstated = |pointer| stored.pointer(pointer).filter(|_| stated.pointer(pointer).is_none());
+        let mut found = Vec::new();
+        if unstated("/retryWithinProviderWindow").is_some_and(|value| value == true) {
+            found.push(
+                "retryWithinProviderWindow, which repeats a call without a lookup if its outcome is unknown"
+                    .to_owned(),
+            );
+        }
+        if !self.update {
+            return found;
+        }
+        let key = unstated("/operationKey").and_then(Value::as_str).filter(|key| key.starts_with('/'));
+        found.extend(key.map(|key| format!("the operationKey '{key}'")));
+        for (pointer, value, usual) in [
+            ("/indeterminate/order", "block", "park"),
+            ("/attempt", "optional", "required"),
+            ("/commitBoundary", "pending_effect", "effect_confirmed"),
+        ] {
+            if unstated(pointer).is_some_and(|stored| stored == value) {
+                let field = pointer.trim_start_matches('/').replace('/', ".");
+                found.push(format!("the {field} '{value}', and not '{usual}'"));
+            }
+        }
+        found
+    }
+
     fn check(&self, stored: Stored, lease: Duration, ledger: &Ledger, label: &str) -> Result<Terms, Error> {
         for warning in &stored.warnings {
             if self.start.is_none() || !warning.contains("begins with the history") {
@@ -260,6 +292,12 @@ impl Requirements {
                 "{label} lets other workers skip the failed step; use update_contract. Until then, cancelled work can run again after a restore"
             );
         }
+        for leftover in self.leftovers(&contract) {
+            tracing::warn!(
+                "{label} has {leftover}. It stays in force although the effect does not set it; state the value that you want \
+                 in the contract option, and use update_contract to change it"
+            );
+        }
         if flag("/lease/requireProgress") && self.timeout > lease {
             tracing::warn!(
                 "{label} requires progress: a slow handler keeps its lease only with Call::progress"
@@ -294,7 +332,17 @@ impl Requirements {
 pub(crate) fn check_result_id(result_id: &str) -> Result<(), String> {
     // What a missing field becomes when it is converted to text.
     let bare = result_id.trim().trim_matches('"');
-    if ["", "none", "null", "undefined", "false", "nan"].iter().any(|word| bare.eq_ignore_ascii_case(word)) {
+    // After a prefix, only these spellings match, because "plan-none" can be an id.
+    let is_prefixed = bare.split_once(['_', ':', '-']).is_some_and(|(prefix, rest)| {
+        !prefix.is_empty()
+            && prefix.chars().all(|each| each.is_ascii_alphabetic())
+            && matches!(rest, "None" | "null" | "undefined" | "NaN")
+    });
+    if is_prefixed
+        || ["", "none", "null", "undefined", "false", "nan"]
+            .iter()
+            .any(|word| bare.eq_ignore_ascii_case(word))
+    {
         return Err(format!("the result {result_id:?} stands for a missing value; return the provider's id"));
     }
     let status = bare.split(": ").next().unwrap_or_default().to_lowercase().replace([' ', '_', '-'], "");
@@ -412,7 +460,11 @@ mod tests {
 
     #[test]
     fn a_status_is_no_result_id() {
-        assert!(["failed", "Error: no card", "NOT_FOUND"].iter().all(|text| check_result_id(text).is_err()));
-        assert!(["error-17", "ch_1"].iter().all(|text| check_result_id(text).is_ok()));
+        assert!(
+            ["failed", "Error: no card", "NOT_FOUND", "ch_null"]
+                .iter()
+                .all(|text| check_result_id(text).is_err())
+        );
+        assert!(["error-17", "ch_1", "plan-none"].iter().all(|text| check_result_id(text).is_ok()));
     }
 }
