@@ -307,3 +307,31 @@ async fn no_route_ignores_a_misspelled_name_silently() {
     }
     assert!(silent.is_empty() && checked > 200, "{checked} were checked: {silent:#?}");
 }
+
+#[tokio::test]
+async fn a_header_that_protects_a_write_elsewhere_gets_a_warning() {
+    let probe = Probe::new();
+    for (method, target, body, header, remedy) in [
+        ("POST", "/api/v1/push", push_with("partition", "p"), "Idempotency-Key", "transactionId"),
+        ("PUT", "/api/v1/kv/n/k", json!({"value": 1, "forever": true}), "If-None-Match", "expect"),
+    ] {
+        let url = format!("{}{target}", probe.api.daemon.url());
+        let request = probe.http.request(method.parse().unwrap(), url).header(header, "*").json(&body);
+        let response = request.send().await.unwrap().error_for_status().unwrap();
+        let warning = response.headers()["comb-warning"].to_str().unwrap();
+        assert!(warning.contains(&header.to_lowercase()) && warning.contains(remedy), "{warning}");
+    }
+}
+
+#[tokio::test]
+async fn a_worker_learns_that_its_changed_start_has_no_effect() {
+    let probe = Probe::new();
+    let start = async |group: &str, mode: &str| {
+        let query = format!("consumerGroup={group}&subscriptionMode={mode}&hints=true&starting=true");
+        probe.warnings("post", &format!("/api/v1/ack-and-pop/queue/q?{query}"), &json!({})).await.concat()
+    };
+    assert_eq!(start("early", "new").await, "");
+    probe.send("post", "/api/v1/push", &push_with("partition", "p")).await;
+    assert_eq!([start("early", "all").await, start("late", "new").await], ["", ""]);
+    assert!(start("late", "all").await.contains("does not give it the earlier messages"));
+}

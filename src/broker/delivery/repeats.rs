@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 
 use super::Dispatcher;
 use super::pop::PopGroups;
-use crate::broker::protocol::pop::Pop;
+use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::Position;
@@ -151,6 +151,14 @@ fn exposes_to_retention(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bo
     let options = cx.state.queues.get(&queue).map(|queue| &queue.options);
     options.is_some_and(|it| it.retention_enabled && it.completed_retention_seconds > 0)
         && examined(cx, queue).any(|it| offsets_from(cx, it, start).1 > it.start)
+}
+
+/// Whether a group starts after messages that its queue retains. A contract has its own start, which workers need not repeat.
+#[cold]
+fn starts_after_messages(cx: &Staging<'_>, id: GroupId) -> bool {
+    let group = cx.state.groups.get(&id).filter(|_| cx.state.ledger.contract(id).is_none());
+    let Some(&Group { queue, start: StartPolicy::From(start), .. }) = group else { return false };
+    examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > it.start)
 }
 
 struct DeletedGroup {
@@ -313,7 +321,11 @@ impl Dispatcher {
         previous: Option<LogTime>,
     ) {
         let hints = pop.presence.hints.as_ref();
-        let returns = hints.is_some_and(|hints| hints.starting.swap(false, Ordering::Relaxed))
+        let starting = hints.filter(|hints| hints.starting.swap(false, Ordering::Relaxed));
+        if let (Some(hints), StartRequest::All, [(_, group)]) = (starting, pop.start, groups.as_slice()) {
+            hints.starts_later.store(starts_after_messages(cx, *group), Ordering::Relaxed);
+        }
+        let returns = starting.is_some()
             || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
         if returns
             && let [(_, group)] = groups.as_slice()

@@ -120,6 +120,8 @@ pub(crate) struct Hints {
     pub(crate) limited: AtomicBool,
     /// Set by the broker: the group is new or has returned, and repeats finished messages.
     pub(crate) repeats: AtomicBool,
+    /// Set by the broker: the worker asks for all messages, but its group starts after some of them.
+    pub(crate) starts_later: AtomicBool,
 }
 
 /// The memory from which responses are made.

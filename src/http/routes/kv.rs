@@ -10,7 +10,7 @@ use crate::http::codec::kv::{outcome_bytes, put_outcome, put_page, put_precondit
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::kv::{KvPage, KvResponse, KvResult, KvWriteResponse};
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::ResponseBody;
 use crate::service::Error;
 use crate::service::inflight::account::keep_only;
@@ -197,6 +197,7 @@ fn reject_query(request: &Request) -> Result<(), ApiError> {
 }
 
 async fn batch(request: &mut Request) -> Reply {
+    warnings::check_headers(request);
     reject_query(request)?;
     let received = request.json_body().await?;
     let ops = parse_batch(&request.app, &received.bytes).map_err(kv_error)?;
@@ -230,6 +231,7 @@ async fn get(request: &mut Request) -> Reply {
 async fn put(request: &mut Request) -> Reply {
     // First, because options in the query are the likely cause of a missing body.
     reject_query(request)?;
+    warnings::check_headers(request);
     let received = request.json_body().await?;
     let KvPutRequest { value, ttl_seconds, forever, expect, required } =
         parse(&received.bytes, request.app.config.limits.json_depth, "kv").map_err(kv_error)?;
@@ -242,6 +244,7 @@ async fn put(request: &mut Request) -> Reply {
 }
 
 async fn delete(request: &mut Request) -> Reply {
+    warnings::check_headers(request);
     let received = request.json_body().await?;
     let KvDeleteRequest { expect, required } = match received.bytes.trim_ascii() {
         b"" | b"null" => KvDeleteRequest::default(),

@@ -173,9 +173,7 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
             out.push(b'}');
             let body = ResponseBody::with_claims(out, guard, permit);
             let mut response = json_response(StatusCode::OK, Vec::new()).map(|_| body);
-            if asked.pop.hints.as_ref().is_some_and(|hints| hints.repeats.load(Relaxed)) {
-                warnings::report_repeats(&asked.pop, &mut response);
-            }
+            warnings::report_hints(&asked.pop, &mut response);
             return Ok(response);
         }
         Ok(Popped::Empty(reply)) => {
@@ -189,5 +187,7 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
         }
     }
     out.push(b'}');
-    Ok(json_response(StatusCode::OK, out))
+    let mut response = json_response(StatusCode::OK, out);
+    warnings::report_hints(&asked.pop, &mut response);
+    Ok(response)
 }

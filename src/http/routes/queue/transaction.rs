@@ -13,7 +13,7 @@ use crate::http::codec::message::Message;
 use crate::http::codec::response::{Reply, json_response, json_value};
 use crate::http::model::queue::{TransactionCounts, TransactionOutcome};
 use crate::http::model::rendered::TransactionResponse;
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::ResponseBody;
 use crate::service::ack::{AckSource as _, AckVerdict};
 use crate::service::batch::{Place, results_bytes};
@@ -200,6 +200,7 @@ impl<'a> TransactionOperation<'a> {
 
 /// Runs a transaction: 200 whether it committed or rolled back.
 async fn transaction(request: &mut Request) -> Reply {
+    warnings::check_headers(request);
     let (binary, received) = request.body(Some(Kind::Transaction)).await?;
     let app = &*request.app;
     let limits = &app.config.limits;

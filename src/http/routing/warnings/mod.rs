@@ -7,6 +7,8 @@ mod spelling;
 #[cfg(test)]
 mod tests;
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, Response};
 
@@ -111,6 +113,26 @@ pub(crate) fn check_query(request: &Request, query: &Query<'_>) {
     }
 }
 
+/// Records the headers with which other services deduplicate a write, or make it conditional.
+#[inline]
+pub(crate) fn check_headers(request: &Request) {
+    for name in request.parts.headers.keys() {
+        match name.as_str() {
+            "idempotency-key" | "x-idempotency-key" | "nats-msg-id" => ignored::advise(
+                name.as_str(),
+                "is a header without an effect, so a repeated request is executed again; give each message a \"transactionId\", \
+                 and a write of a key \"expect\"",
+            ),
+            "if-match" | "if-none-match" => ignored::advise(
+                name.as_str(),
+                "is a header without an effect, so the write is unconditional; for a key, set \"expect\" to its version, or to 0 \
+                 if it must be absent",
+            ),
+            _ => {}
+        }
+    }
+}
+
 fn note_parameters(route: &Route, query: &Query<'_>) {
     let is_declared =
         |name: &&str| route.parameters.contains(name) || route.ignored_parameters.contains(name);
@@ -147,13 +169,24 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
     }
 }
 
-/// Tells a worker that its pop has raised the problem `messages_repeated`.
+/// Tells a worker what the broker has noticed about its group.
+#[inline]
+pub(crate) fn report_hints(pop: &PopRequest, response: &mut Response<ResponseBody>) {
+    let Some(hints) = &pop.hints else { return };
+    if hints.repeats.load(Relaxed) {
+        let what = "is new or has returned, and receives finished messages again; see `combctl status`";
+        warn_of_group(pop, what, response);
+    }
+    if hints.starts_later.load(Relaxed) {
+        let what = "exists with a later start, so the start \"all\" does not give it the earlier messages; if it still needs \
+                    them, use `combctl groups seek`";
+        warn_of_group(pop, what, response);
+    }
+}
+
 #[cold]
-pub(crate) fn report_repeats(pop: &PopRequest, response: &mut Response<ResponseBody>) {
-    let warning = format!(
-        "the group \"{}\" is new or has returned, and receives finished messages again; see `combctl status`",
-        pop.group.escape_default()
-    );
+fn warn_of_group(pop: &PopRequest, what: &str, response: &mut Response<ResponseBody>) {
+    let warning = format!("the group \"{}\" {what}", pop.group.escape_default());
     if let Ok(value) = HeaderValue::try_from(&warning) {
         response.headers_mut().append(WARNING, value);
     }
