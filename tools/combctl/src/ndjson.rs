@@ -35,6 +35,11 @@ impl Lines {
         Ok(Lines { input, utf16, bytes_read: 0 })
     }
 
+    /// Replaces the input with its remaining lines in UTF-8.
+    pub(crate) fn continue_in(&mut self, rest: Box<dyn Read>) {
+        *self = Lines { input: BufReader::new(rest), utf16: None, bytes_read: 0 };
+    }
+
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
     }

@@ -1,61 +1,148 @@
-//! Recognizes an import that undoes a deletion in the queue from which its file was exported.
+//! Recognizes a copy that undoes a deletion in the queue from which it was taken.
 //!
-//! Such a target still has some of the exported messages. If it has all of them, the import can only be meant to deliver
-//! them again. If it lacks a partition, the import is meant to bring that back, and must not repeat the others.
+//! Such a target still has some of the source's messages. If it has all of them, the copy can only be meant to deliver them
+//! again. If it lacks a partition, the copy is meant to bring that back, and must not repeat the others. A partition counts as
+//! lost if its last message is missing, because retention removes that one last.
 
-use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Seek as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 
-use crate::export::parse_time;
+use comb::types::{Offset, WallTime};
+
+use crate::destination::patiently;
+use crate::directory::Directory;
+use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::import_line::Line;
 use crate::ndjson::Lines;
 use crate::target_view::TargetView;
 
-/// The input of an import, if it can be read again.
-pub(crate) struct ExportFile {
-    pub(crate) path: PathBuf,
-    /// The value of `--into`.
-    pub(crate) into: Option<String>,
+/// A target that lacks the messages of this many partitions, and has none, is not the source.
+const SEARCHES_MAX: usize = 256;
+
+/// The name of a partition, and the transaction id and time of one of its messages.
+pub(crate) type Original = (String, (String, WallTime));
+
+pub(crate) fn original_of(line: &Line<'_>) -> Option<Original> {
+    Some((
+        line.partition().to_owned(),
+        (line.transaction_id.clone(), parse_time(line.created_at.as_deref()?)?),
+    ))
 }
 
-impl ExportFile {
-    /// Calls `each` with the valid lines for a queue of the target, and their numbers.
-    fn each_line(
-        &self,
+/// Counts which of the source's messages one queue of the target has.
+#[derive(Default)]
+pub(crate) struct Originals {
+    pub(crate) has_some: bool,
+    missing: usize,
+    /// The last message so far of each partition of an import, until the result is known.
+    earlier: BTreeMap<String, (String, WallTime)>,
+}
+
+impl Originals {
+    pub(crate) fn is_undo(&self) -> bool {
+        self.has_some && self.missing > 0
+    }
+
+    fn search(&mut self, view: &mut TargetView, queue: &str, original: &Original) -> Result<(), Failure> {
+        let (partition, (id, created)) = original;
+        let is_there = patiently(|| view.has_original((queue, partition), id, *created))?;
+        (self.has_some, self.missing) = (self.has_some || is_there, self.missing + usize::from(!is_there));
+        Ok(())
+    }
+
+    /// Whether the next line of an import can still show that the target is its source.
+    pub(crate) fn wants_line(&self) -> bool {
+        !self.has_some && self.missing < SEARCHES_MAX
+    }
+
+    /// Searches for a line if it is the first of its partition. If it is there, call `search_last` with the later lines.
+    pub(crate) fn search_line(
+        &mut self,
+        view: &mut TargetView,
         queue: &str,
-        mut each: impl FnMut(u64, &Line<'_>) -> Result<(), Failure>,
+        line: Original,
     ) -> Result<(), Failure> {
-        let (mut lines, mut number) = (Lines::new(Box::new(File::open(&self.path)?))?, 0);
-        // The import itself reports an invalid line when it gets there.
-        while let Ok(Some(text)) = lines.next() {
-            number += 1;
-            match Line::parse(&text) {
-                Ok(line) if self.into.as_ref().unwrap_or(&line.queue) == queue => each(number, &line)?,
-                _ => {}
+        if !self.earlier.contains_key(&line.0) {
+            self.search(view, queue, &line)?;
+        }
+        self.earlier.extend([line]);
+        Ok(())
+    }
+
+    /// Searches for the last message of each partition of an import.
+    pub(crate) fn search_last(
+        &mut self,
+        view: &mut TargetView,
+        queue: &str,
+        later: Vec<Original>,
+    ) -> Result<(), Failure> {
+        let mut last = std::mem::take(&mut self.earlier);
+        last.extend(later);
+        self.missing = 0;
+        last.into_iter()
+            .try_for_each(|it| if self.is_undo() { Ok(()) } else { self.search(view, queue, &it) })
+    }
+
+    /// Searches for the last message of each partition in the source of a replay.
+    pub(crate) fn search_directory(
+        &mut self,
+        view: &mut TargetView,
+        selection: &Selection,
+        source: &mut Directory,
+    ) -> Result<(), Failure> {
+        let (mut messages, state, queue) = (source.messages(), &mut source.state, &selection.queue);
+        let mut walk = selection.walk(state)?;
+        while !self.is_undo()
+            && self.missing < SEARCHES_MAX
+            && let Some(id) = walk.next(state)?
+        {
+            let partition = state.partitions.get(&id).filter(|it| it.start < it.next && !it.name.is_empty());
+            let Some((name, last)) = partition.map(|it| (it.name.to_string(), Offset(it.next.0 - 1))) else {
+                continue;
+            };
+            // The replay itself reports an unreadable message.
+            let Ok(Some(run)) = messages.run(state, id, last) else { continue };
+            let mut found = None;
+            let _ =
+                messages.read(id, &run, (last, last), |_, it| found = Some(it.transaction_id.to_string()));
+            if let Some(transaction_id) = found {
+                self.search(view, queue, &(name, (transaction_id, run.created)))?;
             }
         }
         Ok(())
     }
+}
 
-    /// Whether the target lacks the last exported message of a partition. Retention removes that one last.
-    pub(crate) fn has_lost_partition(&self, view: &mut TargetView, queue: &str) -> Result<bool, Failure> {
-        let mut last = HashMap::new();
-        self.each_line(queue, |number, line| {
-            last.insert(line.partition().to_owned(), number);
-            Ok(())
-        })?;
-        let (last, mut is_lost): (HashSet<u64>, _) = (last.into_values().collect(), false);
-        self.each_line(queue, |number, line| {
-            if let Some(created) = line.created_at.as_deref().and_then(parse_time)
-                && !is_lost
-                && last.contains(&number)
-            {
-                is_lost = !view.has_original((queue, line.partition()), &line.transaction_id, created)?;
+fn unnamed_file() -> io::Result<File> {
+    let path = std::env::temp_dir().join(format!("combctl-import-{}", uuid::Uuid::now_v7()));
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    fs::remove_file(path).map(|()| file)
+}
+
+/// Reads the rest of an import's input, and returns the last message of each partition among the lines that `is_meant`.
+/// The lines wait in a temporary file, because the input may be a pipe.
+pub(crate) fn read_ahead(
+    lines: &mut Lines,
+    is_meant: impl Fn(&Line<'_>) -> bool,
+) -> io::Result<Vec<Original>> {
+    let (mut spool, mut last) = (BufWriter::new(unnamed_file()?), BTreeMap::new());
+    loop {
+        match lines.next() {
+            Ok(None) => break,
+            Ok(Some(text)) => {
+                last.extend(Line::parse(&text).ok().filter(&is_meant).and_then(|line| original_of(&line)));
+                writeln!(spool, "{text}")?;
             }
-            Ok(())
-        })?;
-        Ok(is_lost)
+            // The import reports this line when it gets there.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => spool.write_all(b"\0\n")?,
+            Err(error) => return Err(error),
+        }
     }
+    let mut file = spool.into_inner()?;
+    file.rewind()?;
+    lines.continue_in(Box::new(file));
+    Ok(last.into_iter().collect())
 }

@@ -10,18 +10,17 @@ use std::collections::{BTreeMap, HashMap};
 use comb::types::{DEFAULT_PARTITION, WallTime};
 
 use crate::destination::{Item, Rejection, patiently};
-use crate::export::parse_time;
+use crate::directory::Directory;
+use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
-use crate::originals::ExportFile;
+use crate::import_line::Line;
+use crate::originals::{Original, Originals, original_of};
 use crate::output::warn;
 use crate::pending_timers::{PUSH_PREFIX, now};
 use crate::target_view::{TargetQueue, TargetTimer, TargetView, Twin};
 
 /// A copy that leaves the window sooner than this is not left to the target's deduplication.
 const MARGIN_SECONDS: u64 = 120;
-
-/// The number of partitions whose first message is looked for in the target, to notice that it is the source.
-const ORIGINALS_MAX: u32 = 32;
 
 pub(crate) enum Decision {
     Send,
@@ -38,10 +37,8 @@ struct Known {
     timers: HashMap<String, Vec<TargetTimer>>,
     has_exported_lines: bool,
     was_spread: bool,
-    /// The last partition that was searched for an original, and how many searches remain.
-    originals: (String, u32),
-    /// The import brings deleted partitions back to their queue; see `originals`.
-    is_undo: bool,
+    was_repeated: bool,
+    originals: Originals,
 }
 
 impl Known {
@@ -80,7 +77,6 @@ pub(crate) struct Precheck {
     copies: u64,
     /// The messages that are older than the target's deduplication window.
     pub(crate) revived_ids: u64,
-    pub(crate) file: Option<ExportFile>,
     has_failed: bool,
     /// The target was restored lately. The copy is then meant to add what it lacks, and not to repeat what it has.
     pub(crate) is_restored: bool,
@@ -94,7 +90,6 @@ impl Precheck {
             previous: (String::new(), false),
             copies: 0,
             revived_ids: 0,
-            file: None,
             has_failed: false,
             is_restored: false,
         }
@@ -117,14 +112,14 @@ impl Precheck {
                 timers.entry(timer.txn.clone()).or_default().push(timer);
             }
         }
-        let originals = (String::new(), ORIGINALS_MAX);
+        let originals = Originals::default();
         Ok(Some(Known {
             queue,
             timers,
             has_exported_lines: false,
             was_spread: false,
             originals,
-            is_undo: false,
+            was_repeated: false,
         }))
     }
 
@@ -144,41 +139,48 @@ impl Precheck {
         Ok(self.queues.get(queue).and_then(Option::as_ref).is_some_and(|it| it.queue.has_auto_partitions))
     }
 
-    /// Finds out whether the target is the source of messages that it would store again, and what the import is for then.
-    fn look_for_original(&mut self, item: &Item) -> Result<(), Failure> {
-        let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Ok(()) };
-        let Some(created) = item.created.filter(|it| known.queue.exists && known.is_old(*it)) else {
+    /// Finds out whether an import undoes a deletion. Call it for each line, after `load`. `rest` reads the later lines.
+    pub(crate) fn check_line(
+        &mut self,
+        queue: &str,
+        line: &Line<'_>,
+        rest: impl FnOnce() -> Result<Vec<Original>, Failure>,
+    ) -> Result<(), Failure> {
+        let known = self.queues.get_mut(queue).and_then(Option::as_mut);
+        let Some(known) = known.filter(|it| it.queue.exists && !self.is_restored && !self.has_failed) else {
             return Ok(());
         };
-        if self.is_restored || known.originals.1 == 0 || known.originals.0 == item.partition {
+        let original = known.originals.wants_line().then(|| original_of(line)).flatten();
+        let Some(original) = original.filter(|(_, (_, created))| known.is_old(*created)) else {
             return Ok(());
+        };
+        let mut searched = known.originals.search_line(&mut self.view, queue, original);
+        if known.originals.has_some {
+            searched = known.originals.search_last(&mut self.view, queue, rest()?);
         }
-        known.originals = (item.partition.clone(), known.originals.1 - 1);
-        let place = (&*item.queue, &*item.partition);
-        if !patiently(|| self.view.has_original(place, &item.transaction_id, created))? {
-            return Ok(());
-        }
-        known.originals.1 = 0;
-        if let Some(file) = &self.file {
-            known.is_undo = patiently(|| file.has_lost_partition(&mut self.view, &item.queue))?;
-        }
-        if !known.is_undo && known.window_end(created) < now().0 {
-            warn(&format!(
-                "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so \
-                 they are stored and delivered again",
-                item.transaction_id, item.partition
-            ));
+        searched.unwrap_or_else(|failure| self.note_failure(&failure));
+        Ok(())
+    }
+
+    /// Finds out whether a replay of a queue under its own name undoes a deletion.
+    pub(crate) fn check_directory(
+        &mut self,
+        selection: &Selection,
+        source: &mut Directory,
+    ) -> Result<(), Failure> {
+        self.load(&selection.queue)?;
+        if let Some(Some(known)) = self.queues.get_mut(&selection.queue)
+            && known.queue.exists
+            && !self.is_restored
+            && let Err(failure) = known.originals.search_directory(&mut self.view, selection, source)
+        {
+            self.note_failure(&failure);
         }
         Ok(())
     }
 
     /// Call it for the messages in order, after `load`.
     pub(crate) fn decide(&mut self, item: &Item, begins_batch: bool) -> Decision {
-        if !self.has_failed
-            && let Err(failure) = self.look_for_original(item)
-        {
-            self.note_failure(&failure);
-        }
         let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Decision::Send };
         let is_routed = known.is_routed(item);
         known.has_exported_lines |= item.created.is_some();
@@ -189,16 +191,25 @@ impl Precheck {
                 item.queue
             ));
         }
+        let is_unprotected = item.created.is_some_and(|created| known.window_end(created) < now().0);
+        let (has_originals, is_undo) = (known.originals.has_some, known.originals.is_undo());
+        if has_originals && !is_undo && is_unprotected && !std::mem::replace(&mut known.was_repeated, true) {
+            warn(&format!(
+                "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so they \
+                 are stored and delivered again",
+                item.transaction_id, item.partition
+            ));
+        }
+        let may_be_original = is_undo && item.created.is_some_and(|created| known.is_old(created));
         let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
         let mut failure = None;
         let expects_copies = self.copies > 0 || self.is_restored;
         if known.queue.exists
             && !self.has_failed
-            && (begins_batch || known.is_undo || (expects_copies && is_next))
+            && (begins_batch || may_be_original || (expects_copies && is_next))
         {
             let twin = patiently(|| self.view.twin_of(item, is_routed)).map_err(|it| failure = Some(it));
-            let twin =
-                twin.ok().flatten().filter(|twin| self.is_restored || known.is_undo || !twin.is_original);
+            let twin = twin.ok().flatten().filter(|twin| self.is_restored || is_undo || !twin.is_original);
             let twin = twin.filter(|twin| known.is_old(twin.stored));
             self.previous = (item.partition.clone(), twin.is_some());
             // Within the window, the target would have treated the original push as a duplicate too.
@@ -211,7 +222,6 @@ impl Precheck {
                 return Decision::AlreadyCopied;
             }
         }
-        let is_unprotected = item.created.is_some_and(|created| known.window_end(created) < now().0);
         self.revived_ids += u64::from(is_unprotected && known.queue.window_seconds > 0);
         // A later message with the same payload is the timer's own, or has replaced it in the source too.
         let ended = known.timer_for(item).filter(|timer| {
@@ -268,7 +278,7 @@ impl Precheck {
             warn(&format!(
                 "messages that were skipped because {}an earlier run has copied them: {}; to deliver them again, use \
                  `combctl groups seek`, or --into with another queue",
-                match self.queues.values().flatten().any(|it| it.is_undo) {
+                match self.queues.values().flatten().any(|it| it.originals.is_undo()) {
                     true => "the target still has them or ",
                     false if self.is_restored => "the restore has kept them or ",
                     false => "",

@@ -38,7 +38,7 @@ use crate::left_behind;
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection};
 use crate::ndjson::Lines;
-use crate::originals::ExportFile;
+use crate::originals::read_ahead;
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
 use crate::pending_timers::{self, Delay, Met};
@@ -471,6 +471,13 @@ impl<'a> Pusher<'a> {
             let is_repeat = !line.transaction_id.is_empty()
                 && repeats.note(partition, &line.transaction_id, &line.identity());
             if number > skip {
+                let (into, queue) = (self.target.into.as_ref(), partition.0);
+                self.precheck.load(queue)?;
+                self.precheck.check_line(queue, &line, || {
+                    read_ahead(&mut lines, |later| into.unwrap_or(&later.queue) == queue).map_err(|error| {
+                        Failure::Plain(format!("cannot keep the later lines in TMPDIR: {error}"))
+                    })
+                })?;
                 self.add(&line, is_repeat, number.to_string(), number.to_string())?;
             }
         }
@@ -540,8 +547,6 @@ pub(crate) fn import(
         ));
     }
     let mut pusher = Pusher::new(target, connection, keys, "line", true)?;
-    let is_file = file.is_file() && file != Path::new("-");
-    pusher.precheck.file = is_file.then(|| ExportFile { path: file.to_owned(), into: target.into.clone() });
     let resume = |place: Option<&str>| Some(format!("--skip {}", place.unwrap_or(&skip.to_string())));
     pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
     if let count @ 1.. = pusher.precheck.revived_ids {
@@ -620,6 +625,9 @@ pub(crate) fn replay(
         pusher.progress_file = Some(file);
     }
     let into = target.into.as_ref().unwrap_or(&selection.queue);
+    if *into == selection.queue {
+        pusher.precheck.check_directory(&selection, directory)?;
+    }
     let mut groups =
         GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
     groups.begin(directory, &pusher.destination)?;

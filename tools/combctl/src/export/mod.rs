@@ -13,11 +13,13 @@ use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
+use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::format::entry::Entry;
 use comb::http::wire_time;
 use comb::telemetry::escape;
 use comb::types::{Offset, WallTime};
+use comb::unstable::tables::load_named;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -30,6 +32,7 @@ use crate::headers::{self, Headers};
 use crate::left_behind;
 use crate::output::Lines;
 use crate::partitions::Loading;
+use crate::partitions::PartitionWalk;
 use crate::progress::Progress;
 use crate::range::Range;
 
@@ -161,6 +164,14 @@ impl Selection {
             && partition.is_none()
             && since.or(*before).is_none()
             && seq.is_none()
+    }
+
+    /// A walk over the selected partitions.
+    pub(crate) fn walk(&self, state: &mut State) -> Result<PartitionWalk, Failure> {
+        let Selection { queue, partition, .. } = self;
+        let only = partition.as_ref().map(|name| load_named(state, queue, name)).transpose()?.flatten();
+        let queue = state.queue_named(queue).map(|queue| queue.id).unwrap_or_default();
+        Ok(only.map_or(PartitionWalk::new(queue), |id| PartitionWalk::between(queue, id, id)))
     }
 }
 

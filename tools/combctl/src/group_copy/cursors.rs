@@ -121,7 +121,7 @@ impl GroupCopy<'_> {
         messages: &mut Messages,
         state: &mut State,
     ) -> Result<(), Failure> {
-        let (mut walk, map, mut probes) = (self.walk(state)?, client.map(), Vec::new());
+        let (mut walk, map, mut probes) = (self.selection.walk(state)?, client.map(), Vec::new());
         let mut rewound = Vec::new();
         while !tasks.is_empty()
             && let Some(id) = walk.next(state)?

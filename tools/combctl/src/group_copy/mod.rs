@@ -18,7 +18,6 @@ use std::sync::Arc;
 use comb::broker::state::State;
 use comb::format::delta::StartPolicy;
 use comb::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
-use comb::unstable::tables::load_named;
 use comb::unstable::{groups_of, has_retries, other_shards};
 use serde_json::{Value, json};
 
@@ -31,7 +30,6 @@ use crate::failure::Failure;
 use crate::live::deployment::spread;
 use crate::live::{Client, Route, contracts};
 use crate::messages::Messages;
-use crate::partitions::PartitionWalk;
 use crate::pending_timers::now;
 use crate::target_view::TargetView;
 
@@ -242,7 +240,7 @@ impl<'a> GroupCopy<'a> {
 
     fn count_progress(&mut self, directory: &mut Directory) -> Result<(), Failure> {
         let (mut messages, state) = (directory.messages(), &mut directory.state);
-        let mut walk = self.walk(state)?;
+        let mut walk = self.selection.walk(state)?;
         while let Some(id) = walk.next(state)? {
             let Some((start, end)) = state.partitions.get(&id).map(|it| (it.start, it.next)) else {
                 continue;
@@ -363,13 +361,6 @@ impl<'a> GroupCopy<'a> {
     /// The state that is recovered for a single partition has only its messages.
     fn has_cursors(&self) -> bool {
         self.selection.partition.is_none()
-    }
-
-    fn walk(&self, state: &mut State) -> Result<PartitionWalk, Failure> {
-        let Selection { queue, partition, .. } = self.selection;
-        let only = partition.as_ref().map(|name| load_named(state, queue, name)).transpose()?.flatten();
-        let queue = state.queue_named(queue).map(|queue| queue.id).unwrap_or_default();
-        Ok(only.map_or(PartitionWalk::new(queue), |id| PartitionWalk::between(queue, id, id)))
     }
 
     /// All groups are registered before any cursor moves, because retention removes what all groups have finished.

@@ -102,7 +102,7 @@ impl GroupCopy<'_> {
         let pending: HashMap<_, _> = depth.partitions.iter().map(|it| (&*it.partition, it.pending)).collect();
         let is_complete = pending.values().sum::<u64>() == depth.pending;
         let (mut messages, state) = (directory.messages(), &mut directory.state);
-        let mut walk = self.walk(state)?;
+        let mut walk = self.selection.walk(state)?;
         while let Some(id) = walk.next(state)? {
             let Some((name, end)) = state.partitions.get(&id).map(|it| (it.name.to_string(), it.next)) else {
                 continue;

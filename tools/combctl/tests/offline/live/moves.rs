@@ -179,23 +179,28 @@ async fn a_copy_is_not_repeated_in_a_queue_that_does_not_deduplicate() {
 }
 
 #[tokio::test]
-async fn an_import_that_undoes_a_deletion_does_not_repeat_the_other_partitions() {
-    for is_offline in [false, true] {
-        let ((lane, cli), (home, _)) = (fresh(), target());
+async fn a_copy_that_undoes_a_deletion_does_not_repeat_the_other_partitions() {
+    for (deleted, command) in
+        [("a", "import - --json"), ("c", "import - --json"), ("b", "offline"), ("b", "replay")]
+    {
+        let ((lane, cli), (_home, backup)) = (fresh(), target());
         cli.text("queues configure q dedupWindowSeconds=0");
         for partition in ["a", "b", "c"] {
             lane.partition(partition).push(&["1", "2"]).await;
         }
-        let file = home.path().join("q.ndjson");
-        std::fs::write(&file, cli.text("export q")).unwrap();
-        cli.text("queues delete-partition q b --yes");
-        let mut import = format!("import {} --json", file.display());
-        if is_offline {
-            lane.api.daemon.kill();
-            import += &format!(" --to-data {}", lane.api.daemon.data().display());
-        }
-        assert_eq!(cli.feed(&import, "", 0).json(), json!({"stored": 2, "duplicates": 4}));
-        assert_eq!(cli.feed(&import, "", 0).json(), json!({"stored": 0, "duplicates": 6}));
+        let (lines, data) = (cli.text("export q"), lane.api.daemon.data());
+        assert_eq!(ctl(&data, &["backup", backup.to_str().unwrap()]).status, 0);
+        cli.text(&format!("queues delete-partition q {deleted} --yes"));
+        let (command, input) = match command {
+            "offline" => {
+                lane.api.daemon.kill();
+                (format!("import - --json --to-data {}", data.display()), &*lines)
+            }
+            "replay" => (format!("--data {} replay q --json", backup.display()), ""),
+            command => (command.to_owned(), &*lines),
+        };
+        assert_eq!(cli.feed(&command, input, 0).json(), json!({"stored": 2, "duplicates": 4}), "{command}");
+        assert_eq!(cli.feed(&command, input, 0).json(), json!({"stored": 0, "duplicates": 6}), "{command}");
     }
 }
 
