@@ -18,6 +18,7 @@ pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{held_queues, register_group, retained};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
+pub use crate::format::entry::repair::{bound_offset, entry_mask, invalid_entry};
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};

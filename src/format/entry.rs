@@ -12,6 +12,9 @@
 //! fails its check if the disk writes it to the position of another. Entries from older versions are unbound, so a
 //! decoder accepts the CRC-32 with or without the mask.
 
+#[cfg(feature = "unstable")]
+pub(crate) mod repair;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::ops::Deref;
@@ -130,6 +133,8 @@ const BODY_MIN_BYTES: usize = 33;
 /// The byte position of the CRC-32 in an entry. It covers the length before it and everything after it.
 const CRC_AT: usize = 4;
 const WHAT: &str = "entry";
+/// Spreads a partition and an offset over the mask of a checksum.
+const MASK_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// The two bits of the flags that select how the transaction id is stored.
 const ID_FORM: u8 = 0b0000_0011;
@@ -364,7 +369,7 @@ impl<'a> Entry<'a> {
 /// mask only if they are a multiple of 2³² apart.
 pub(super) fn crc_mask(partition: PartitionId, offset: Offset) -> u32 {
     let place = partition.0 ^ offset.0.rotate_left(32);
-    (place.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as u32
+    (place.wrapping_mul(MASK_FACTOR) >> 32) as u32
 }
 
 /// Binds the checksums of consecutive entries to their partition and to the offsets from `base` on, so that a read

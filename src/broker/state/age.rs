@@ -198,19 +198,12 @@ fn retention_limit(options: &QueueOptions, seconds: u32) -> Option<u32> {
     (options.retention_enabled && seconds > 0).then_some(seconds.max(held))
 }
 
-fn is_suspended(state: &State, queue: &Queue, limit_seconds: u32, now: LogTime) -> bool {
-    state.attributes.count::<SuspendedExpiry>() > 0
-        && state
-            .attributes
-            .get::<SuspendedExpiry>(Owner::Queue(queue.id))
-            .is_some_and(|it| it.limit_seconds == limit_seconds && now < it.until)
-}
-
 impl Cutoffs {
-    /// The age in seconds at which these options remove a message, even an unread one.
-    pub(in crate::broker) fn age_limit(options: &QueueOptions) -> Option<u32> {
+    /// The ages in seconds at which these options remove any message, and a completed one.
+    pub(in crate::broker) fn limits(options: &QueueOptions) -> (Option<u32>, Option<u32>) {
         let wait = (options.max_wait_seconds > 0).then_some(options.max_wait_seconds);
-        retention_limit(options, options.retention_seconds).into_iter().chain(wait).min()
+        let all = retention_limit(options, options.retention_seconds).into_iter().chain(wait).min();
+        (all, retention_limit(options, options.completed_retention_seconds))
     }
 
     pub(in crate::broker) fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
@@ -225,12 +218,15 @@ impl Cutoffs {
         now: LogTime,
     ) -> Cutoffs {
         let age = retention_limit(options, options.retention_seconds);
-        let mut all = Cutoffs::age_limit(options);
-        let mut completed = retention_limit(options, options.completed_retention_seconds)
-            .filter(|seconds| all.is_none_or(|all| *seconds < all));
-        if let Some(limit) = all.take_if(|limit| is_suspended(state, queue, *limit, now)) {
-            completed = completed.or(Some(limit));
+        let (mut all, mut completed) = Cutoffs::limits(options);
+        if state.attributes.count::<SuspendedExpiry>() > 0
+            && let Some(suspended) = state.attributes.get::<SuspendedExpiry>(Owner::Queue(queue.id))
+            && now < suspended.until
+        {
+            all.take_if(|seconds| *seconds == suspended.all_seconds);
+            completed.take_if(|seconds| *seconds == suspended.completed_seconds);
         }
+        let completed = completed.filter(|seconds| all.is_none_or(|all| *seconds < all));
         // Evidence archives, like deduplication windows, do not age during downtime.
         let since = |seconds: u32| {
             if queue.name.is_empty() {

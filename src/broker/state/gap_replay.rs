@@ -49,7 +49,7 @@ pub struct GapRepairs {
     pub renamed: Vec<String>,
     /// Each group whose start is lost, in words.
     pub restarted: Vec<String>,
-    /// Each group whose contract was changed in a lost commit, in words. These groups are paused.
+    /// Each group whose contract was created or changed in a lost commit, in words. These groups are paused.
     pub outdated_contracts: Vec<String>,
     /// The queues that have later encrypted messages, but whose option `encryptionEnabled` is off.
     pub unencrypted: BTreeSet<String>,
@@ -65,8 +65,6 @@ pub struct GapRepairs {
     pub orphans: BTreeSet<PartitionId>,
     /// The segments that need placeholders in their index.
     pub placeholders: BTreeSet<FileNumber>,
-    /// A group has operations, but its contract is lost.
-    pub lacks_contract: bool,
 }
 
 /// Call `foresee` and then `record` for all readable records in order, then `run` for all readable runs in order, and then `finish`.
@@ -87,6 +85,8 @@ pub struct GapReplay<'a> {
     reach: BTreeMap<PartitionId, Offset>,
     /// The highest version of each group's contract that a later operation cites.
     cited: BTreeMap<GroupId, u32>,
+    /// The groups that had an open operation without a contract.
+    uncontracted: BTreeSet<GroupId>,
     /// The copies that a dead letter's record has named.
     copies: BTreeSet<(PartitionId, Offset)>,
     /// The queues that have later pushes in partitions that are named like automatic ones.
@@ -112,6 +112,7 @@ impl<'a> GapReplay<'a> {
             unstarted: BTreeSet::new(),
             reach: BTreeMap::new(),
             cited: BTreeMap::new(),
+            uncontracted: BTreeSet::new(),
             copies: BTreeSet::new(),
             spread: BTreeSet::new(),
             repairs: GapRepairs::default(),
@@ -224,8 +225,11 @@ impl<'a> GapReplay<'a> {
                     let cited = self.cited.entry(operation.group).or_default();
                     *cited = operation.version.max(*cited);
                     operation.lane.inspect(|lane| self.need_internal(*lane, operation.group, true));
-                    self.repairs.lacks_contract |= operation.settlement == Settlement::Open
-                        && self.state.ledger.contract(operation.group).is_none();
+                    if operation.settlement == Settlement::Open
+                        && self.state.ledger.contract(operation.group).is_none()
+                    {
+                        self.uncontracted.insert(operation.group);
+                    }
                 }
             }
             _ => {}
@@ -514,7 +518,7 @@ impl<'a> GapReplay<'a> {
         }
         for (group, cited) in std::mem::take(&mut self.cited) {
             let current = self.state.ledger.contract(group).and_then(|it| it.current());
-            if current.is_some_and(|def| def.version < cited) {
+            if current.map_or(self.uncontracted.contains(&group), |def| def.version < cited) {
                 self.repairs.outdated_contracts.extend(self.describe(group));
                 self.state.pause_outdated(group);
             }

@@ -6,7 +6,7 @@
 use smol_str::SmolStr;
 
 use super::State;
-use super::age::Cutoffs;
+use super::age::{Cutoffs, is_limited};
 use crate::engine::machine::Machine as _;
 use crate::format::attribute::controls::{GroupControls, Pause};
 use crate::format::attribute::delivery::SuspendedExpiry;
@@ -14,11 +14,11 @@ use crate::format::attribute::dispatch::{AUTO_PARTITIONS_MAX, EACH, FormerCounts
 use crate::format::attribute::{AttributeRecord, Owner};
 use crate::types::{GroupId, LogTime, QueueId};
 
-/// How long the daemon runs before unread messages expire again. A longer time could fill the disk.
+/// How long the daemon runs before messages expire again. A longer time could fill the disk.
 const SUSPENSION_SECONDS: u64 = 3600;
 
 const PAUSE_REASON: &str =
-    "a salvage has lost a change of its contract; repeat that change, and then resume it";
+    "a salvage has lost its contract or a change of it; repeat that change, and then resume it";
 
 impl State {
     fn set_offline(&mut self, record: &AttributeRecord) {
@@ -26,7 +26,7 @@ impl State {
         self.forget_notes();
     }
 
-    /// Pauses a group whose contract is older than the one under which it has worked.
+    /// Pauses a group whose contract is missing, or older than the one under which it has worked.
     pub(super) fn pause_outdated(&mut self, group: GroupId) {
         let Some(group) = self.groups.get(&group).filter(|it| self.queues.contains_key(&it.queue)) else {
             return;
@@ -49,20 +49,18 @@ impl State {
     }
 }
 
-/// Keeps the unread messages of every queue with an age limit for the first hour after `now`, or until its limit changes.
-/// Returns the names of these queues.
+/// Suspends the age limits of every queue for the first hour after `now`, or until they change. Returns the names of the
+/// queues that have any.
 pub fn suspend_expiry(state: &mut State, now: LogTime) -> Vec<String> {
-    let named = state.queues.values().filter(|queue| !queue.name.is_empty());
-    let limited: Vec<_> = named
-        .filter_map(|queue| Some((queue.id, Cutoffs::age_limit(&queue.options)?, queue.name.to_string())))
-        .collect();
-    let until = now.plus_seconds(SUSPENSION_SECONDS);
-    let suspend = |(queue, limit_seconds, name)| {
-        state.set_offline(&AttributeRecord::set(
-            Owner::Queue(queue),
-            SuspendedExpiry { limit_seconds, until },
-        ));
-        name
-    };
-    limited.into_iter().map(suspend).collect()
+    let limited = state.queues.values().filter(|it| !it.name.is_empty() && is_limited(&it.options));
+    let limited: Vec<_> =
+        limited.map(|it| (it.id, Cutoffs::limits(&it.options), it.name.to_string())).collect();
+    let (until, mut names) = (now.plus_seconds(SUSPENSION_SECONDS), Vec::new());
+    for (queue, (all, completed), name) in limited {
+        let (all_seconds, completed_seconds) = (all.unwrap_or(0), completed.unwrap_or(0));
+        let suspended = SuspendedExpiry { all_seconds, completed_seconds, until };
+        state.set_offline(&AttributeRecord::set(Owner::Queue(queue), suspended));
+        names.push(name);
+    }
+    names
 }

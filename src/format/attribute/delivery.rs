@@ -33,15 +33,20 @@ impl Subscriber {
 
 attribute!(Subscriber = 80, "subscriber" { group: varint_text("group"), last_used: or_zero(WallTime) });
 
-/// Keeps a queue's age limit from removing unread messages, because a salvage may have lost a change of that limit.
+/// Keeps a queue's age limits from removing messages, because a salvage may have lost a longer limit, a group or a seek.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SuspendedExpiry {
-    /// The limit that is in doubt. Any other limit applies at once.
-    pub(crate) limit_seconds: u32,
+    /// The limits that are in doubt, for all messages and for completed ones, or 0. Any other limit applies at once.
+    pub(crate) all_seconds: u32,
+    pub(crate) completed_seconds: u32,
     pub(crate) until: LogTime,
 }
 
-attribute!(SuspendedExpiry = 82, "suspendedExpiry" { limit_seconds: varint32("limit"), until });
+attribute!(SuspendedExpiry = 82, "suspendedExpiry" {
+    all_seconds: varint32("limit"),
+    completed_seconds: varint32("limit"),
+    until,
+});
 
 /// The clock readings at a process start, and the periods of downtime, during which log time did not advance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

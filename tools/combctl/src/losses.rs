@@ -31,6 +31,13 @@ pub(crate) struct Loss {
 }
 
 impl Loss {
+    /// Raises the count to a number that is known in another way.
+    pub(crate) fn raise_to(&mut self, messages: u64) {
+        if messages > self.messages {
+            (self.messages, self.uncounted_bytes) = (messages, 0);
+        }
+    }
+
     pub(crate) fn plus(self, other: Loss) -> Loss {
         Loss {
             messages: self.messages + other.messages,

@@ -33,7 +33,13 @@ use crate::view::{Horizon, View};
 
 /// Returns the files that need a header, and a horizon with those headers and with the indexes that were made.
 pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, Horizon), Failure> {
-    let mut segments = sealed_segments(layout, block);
+    let (mended, plain) = mend_files(layout, block)?;
+    Ok((mended, mend_indexes(layout, block, plain)?))
+}
+
+/// The first half of `mend`: the headers, and the frames that have a copy.
+pub(crate) fn mend_files(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, Horizon), Failure> {
+    let segments = sealed_segments(layout, block);
     let horizon = |files: &[Mended]| Horizon {
         made_up: files.iter().map(|file| (file.path.clone(), file.header)).collect(),
         ..second_checkpoint::horizon(layout, block)
@@ -45,10 +51,15 @@ pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, 
     mended.extend(cursors);
     let mut plain = horizon(&mended);
     plain.patches = patches(&View::new(plain.clone()), layout, block.log)?;
-    let view = View::new(plain.clone());
+    Ok((mended, plain))
+}
+
+/// The second half of `mend`: the indexes.
+pub(crate) fn mend_indexes(layout: &Layout, block: &Superblock, plain: Horizon) -> Result<Horizon, Failure> {
+    let (view, mut segments) = (View::new(plain.clone()), sealed_segments(layout, block));
     segments.retain(|segment| needs_index(&view, layout, block.log, *segment));
     let paths: Vec<_> = segments.iter().map(|segment| (*segment, layout.index(*segment))).collect();
-    Ok((mended, with_indexes(layout, block, &plain, &paths)?.unwrap_or(plain)))
+    Ok(with_indexes(layout, block, &plain, &paths)?.unwrap_or(plain))
 }
 
 /// Like the horizon of `mend`, but recovery can also pass corruption in those parts of the checkpoint's own segment and

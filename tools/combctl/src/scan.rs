@@ -5,10 +5,11 @@
 use std::io;
 
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
+use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, Runs};
 use comb::io::{BLOCK_BYTES, FsFile as _, ReadAt as _};
 use comb::log::appender::Resume;
 use comb::log::walk::{Found, Walk};
-use comb::types::{FileNumber, LogId, Seq};
+use comb::types::{FileNumber, LogId, LogTime, Seq};
 
 use crate::view::ViewFile;
 
@@ -84,7 +85,64 @@ impl Scan {
     }
 }
 
-/// The frames with messages of a segment whose headers are whole, whatever became of their bodies.
+/// The position and header of each frame with messages in a segment, whatever became of its body.
+pub(crate) fn frame_headers(
+    file: &ViewFile,
+    log: LogId,
+    segment: FileNumber,
+) -> io::Result<Vec<(u64, FrameHeader)>> {
+    // The length in a header is not used, because a disk may have written that block to the wrong place.
+    let mut found = Vec::new();
+    for position in (BLOCK_BYTES as u64..file.bytes()?).step_by(BLOCK_BYTES) {
+        let header = FrameHeader::decode(&file.read_at(position, FRAME_HEADER_BYTES)?, segment).ok();
+        let header = header.filter(|header| header.mark == mark(log, segment));
+        found.extend(
+            header
+                .filter(|it| matches!(it.kind, FrameKind::Commit | FrameKind::Rewrite))
+                .map(|it| (position, it)),
+        );
+    }
+    let (mut found, mut headers) = (found.into_iter().peekable(), Vec::<(u64, FrameHeader)>::new());
+    while let Some((position, header)) = found.next() {
+        let last_seq = headers.last().map_or(Seq(0), |(_, last)| last.seq);
+        let is_misplaced = header.seq < last_seq
+            || headers.last().is_some_and(|(_, last)| last.body_hash == header.body_hash)
+            || found.peek().is_some_and(|(_, next)| last_seq < next.seq && next.seq < header.seq);
+        headers.extend((!is_misplaced).then_some((position, header)));
+    }
+    Ok(headers)
+}
+
+/// The first valid run in a part of a frame's body, and its position. After damage, a pushed run must not be older than
+/// `since`, the time of the frame before, because it could be from a block that was written to the wrong place.
+pub(crate) fn next_run(body: &[u8], since: LogTime) -> Option<(usize, RunHeader)> {
+    (0..body.len()).find_map(|at| {
+        let run = RunHeader::decode(body.get(at..)?).ok()?;
+        let fits = at + RUN_HEADER_BYTES + run.bytes as usize <= body.len();
+        (fits && (at == 0 || run.form != RunForm::Pushed || run.logged >= since)).then_some((at, run))
+    })
+}
+
+/// Splits a frame into one for each of its valid runs, if damage hides any of them from `Runs`.
+fn split_at_damage(found: Found, since: LogTime) -> Vec<Found> {
+    if Runs::new(&found.body).all(|item| item.is_ok_and(|item| item.ids(&mut Vec::new()).is_ok())) {
+        return vec![found];
+    }
+    let (mut parts, mut at) = (Vec::new(), 0);
+    while let Some((skipped, run)) = found.body.get(at..).and_then(|rest| next_run(rest, since)) {
+        let start = at + skipped;
+        at = start + RUN_HEADER_BYTES + run.bytes as usize;
+        parts.push(Found {
+            header: found.header,
+            position: found.position + start as u64,
+            body: found.body.slice(start..at),
+        });
+    }
+    parts
+}
+
+/// The runs of a segment's frames whose headers are whole, as the bodies of frames. A damaged frame comes in parts, each
+/// with a position that puts its run in the right place.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -93,30 +151,14 @@ pub(crate) fn headed(
     log: LogId,
     segment: FileNumber,
 ) -> io::Result<impl Iterator<Item = io::Result<Found>>> {
-    // The length in a header is not used, because a disk may have written that block to the wrong place.
-    let mut headers = Vec::new();
-    for position in (BLOCK_BYTES as u64..file.bytes()?).step_by(BLOCK_BYTES) {
-        let header = FrameHeader::decode(&file.read_at(position, FRAME_HEADER_BYTES)?, segment).ok();
-        let header = header.filter(|header| header.mark == mark(log, segment));
-        headers.extend(
-            header
-                .filter(|it| matches!(it.kind, FrameKind::Commit | FrameKind::Rewrite))
-                .map(|it| (position, it)),
-        );
-    }
-    let (mut headers, mut last) = (headers.into_iter().peekable(), None::<FrameHeader>);
-    Ok(std::iter::from_fn(move || {
-        loop {
-            let (position, header) = headers.next()?;
-            let last_seq = last.map_or(Seq(0), |last| last.seq);
-            let is_misplaced = header.seq < last_seq
-                || last.is_some_and(|last| last.body_hash == header.body_hash)
-                || headers.peek().is_some_and(|(_, next)| last_seq < next.seq && next.seq < header.seq);
-            if !is_misplaced {
-                last = Some(header);
-                let body = file.read_at(position + FRAME_HEADER_BYTES as u64, header.body_bytes as usize);
-                return Some(body.map(|body| Found { header, position, body }));
+    let mut last = LogTime(0);
+    Ok(frame_headers(&file, log, segment)?.into_iter().flat_map(move |(position, header)| {
+        let since = std::mem::replace(&mut last, header.log_time);
+        match file.read_at(position + FRAME_HEADER_BYTES as u64, header.body_bytes as usize) {
+            Ok(body) => {
+                split_at_damage(Found { header, position, body }, since).into_iter().map(Ok).collect()
             }
+            Err(error) => vec![Err(error)],
         }
     }))
 }

@@ -191,12 +191,16 @@ pub fn expected_messages(
         add_gap(after, SpanRow::placeholder(partition.id, next..partition.next, times));
     }
     // Of an internal partition, only the copies of existing dead letters are retained.
-    for (id, offset) in state.copies.keys() {
-        if let Some(partition) = state.resident(*id)
-            && partition.spans.holding(*offset).is_none_or(|span| state.is_dropped(span.segment()))
+    let stored = state.residents().filter(|it| it.dead_letters_of().is_some()).flat_map(|it| {
+        let copies = state.stored_copies(it.id).into_iter();
+        copies.flat_map(|copies| copies.offsets_in(&(Offset(0)..it.next))).map(|offset| (it.id, offset))
+    });
+    for (id, offset) in state.copies.keys().copied().chain(stored) {
+        if let Some(partition) = state.resident(id)
+            && partition.spans.holding(offset).is_none_or(|span| state.is_dropped(span.segment()))
         {
             let times = (partition.last_created, partition.last_logged);
-            add_gap(FileNumber(0), SpanRow::placeholder(*id, *offset..offset.next(), times));
+            add_gap(FileNumber(0), SpanRow::placeholder(id, offset..offset.next(), times));
         }
     }
     all

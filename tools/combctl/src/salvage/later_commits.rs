@@ -22,7 +22,7 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::frame_copies::{each_commit, redo};
 use crate::messages::Messages;
-use crate::scan::headed;
+use crate::scan::{frame_headers, headed};
 use crate::view::{Horizon, View};
 
 /// What a state has passed.
@@ -61,12 +61,13 @@ impl Gap {
                 self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
             ));
             lines.push(
-                "if options, a pause or a contract were changed there, repeat that before producers and workers resume"
+                "if options, a pause, a contract or the name of a group were changed there, or a group was moved, repeat that before \
+                 producers and workers resume"
                     .to_owned(),
             );
             lines.push(
-                "if a group was registered there or its queue was deleted, its next pop needs subscriptionMode=all; if a dead letter was replayed there, \
-                 every group gets the replay, and the dead letter is listed again"
+                "if a group was registered there or its queue was deleted, its next pop needs subscriptionMode=all, or subscriptionFrom \
+                 if it began later; if a dead letter was replayed there, every group gets the replay, and the dead letter is listed again"
                     .to_owned(),
             );
             lines.extend(has_streams.then(|| {
@@ -75,14 +76,14 @@ impl Gap {
             }));
         }
         lines.extend(renamed.iter().map(|what| {
-            format!("{what} has lost its name; rename a group before its workers start, and let workers finish a queue under this name")
+            format!("{what} has lost its name; rename a group before its workers start. Workers of the default group, or of a queue, must use this name until they have finished its messages")
         }));
         lines.extend(restarted.iter().map(|what| {
             format!("{what} has lost its start, and begins at the first message wherever it has no cursor; seek it if it began later")
         }));
         lines.extend(outdated_contracts.iter().map(|what| {
             format!(
-                "{what} has lost a change of its contract, and is paused, because its lookups could miss effects and repeat them; \
+                "{what} has lost its contract or a change of it, and is paused, because its lookups could miss effects and repeat them; \
                  repeat that change, and then run `combctl groups resume`"
             )
         }));
@@ -138,12 +139,10 @@ fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> 
     // A commit whose cursor frame is lost can have the last messages.
     let first = last.messages.0;
     for segment in layout.numbers(view, FileKind::Segment)?.0.into_iter().filter(|it| *it >= first) {
-        for found in
-            headed(view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?, log, segment)?
-        {
-            let found = found?;
-            if found.header.seq <= last.header.seq {
-                last.messages = last.messages.max((segment, found.position + found.header.frame_bytes()));
+        let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        for (position, header) in frame_headers(&file, log, segment)? {
+            if header.seq <= last.header.seq {
+                last.messages = last.messages.max((segment, position + header.frame_bytes()));
             }
         }
     }

@@ -6,8 +6,10 @@
 //!
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
+mod frame_repair;
 mod later_commits;
 mod newest;
+mod recover;
 mod report;
 mod rest;
 
@@ -21,20 +23,21 @@ use comb::io::{Fs as _, OsFs, lock_holder};
 use comb::types::{Epoch, Seq, WallTime};
 use serde_json::json;
 
+use self::frame_repair::FrameRepair;
 use self::newest::{make_up, name_newest, newest};
+use self::recover::{NEVER_WRITTEN, Recovered, recover};
 use self::rest::Rest;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::keys::KeySource;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
-use crate::member::{self, Until};
-use crate::mend::{Mended, mend, mend_covered};
+use crate::member;
+use crate::mend::{Mended, mend_files};
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
 use crate::spool::Spool;
-
-const NEVER_WRITTEN: &str = "nothing was ever written to this log";
+use crate::view::View;
 
 /// What is known about a directory that was downloaded from an archive.
 #[derive(Default)]
@@ -72,53 +75,21 @@ pub(crate) fn run(
         Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
     };
     name_newest(&layout, &mut block);
-    let (mended, mut known) = mend(&layout, &block)?;
-    let mut data = newest(&layout, &block, &known)?;
-    // Corruption that the checkpoint covers has stopped recovery at the checkpoint, or before it.
-    let reached = data.as_ref().map_or(Some(Seq(0)), |it| it.is_rewound.then_some(it.last_seq));
-    if let Some(reached) = reached.filter(|reached| *reached <= block.checkpoint)
-        && let Some(covered) = mend_covered(&layout, &block, &known)?
-        && let Ok(directory) = newest(&layout, &block, &covered)?
-        && (directory.last_seq > reached || !directory.is_rewound)
-    {
-        (data, known) = (Ok(directory), covered);
-    }
-    let raft_problem = data.as_ref().ok().and_then(|data| match member::tail(data) {
-        Ok(tail) => tail?.problem,
-        Err(error) => Some(error.to_string()),
-    });
-    let mut found = match data.map(|data| member::extend(data, Until::End)) {
-        Ok(Ok(directory)) => Ok(directory),
-        Ok(Err(error)) => {
-            warn(&format!("cannot use the Raft log, so confirmed writes may be missing: {error}"));
-            newest(&layout, &block, &known)?
+    crate::copy::require_empty(target)?;
+    let (mended, plain) = mend_files(&layout, &block)?;
+    let mut repair = FrameRepair::new(&View::new(plain.clone()), &layout, block.log)?;
+    let Recovered { mut found, mut gap, known, raft_problem } = loop {
+        let mut recovered = recover(&layout, &block, repair.applied_to(plain.clone()), !mended.is_empty())?;
+        if !recovered.found.as_mut().map_or(Ok(false), |directory| repair.identify(directory))? {
+            break recovered;
         }
-        Err(why) => Err(why),
     };
-    // Not before the Raft log is read: a member's first commits may be only there.
-    if found.as_ref().is_ok_and(|directory| directory.last_seq == Seq(0)) {
-        found = Err(NEVER_WRITTEN.to_owned());
-    }
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
     {
         warn(
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
         );
-    }
-    crate::copy::require_empty(target)?;
-    let mut gap = match &mut found {
-        Ok(it) if it.raft_commits == 0 && (it.is_rewound || !mended.is_empty()) => {
-            later_commits::apply(it, &known)?
-        }
-        _ => None,
-    };
-    if found.is_err()
-        && block.checkpoint == Seq(0)
-        && let Ok(mut empty) = Directory::before_first_commit(layout.clone(), block, &known)
-        && let Some(passed) = later_commits::apply(&mut empty, &known)?
-    {
-        (found, gap) = (Ok(empty), Some(passed));
     }
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
@@ -175,14 +146,19 @@ pub(crate) fn run(
         mended.iter().any(|file| file.path == damaged.path && file.lost.0 <= damaged.from)
     };
     for Damaged { path, from, to, .. } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
-        rest.lose(&path, from, to, "messages; run `combctl verify` on the new directory to list them");
+        rest.lose(
+            &path,
+            from,
+            to,
+            "messages; run `combctl verify` on the new directory to list those whose partition is known",
+        );
     }
     for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
         rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
     }
     let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
-    rest.messages(restored.as_ref())?;
+    rest.messages(restored.as_ref(), &repair)?;
     restored.iter_mut().for_each(Directory::release_state);
     if restored.as_ref().is_some_and(|it| it.raft_commits > 0 && it.last_seq >= rest.reached) {
         // The Raft log has replaced the corrupt commits.
@@ -219,8 +195,7 @@ pub(crate) fn run(
     {
         warn(&format!("cannot create a log that records the loss: {error}"));
     }
-    let lacks_contract = rest.gap.as_ref().is_some_and(|gap| gap.repairs.lacks_contract);
-    if lacks_contract || (!rest.contracted_queues.is_empty() && restored.is_none()) {
+    if !rest.contracted_queues.is_empty() && restored.is_none() {
         warn(CONTRACT_LOST);
     }
     rest.in_doubt = if restored.is_some() { in_doubt } else { LostWork::default() };

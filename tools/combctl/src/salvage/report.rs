@@ -19,10 +19,17 @@ impl Rest<'_> {
     /// What the lost commits mean for the restored state, in lines.
     fn notes(&self) -> String {
         let mut text = self.gap.as_ref().map(Gap::text).unwrap_or_default();
+        if self.unidentified > 0 {
+            text += &format!(
+                "messages whose queue and partition are unknown: {}. They are in the file, under the queue salvaged-0; import \
+                 them with --into QUEUE\n",
+                self.unidentified
+            );
+        }
         if !self.unexpiring.is_empty() {
             text += &format!(
-                "these queues keep their unread messages for the daemon's first hour, in case a longer retentionSeconds or \
-                 maxWaitTimeSeconds is lost; check their limits within that time: {:?}\n",
+                "no message of these queues expires in the daemon's first hour, in case a longer age limit, a group or a seek is \
+                 lost; check their limits and groups within that time: {:?}\n",
                 self.unexpiring
             );
         }
@@ -90,9 +97,9 @@ impl Rest<'_> {
             )
         };
         let mut checked = restored.map(check).transpose()?.unwrap_or_default();
-        checked.has_loss |= lost_commits > 0;
+        checked.has_loss |= lost_commits + loss.messages > 0;
         // The source may lack the commits that name them.
-        loss.messages = loss.messages.max(checked.lost_locally);
+        loss.raise_to(checked.lost_locally);
         loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
         if output.is_json {

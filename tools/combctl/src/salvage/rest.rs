@@ -15,12 +15,14 @@ use comb::format::ledger::LedgerDelta;
 use comb::format::record::Record;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::format::superblock::Superblock;
+use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
 use serde_json::{Value, json};
 
+use super::frame_repair::FrameRepair;
 use super::has_contract;
 use super::later_commits::Gap;
 use crate::directory::Directory;
@@ -32,7 +34,7 @@ use crate::lost_work::LostWork;
 use crate::messages::Messages;
 use crate::output::relative;
 use crate::progress::Progress;
-use crate::scan::Scan;
+use crate::scan::{Scan, headed};
 use crate::spool::Spool;
 use crate::view::{Horizon, View};
 
@@ -59,6 +61,8 @@ pub(super) struct Rest<'a> {
     pub(super) lacks_commits: bool,
     /// How many of the saved messages are replays of dead letters.
     pub(super) replays: u64,
+    /// How many of the saved messages have lost their queue and partition with the header of their run.
+    pub(super) unidentified: u64,
     /// How many queues and partitions were deleted after the restored state.
     pub(super) deletions: u64,
     queues: HashMap<QueueId, String>,
@@ -97,6 +101,7 @@ impl<'a> Rest<'a> {
             unexpiring: Vec::new(),
             lacks_commits: false,
             replays: 0,
+            unidentified: 0,
             deletions: 0,
             queues,
             partitions,
@@ -260,17 +265,19 @@ impl<'a> Rest<'a> {
         Ok(())
     }
 
-    /// Saves the valid messages in a corrupt range of a segment, if its index says where they are.
-    fn save_indexed(
+    /// Saves the valid messages in a corrupt range of a segment that the restored state lacks.
+    fn save_damaged(
         &mut self,
         restored: Option<&Directory>,
         segment: FileNumber,
         range: Range<u64>,
     ) -> Result<(), Failure> {
         let mut messages = Messages::new(self.layout, &self.view, self.block.log);
-        for (partition, run) in
-            losses::indexed_runs(self.layout, &self.view, self.block.log, segment).unwrap_or_default()
-        {
+        let runs = match losses::indexed_runs(self.layout, &self.view, self.block.log, segment) {
+            Some(runs) => runs,
+            None => self.pushed_runs(segment, restored.map_or(Seq(0), |it| it.last_seq))?,
+        };
+        for (partition, run) in runs {
             let known = || restored.map_or(Ok(None), |it| peek_partition(&it.state, partition));
             if range.contains(&run.place.position) && known()?.is_none_or(|(_, _, next)| run.base >= next) {
                 self.save(restored, &run.header(partition), |each| {
@@ -281,8 +288,31 @@ impl<'a> Rest<'a> {
         Ok(())
     }
 
+    /// The runs of a segment without an index that were pushed after this commit, or to a partition of no known queue.
+    fn pushed_runs(&self, segment: FileNumber, last: Seq) -> Result<Vec<(PartitionId, Run)>, Failure> {
+        let file = self.view.open(&self.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let is_orphan = |id| self.gap.as_ref().is_some_and(|gap| gap.repairs.orphans.contains(&id));
+        let mut runs = Vec::new();
+        for found in headed(file, self.block.log, segment)? {
+            let found = found?;
+            for item in Runs::new(&found.body).map_while(Result::ok) {
+                let RunHeader { form, partition, base, count, bytes, packing, created, logged } = item.header;
+                let position = found.position + FRAME_HEADER_BYTES as u64 + u64::from(item.position);
+                let run =
+                    Run { base, count, bytes, packing, created, logged, place: Place { segment, position } };
+                let is_wanted = form == RunForm::Pushed && (found.header.seq > last || is_orphan(partition));
+                runs.extend(is_wanted.then_some((partition, run)));
+            }
+        }
+        Ok(runs)
+    }
+
     /// Messages that the restored directory does not have.
-    pub(super) fn messages(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
+    pub(super) fn messages(
+        &mut self,
+        restored: Option<&Directory>,
+        repair: &FrameRepair,
+    ) -> Result<(), Failure> {
         let (last, first) = restored.map_or((Seq(0), FileNumber(1)), |it| (it.last_seq, it.segment_end.0));
         let first = self.gap.as_ref().map_or(first, |gap| gap.before.1);
         let orphans = self.gap.as_ref().map(|gap| gap.repairs.orphans.clone()).unwrap_or_default();
@@ -297,7 +327,7 @@ impl<'a> Rest<'a> {
                 let known = scan.damaged.len();
                 let found = scan.next()?;
                 for (from, to) in scan.damaged.iter().skip(known) {
-                    self.save_indexed(restored, number, *from..*to)?;
+                    self.save_damaged(restored, number, *from..*to)?;
                 }
                 let Some(found) = found else { break };
                 self.reached = self.reached.max(found.header.seq).max(found.header.watermark);
@@ -334,6 +364,12 @@ impl<'a> Rest<'a> {
                     self.lose(&path, from, to, "messages");
                 }
             }
+        }
+        for (run, entries) in repair.unidentified() {
+            self.unidentified += u64::from(run.count);
+            self.save(restored, &run, |each| {
+                drop(run.messages(entries, run.base, Offset(run.end().0 - 1), each))
+            })?;
         }
         // Zeros say nothing about what stood there, but the other half of the group does.
         for (seq, path, from, to) in std::mem::take(&mut self.unpaired) {

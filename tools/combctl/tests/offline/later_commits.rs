@@ -320,7 +320,7 @@ async fn a_lost_change_of_a_contract_pauses_its_group() {
     write(&daemon.data(), &file, position, b"damage");
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
-    assert!(said.status == 1 && said.out.contains("has lost a change of its contract"), "{said:?}");
+    assert!(said.status == 1 && said.out.contains("has lost its contract or a change of it"), "{said:?}");
     let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &desk.lane);
     let status = format!("/api/v1/consumer-groups/{}/queues/{}/limits", new.group, new.queue);
     let status = new.api.get(&status).await.json();
@@ -352,6 +352,28 @@ async fn unread_messages_outlast_an_age_limit_whose_change_may_be_lost() {
     assert_eq!(new.partition("kept").pop(1).await.messages.len(), 1);
     new.configure(json!({"maxWaitTimeSeconds": 2})).await;
     assert!(new.partition("expired").pop(1).await.messages.is_empty());
+}
+
+#[tokio::test]
+async fn finished_messages_wait_for_a_group_whose_registration_is_lost() {
+    let (daemon, lane) = small("audited");
+    lane.configure(json!({"retentionEnabled": true, "completedRetentionSeconds": 1})).await;
+    lane.pop(1).await;
+    lane.group("audit").pop(1).await;
+    lane.push(&["kept"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let (_home, saved) = target();
+    salvage_without(&daemon, &saved, "group", |group| group["name"] == "audit");
+    let flags = [SMALL_FILES, &["--log-retention-sweep-ms=50"]].concat();
+    let new = lane_on(Daemon::start_on(&saved, &flags), &lane);
+    // The same limit applies to a new queue, which shows that a sweep has come by.
+    let newer = Lane::on(new.api.daemon.clone(), "newer");
+    newer.configure(json!({"retentionEnabled": true, "completedRetentionSeconds": 1})).await;
+    newer.push(&["finished"]).await;
+    newer.complete(&newer.pop(1).await).await;
+    let detail = format!("/api/v1/resources/queues/{}", newer.queue);
+    testkit::wait::until(async || new.api.get(&detail).await.json()["totals"]["total"] == 0).await;
+    assert_eq!(new.group("audit").pop(1).await.ids(), ["kept"]);
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ mod encryption;
 mod evidence;
 mod fencing;
 mod formats;
+mod frame_repair;
 mod input;
 mod inspect;
 mod later_commits;

@@ -412,7 +412,7 @@ impl State {
         stored.chain(self.unstored_in(partition, &range).next_back().map(|(offset, _)| offset)).max()
     }
 
-    fn stored_copies(&self, copies: PartitionId) -> Option<&Pairs> {
+    pub(super) fn stored_copies(&self, copies: PartitionId) -> Option<&Pairs> {
         let partition = self.resident(copies)?;
         self.store.letters.of_group(partition.queue, partition.dead_letters_of()?)
     }

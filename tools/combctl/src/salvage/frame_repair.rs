@@ -1,0 +1,330 @@
+//! Makes the intact messages of a damaged message frame readable again, by patches that only the salvage sees.
+//!
+//! A reader finds an entry by the lengths of the entries before it, and a run by the header before it. So a damaged block
+//! hides whatever follows it in its frame. The patches restore that structure, but never make a frame or a message valid:
+//!
+//! - The entries of a damaged stretch are replaced by as many invalid ones of the right total size.
+//! - A lost run header is taken from the index. Without one, the entries after the damage get a header of their own. Their
+//!   checksums depend on their partition and offset, and a recovered state shows which partition fits.
+//! - A lost frame header is made up, so that `scan::headed` finds the runs.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use comb::cursor::read_body;
+use comb::engine::Layout;
+use comb::format::entry::{self, ENTRY_MIN_BYTES, Entry};
+use comb::format::file_header::FileKind;
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
+use comb::format::id_hash;
+use comb::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
+use comb::io::{BLOCK_BYTES, Fs as _, OpenMode, ReadAt as _};
+use comb::log::walk::Walk;
+use comb::types::{FileNumber, LogId, LogTime, MessageId, Offset, PartitionId, Seq, WallTime};
+use comb::unstable::tables::peek_partition;
+use comb::unstable::{bound_offset, entry_mask};
+
+use crate::directory::Directory;
+use crate::failure::Failure;
+use crate::frame_copies::each_commit;
+use crate::losses::indexed_runs;
+use crate::partitions::load_only;
+use crate::scan::{Scan, frame_headers, next_run};
+use crate::view::{Horizon, View};
+
+/// A damaged range of a segment.
+struct Stretch {
+    path: PathBuf,
+    position: u64,
+    found: Bytes,
+    bytes: Vec<u8>,
+}
+
+/// Intact entries whose run header is lost.
+struct Headless {
+    stretch: usize,
+    /// Where they are in the stretch.
+    entries: Range<usize>,
+    count: u32,
+    /// The checksum mask and the id of the first.
+    first: (u32, MessageId),
+    /// At most this many entries before them are lost.
+    lost_max: u64,
+    logged: LogTime,
+}
+
+impl Headless {
+    fn header(&self, partition: PartitionId, created: WallTime) -> RunHeader {
+        let (form, packing, base) = (RunForm::Pushed, Packing::NONE, bound_offset(self.first.0, partition));
+        let (count, bytes) = (self.count, self.entries.len() as u32);
+        // The id is a UUIDv7 from just before the message was stored.
+        let created = created.max(WallTime((self.first.1.0 >> 80) as u64 * 1000));
+        RunHeader { form, packing, partition, base, count, bytes, created, logged: self.logged }
+    }
+}
+
+/// No partition has this id.
+const UNKNOWN: PartitionId = PartitionId(0);
+
+#[derive(Default)]
+pub(super) struct FrameRepair {
+    stretches: Vec<Stretch>,
+    headless: Vec<Headless>,
+}
+
+fn put(bytes: &mut [u8], at: usize, new: &[u8]) {
+    bytes.iter_mut().skip(at).zip(new).for_each(|(byte, new)| *byte = *new);
+}
+
+/// The number of entries that fill `bytes` exactly, by their lengths alone.
+fn count_entries(mut bytes: &[u8]) -> Option<u64> {
+    let mut count = 0;
+    while !bytes.is_empty() {
+        (bytes, count) = (bytes.get(entry::skip(bytes).ok()?..)?, count + 1);
+    }
+    Some(count)
+}
+
+/// The size and the number of the valid entries with which `bytes` begin.
+fn valid_entries(bytes: &[u8], partition: PartitionId, base: Offset) -> (usize, u64) {
+    let (mut at, mut count) = (0, 0);
+    while let Some(Ok((_, size))) =
+        bytes.get(at..).map(|it| Entry::decode_at(it, partition, Offset(base.0 + count)))
+    {
+        (at, count) = (at + size, count + 1);
+    }
+    (at, count)
+}
+
+/// Restores the lengths in the body of a run. Returns whether it has a valid entry.
+fn repair_entries(run: &RunHeader, body: &mut [u8]) -> bool {
+    if run.packing.is_packed() || run.form == RunForm::Bare {
+        return true;
+    }
+    let (start, valid) = valid_entries(body, run.partition, run.base);
+    let rest = u64::from(run.count).saturating_sub(valid);
+    if body.get(start..).and_then(count_entries) == Some(rest) {
+        return true;
+    }
+    let lost_before = |at: usize| {
+        let later = body.get(at..)?;
+        let lost = rest.checked_sub(count_entries(later)?)?;
+        let fits = lost > 0 && lost * ENTRY_MIN_BYTES as u64 <= (at - start) as u64;
+        (fits && valid_entries(later, run.partition, Offset(run.base.0 + valid + lost)).1 > 0)
+            .then_some((at, lost))
+    };
+    let (end, lost) = (start..body.len()).find_map(lost_before).unwrap_or((body.len(), rest));
+    for (index, offset) in (0..lost as usize).zip(run.base.0 + valid..) {
+        let at = start + index * ENTRY_MIN_BYTES;
+        let size = if index + 1 < lost as usize { ENTRY_MIN_BYTES } else { end.saturating_sub(at) };
+        put(body, at, &comb::unstable::invalid_entry(size, Offset(offset)));
+    }
+    valid > 0 || end < body.len()
+}
+
+impl FrameRepair {
+    /// Reads every local segment.
+    pub(super) fn new(view: &View, layout: &Layout, log: LogId) -> Result<FrameRepair, Failure> {
+        let mut repair = FrameRepair::default();
+        for segment in layout.numbers(view, FileKind::Segment)?.0 {
+            let path = layout.path(FileKind::Segment, segment);
+            let open = || view.open(&path, OpenMode::Read);
+            let file = open().ok().filter(|file| file.stub().is_none());
+            let Some(walk) = file.and_then(|it| Walk::open(it, log, FileKind::Segment, segment).ok()) else {
+                continue;
+            };
+            let mut scan = Scan::new(walk);
+            while scan.next()?.is_some() {}
+            for (position, end) in scan.damaged.into_iter().filter(|(from, to)| from < to) {
+                let found = open()?.read_at(position, (end - position) as usize)?;
+                repair.stretches.push(Stretch { path: path.clone(), position, bytes: found.to_vec(), found });
+                if !repair.use_index(view, layout, log, segment) {
+                    repair.use_headers(view, layout, log, segment)?;
+                }
+            }
+        }
+        Ok(repair)
+    }
+
+    /// Repairs the last stretch, if its segment has an index.
+    fn use_index(&mut self, view: &View, layout: &Layout, log: LogId, segment: FileNumber) -> bool {
+        let (Some(runs), Some(stretch)) =
+            (indexed_runs(layout, view, log, segment), self.stretches.last_mut())
+        else {
+            return false;
+        };
+        for (partition, run) in runs.iter().filter(|(_, run)| run.place.position >= stretch.position) {
+            let (header, at) = (run.header(*partition), (run.place.position - stretch.position) as usize);
+            let Some(stored) = stretch.bytes.get_mut(at..at + RUN_HEADER_BYTES + run.bytes as usize) else {
+                continue;
+            };
+            let mut repaired = stored.to_vec();
+            if header.check_identity(stored).is_err() {
+                put(&mut repaired, 0, &header.encode());
+            }
+            if repaired.get_mut(RUN_HEADER_BYTES..).is_some_and(|body| repair_entries(&header, body)) {
+                stored.copy_from_slice(&repaired);
+            }
+        }
+        true
+    }
+
+    /// Repairs the frames of the last stretch by what is left of their headers.
+    fn use_headers(
+        &mut self,
+        view: &View,
+        layout: &Layout,
+        log: LogId,
+        segment: FileNumber,
+    ) -> Result<(), Failure> {
+        let index = self.stretches.len() - 1;
+        let Some(Stretch { path, position, bytes, .. }) = self.stretches.last_mut() else { return Ok(()) };
+        let headers = frame_headers(&view.open(path, OpenMode::Read)?, log, segment)?;
+        let range = *position..*position + bytes.len() as u64;
+        let before = headers.iter().rfind(|(at, _)| *at < range.start).map(|(_, header)| *header);
+        let mut frames: Vec<_> = headers.into_iter().filter(|(at, _)| range.contains(at)).collect();
+        let end = frames.first().map_or(range.end, |(at, _)| *at);
+        if end > range.start + BLOCK_BYTES as u64 {
+            let body_bytes = (end - range.start) as u32 - FRAME_HEADER_BYTES as u32;
+            let mut like = before.map(|it| FrameHeader { seq: it.seq.next(), body_bytes, ..it });
+            each_commit(view, layout, log, |found| {
+                if let Ok((Some(at), _)) = read_body(&found.body)
+                    && (at.segment, at.position) == (segment, range.start)
+                {
+                    like = Some(FrameHeader { body_bytes: at.body_bytes.min(body_bytes), ..found.header });
+                }
+            })?;
+            let (epoch, seq, log_time) = like.map(|it| (it.epoch, it.seq, it.log_time)).unwrap_or_default();
+            let header = FrameHeader {
+                kind: FrameKind::Commit,
+                file: segment,
+                epoch,
+                seq,
+                watermark: Seq(0),
+                chain: 0,
+                body_bytes: like.map_or(body_bytes, |it| it.body_bytes),
+                records: 0,
+                mark: mark(log, segment),
+                body_hash: range.start,
+                log_time,
+            };
+            // The runs of a block that the disk has written to the wrong place are not those of this frame.
+            if FrameHeader::decode(bytes, segment).is_ok() {
+                put(bytes, 0, &[0; BLOCK_BYTES]);
+            }
+            let mut encoded = [0; FRAME_HEADER_BYTES];
+            header.encode(&mut encoded);
+            put(bytes, 0, &encoded);
+            frames.insert(0, (range.start, header));
+        }
+        let since = before.map(|it| it.log_time).unwrap_or_default();
+        for (frame, header) in frames {
+            let start = (frame - range.start) as usize + FRAME_HEADER_BYTES;
+            let end = bytes.len().min(start + header.body_bytes as usize);
+            let mut at = start;
+            while at < end {
+                let Some(rest) = bytes.get_mut(at..end) else { break };
+                let next = next_run(rest, since);
+                let gap = rest.get(..next.map_or(rest.len(), |(skipped, _)| skipped)).unwrap_or_default();
+                self.headless.extend(find_headless(gap, log).map(|(entries, count, first)| Headless {
+                    stretch: index,
+                    lost_max: (entries.start / ENTRY_MIN_BYTES) as u64,
+                    entries: at + entries.start..at + entries.end,
+                    count,
+                    first,
+                    logged: header.log_time,
+                }));
+                let Some((skipped, run)) = next else { break };
+                let body = skipped + RUN_HEADER_BYTES..skipped + RUN_HEADER_BYTES + run.bytes as usize;
+                at += body.end;
+                rest.get_mut(body).map(|body| repair_entries(&run, body));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the patches to a horizon.
+    pub(super) fn applied_to(&self, mut horizon: Horizon) -> Horizon {
+        let mut patches = HashMap::<_, Vec<_>>::new();
+        for Stretch { path, position, found, bytes } in &self.stretches {
+            let blocks = (*position..)
+                .step_by(BLOCK_BYTES)
+                .zip(bytes.chunks(BLOCK_BYTES).zip(found.chunks(BLOCK_BYTES)));
+            let changed = blocks
+                .filter(|(_, (new, old))| new != old)
+                .map(|(at, (new, _))| (at, Bytes::copy_from_slice(new)));
+            patches.entry(path).or_default().extend(changed);
+        }
+        for (path, blocks) in patches.into_iter().filter(|(_, blocks)| !blocks.is_empty()) {
+            horizon.patches.entry(path.clone()).or_default().extend(blocks);
+        }
+        horizon
+    }
+
+    /// Gives a header to the entries that fit exactly one partition of a state which was recovered without them. Returns
+    /// whether any did.
+    pub(super) fn identify(&mut self, directory: &mut Directory) -> Result<bool, Failure> {
+        let (mut messages, state, mut has_changed) = (directory.messages(), &mut directory.state, false);
+        for lost in std::mem::take(&mut self.headless) {
+            let (mut fitting, mut is_stored) = (Vec::new(), false);
+            for id in (1..state.next_partition.0).map(PartitionId).filter(|_| lost.first.0 != 0) {
+                let base = bound_offset(lost.first.0, id);
+                if peek_partition(state, id)?.is_none_or(|(_, _, next)| base.0 > next.0 + lost.lost_max) {
+                    continue;
+                }
+                load_only(state, &[id])?;
+                let Some((start, next, created)) =
+                    state.partitions.get(&id).map(|it| (it.start, it.next, it.last_created))
+                else {
+                    continue;
+                };
+                let (first, mut readable) = (base.max(start), None);
+                let run = messages.run(state, id, first).ok().flatten().filter(|_| first < next);
+                run.inspect(|run| {
+                    drop(messages.read(id, run, (first, first), |_, entry| readable = Some(entry.id)))
+                });
+                is_stored |= readable == Some(lost.first.1);
+                if readable.is_none() && start.0 < base.0 + u64::from(lost.count) {
+                    // A placeholder has the time of the message before it.
+                    fitting.push(lost.header(id, run.map_or(created, |run| run.created)));
+                }
+            }
+            match (fitting.as_slice(), self.stretches.get_mut(lost.stretch)) {
+                _ if is_stored => {}
+                ([header], Some(stretch)) => {
+                    put(&mut stretch.bytes, lost.entries.start - RUN_HEADER_BYTES, &header.encode());
+                    has_changed = true;
+                }
+                _ => self.headless.push(lost),
+            }
+        }
+        Ok(has_changed)
+    }
+
+    /// The intact entries whose partition is unknown, each with a header under which they can be read.
+    pub(super) fn unidentified(&self) -> impl Iterator<Item = (RunHeader, &[u8])> {
+        self.headless.iter().filter_map(|lost| {
+            let entries = self.stretches.get(lost.stretch)?.bytes.get(lost.entries.clone())?;
+            Some((lost.header(UNKNOWN, WallTime(0)), entries))
+        })
+    }
+}
+
+/// The valid entries after the damage in a stretch without a run header: their range, their number, and the checksum mask
+/// and id of the first. That one is recognized by the hash of its transaction id.
+fn find_headless(gap: &[u8], log: LogId) -> Option<(Range<usize>, u32, (u32, MessageId))> {
+    (RUN_HEADER_BYTES..gap.len()).find_map(|at| {
+        let rest = gap.get(at..)?;
+        let mask = entry_mask(rest)?;
+        let base = bound_offset(mask, UNKNOWN);
+        let (first, _) = Entry::decode_at(rest, UNKNOWN, base).ok()?;
+        let (bytes, count) = valid_entries(rest, UNKNOWN, base);
+        (first.hash == id_hash(log, &first.transaction_id)).then_some((
+            at..at + bytes,
+            count as u32,
+            (mask, first.id),
+        ))
+    })
+}

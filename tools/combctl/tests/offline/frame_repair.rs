@@ -1,0 +1,124 @@
+//! A zeroed block in a large commit costs only the messages that it held.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::{copy, ctl};
+use crate::live::Cli;
+use crate::setups::{target, write};
+
+const MESSAGES: usize = 100;
+
+fn payload(number: usize) -> String {
+    format!("{number:04}").repeat(150)
+}
+
+fn start(flags: &[&str]) -> Lane {
+    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &["--log-compression=off"], flags].concat()));
+    Lane { queue: "q".to_owned(), ..Lane::on(daemon, "unused") }
+}
+
+/// Writes enough to the cursor files for two checkpoints.
+async fn pass_checkpoints(lane: &Lane) {
+    for _ in 0..45 {
+        lane.api.put("/api/v1/kv/n/k", &json!({"value": "x".repeat(60_000), "forever": true})).await;
+    }
+}
+
+/// The file and the first block of the frame with this message.
+fn frame_of(data: &Path, id: &str) -> (String, u64) {
+    let dump = ctl(data, &["--json", "dump"]).lines();
+    let line = dump.iter().rfind(|line| line["fields"]["transactionId"] == id).unwrap();
+    (line["file"].as_str().unwrap().to_owned(), line["position"].as_u64().unwrap() / 4096 * 4096)
+}
+
+#[tokio::test]
+async fn the_other_messages_of_a_commit_are_kept_in_their_partitions() {
+    for (partitions, what_follows) in
+        [(1, "commit"), (7, "commit"), (1, "checkpoint"), (7, "seal"), (1, "seal"), (7, "nothing")]
+    {
+        let lane = start(&[]);
+        let partition = |number: usize| format!("p{}", number * partitions / MESSAGES);
+        let item = |number, id| json!({"queue": "q", "partition": partition(number), "transactionId": id, "payload": payload(number)});
+        lane.api
+            .push_items((0..MESSAGES).map(|number| item(number, format!("early{number}"))).collect())
+            .await;
+        lane.api.push_items((0..MESSAGES).map(|number| item(number, format!("m{number}"))).collect()).await;
+        let data = lane.api.daemon.data();
+        let (file, frame) = frame_of(&data, "m0");
+        let filler = json!([{"queue": "filler", "payload": "y".repeat(100_000)}]);
+        match what_follows {
+            "commit" => drop(lane.api.push_items(filler).await),
+            "checkpoint" => pass_checkpoints(&lane).await,
+            "seal" => {
+                while !data.join(&file).with_extension("idx").exists() {
+                    lane.api.push_items(filler.clone()).await;
+                }
+            }
+            _ => {}
+        }
+        lane.api.daemon.terminate(Duration::from_secs(20));
+        for block in [0, 2, 9] {
+            let (damaged, (_home, saved)) = (copy(&data), target());
+            write(damaged.path(), &file, frame + block * 4096, &[0; 4096]);
+            let said = ctl(damaged.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+            let case = format!("{partitions} partitions, then {what_follows}, block {block}: {said:?}");
+            let mut lines = ctl(&saved, &["export", "q"]).out;
+            lines.extend(said.json()["messagesIn"].as_str().map(|path| fs::read_to_string(path).unwrap()));
+            let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+            let is_kept = |number: &usize| {
+                let mut found = lines.iter().filter(|line| line["transactionId"] == format!("m{number}"));
+                let is_same = |line: &Value| {
+                    line["partition"] == partition(*number) && line["payload"] == payload(*number)
+                };
+                found
+                    .next()
+                    .inspect(|line| assert!(is_same(line) && found.next().is_none(), "{case}"))
+                    .is_some()
+            };
+            let lost = (MESSAGES - (0..MESSAGES).filter(is_kept).count()) as u64;
+            let (report, counted) = (said.json(), said.json()["lostMessages"].as_u64().unwrap());
+            assert!(said.status == 1 && (6..=8).contains(&lost), "{lost} are lost with {case}");
+            assert!(counted == lost || (counted < lost && report["lostMessagesIsMinimum"] == true), "{case}");
+            assert!(what_follows == "nothing" || report["messages"] == 0, "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_lost_copy_of_a_stored_dead_letter_costs_no_other_state() {
+    let lane = start(&["--memory-partitions=4"]);
+    let filler = async |count| {
+        for _ in 0..count {
+            lane.api.push_items(json!([{"queue": "filler", "payload": "y".repeat(60_000)}])).await;
+        }
+    };
+    let fail = async |partition: &str, bytes: usize| {
+        let item = json!({"queue": "q", "partition": partition, "transactionId": partition, "payload": "x".repeat(bytes)});
+        lane.api.push_items(json!([item])).await;
+        let reader = lane.partition(partition);
+        assert!(reader.settle(&reader.pop(1).await, &[(partition, "dlq")]).await[0].success);
+    };
+    filler(1).await;
+    fail("a", 1).await;
+    fail("b", 1).await;
+    let cli = Cli::of(&lane);
+    cli.text("queues delete-partition q a --yes");
+    filler(20).await;
+    cli.text("queues delete filler --yes");
+    cli.text("compact --yes");
+    fail("c", 20_000).await;
+    let (data, (_home, saved)) = (lane.api.daemon.data(), target());
+    let (file, frame) = frame_of(&data, "c");
+    pass_checkpoints(&lane).await;
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    write(&data, &file, frame, &[0; 4096]);
+    let report = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json();
+    assert_eq!((&report["notRestored"], &report["lostMessages"]), (&Value::Null, &json!(1)), "{report}");
+}
