@@ -1,6 +1,6 @@
-//! Recognizes a copy that undoes a deletion in the queue from which it was taken.
+//! Finds out what a copy is for, from the messages of its source that the target has.
 //!
-//! Such a target still has some of the source's messages. If it has all of them, the copy can only be meant to deliver them
+//! A copy can undo a deletion in the queue from which it was taken. Such a target still has some of the source's messages. If it has all of them, the copy can only be meant to deliver them
 //! again. If it lacks a partition, the copy is meant to bring that back, and must not repeat the others. A partition counts as
 //! lost if its last message is missing, because retention removes that one last.
 
@@ -9,13 +9,15 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 
-use comb::types::{Offset, WallTime};
+use comb::broker::state::State;
+use comb::types::{Offset, PartitionId, WallTime};
 
 use crate::destination::patiently;
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::import_line::Line;
+use crate::messages::Messages;
 use crate::ndjson::Lines;
 use crate::target_view::TargetView;
 
@@ -48,7 +50,10 @@ impl Originals {
 
     fn search(&mut self, view: &mut TargetView, queue: &str, original: &Original) -> Result<(), Failure> {
         let (partition, (id, created)) = original;
-        let is_there = patiently(|| view.has_original((queue, partition), id, *created))?;
+        // A line has whole milliseconds.
+        let is_there = patiently(|| view.times_of((queue, partition), id))?
+            .iter()
+            .any(|it| it.0 / 1000 == created.0 / 1000);
         (self.has_some, self.missing) = (self.has_some || is_there, self.missing + usize::from(!is_there));
         Ok(())
     }
@@ -99,21 +104,56 @@ impl Originals {
             && self.missing < SEARCHES_MAX
             && let Some(id) = walk.next(state)?
         {
-            let partition = state.partitions.get(&id).filter(|it| it.start < it.next && !it.name.is_empty());
-            let Some((name, last)) = partition.map(|it| (it.name.to_string(), Offset(it.next.0 - 1))) else {
-                continue;
-            };
-            // The replay itself reports an unreadable message.
-            let Ok(Some(run)) = messages.run(state, id, last) else { continue };
-            let mut found = None;
-            let _ =
-                messages.read(id, &run, (last, last), |_, it| found = Some(it.transaction_id.to_string()));
-            if let Some(transaction_id) = found {
-                self.search(view, queue, &(name, (transaction_id, run.created)))?;
+            let last = state.partitions.get(&id).map(|it| Offset(it.next.0.saturating_sub(1)));
+            if let Some(original) = last.and_then(|last| original_at(&mut messages, state, id, last)) {
+                self.search(view, queue, &original)?;
             }
         }
         Ok(())
     }
+}
+
+/// A retained message of a client's partition, if it is readable. The replay itself reports the others.
+fn original_at(
+    messages: &mut Messages,
+    state: &mut State,
+    id: PartitionId,
+    offset: Offset,
+) -> Option<Original> {
+    let partition =
+        state.partitions.get(&id).filter(|it| (it.start..it.next).contains(&offset) && !it.name.is_empty());
+    let (name, mut found) = (partition?.name.to_string(), None);
+    let run = messages.run(state, id, offset).ok()??;
+    messages.read(id, &run, (offset, offset), |_, it| found = Some(it.transaction_id.to_string())).ok()?;
+    Some((name, (found?, run.created)))
+}
+
+/// Whether the target has a copy of a message from before the `--since` of a replay that selects nothing else.
+pub(crate) fn has_earlier_copy(
+    view: &mut TargetView,
+    selection: &Selection,
+    source: &mut Directory,
+) -> Result<bool, Failure> {
+    let is_rest = Selection { since: None, ..selection.clone() }.is_whole_queue();
+    let Some(since) = selection.since.filter(|_| is_rest) else { return Ok(false) };
+    let (mut messages, state) = (source.messages(), &mut source.state);
+    let (mut walk, mut searches) = (selection.walk(state)?, 0);
+    while searches < SEARCHES_MAX
+        && let Some(id) = walk.next(state)?
+    {
+        searches += 1;
+        let first = state.partitions.get(&id).map(|it| it.start);
+        if let Some((partition, (id, created))) =
+            first.and_then(|first| original_at(&mut messages, state, id, first))
+            && created < since
+            && patiently(|| view.times_of((&selection.queue, &partition), &id))?
+                .iter()
+                .any(|it| *it > created)
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn unnamed_file() -> io::Result<File> {

@@ -3,7 +3,8 @@
 //! The target recognizes an earlier copy only within its deduplication window, so older copies are looked up by their
 //! transaction id. To save requests, this looks up only the first message of each batch until it finds one. Earlier
 //! copies are the first messages of their partitions, so from then on it looks up the message after each copy, and the
-//! first of each partition.
+//! first of each partition. A target that was restored, or that has lost partitions, can have any of them, so there it
+//! looks up each one.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,7 +15,7 @@ use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::import_line::Line;
-use crate::originals::{Original, Originals, original_of};
+use crate::originals::{Original, Originals, has_earlier_copy, original_of};
 use crate::output::warn;
 use crate::pending_timers::{PUSH_PREFIX, now};
 use crate::target_view::{TargetQueue, TargetTimer, TargetView, Twin};
@@ -80,6 +81,8 @@ pub(crate) struct Precheck {
     has_failed: bool,
     /// The target was restored lately. The copy is then meant to add what it lacks, and not to repeat what it has.
     pub(crate) is_restored: bool,
+    /// When that was, if it is known. Since then, its timers, schedules and producers may have stored any lost message again.
+    pub(crate) restored_at: Option<WallTime>,
 }
 
 impl Precheck {
@@ -92,6 +95,7 @@ impl Precheck {
             revived_ids: 0,
             has_failed: false,
             is_restored: false,
+            restored_at: None,
         }
     }
 
@@ -179,6 +183,17 @@ impl Precheck {
         Ok(())
     }
 
+    /// Whether an earlier run has copied the part of the queue that lies before the `--since` of this one.
+    pub(crate) fn continues_copy(&mut self, selection: &Selection, source: &mut Directory) -> bool {
+        let known = self.queues.get(&selection.queue).and_then(Option::as_ref);
+        known.is_some_and(|it| it.queue.exists && !it.originals.has_some)
+            && !self.is_restored
+            && has_earlier_copy(&mut self.view, selection, source).unwrap_or_else(|failure| {
+                self.note_failure(&failure);
+                false
+            })
+    }
+
     /// Call it for the messages in order, after `load`.
     pub(crate) fn decide(&mut self, item: &Item, begins_batch: bool) -> Decision {
         let Some(Some(known)) = self.queues.get_mut(&item.queue) else { return Decision::Send };
@@ -200,13 +215,15 @@ impl Precheck {
                 item.transaction_id, item.partition
             ));
         }
-        let may_be_original = is_undo && item.created.is_some_and(|created| known.is_old(created));
+        let may_have_any =
+            is_undo || (self.is_restored && self.restored_at.is_none_or(|time| known.is_old(time)));
+        let may_be_there = may_have_any && item.created.is_some_and(|created| known.is_old(created));
         let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
         let mut failure = None;
         let expects_copies = self.copies > 0 || self.is_restored;
         if known.queue.exists
             && !self.has_failed
-            && (begins_batch || may_be_original || (expects_copies && is_next))
+            && (begins_batch || may_be_there || (expects_copies && is_next))
         {
             let twin = patiently(|| self.view.twin_of(item, is_routed)).map_err(|it| failure = Some(it));
             let twin = twin.ok().flatten().filter(|twin| self.is_restored || is_undo || !twin.is_original);

@@ -36,7 +36,7 @@ use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::left_behind;
 use crate::live::deployment::spread::{Counts, Stored};
-use crate::live::{Client, Connection};
+use crate::live::{Client, Connection, lost_interval};
 use crate::ndjson::Lines;
 use crate::originals::read_ahead;
 use crate::output::{Output, warn};
@@ -151,6 +151,8 @@ impl<'a> Pusher<'a> {
             destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
         let (guard, mut precheck) = (ImportGuard::new(&destination), Precheck::new(view));
         precheck.is_restored = guard.holds_imports();
+        precheck.restored_at =
+            destination.client().filter(|_| precheck.is_restored).and_then(lost_interval::began_at);
         Ok(Pusher {
             target,
             guard,
@@ -630,6 +632,7 @@ pub(crate) fn replay(
     }
     let mut groups =
         GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
+    groups.continues_move = *into == selection.queue && pusher.precheck.continues_copy(&selection, directory);
     groups.begin(directory, &pusher.destination)?;
     let mut effects = CopyEffects::new(&directory.state, &selection, into, pusher.destination.client());
     let timers = pending_timers::selected(&directory.state, &selection).flatten();

@@ -216,27 +216,24 @@ impl TargetView {
         }
     }
 
-    /// Whether the target has an exported message itself, so that it is the source.
-    pub(crate) fn has_original(
+    /// When the target stored its messages with this transaction id.
+    pub(crate) fn times_of(
         &mut self,
         (queue, partition): (&str, &str),
         transaction_id: &str,
-        created: WallTime,
-    ) -> Result<bool, Failure> {
-        // A line has whole milliseconds.
-        let is_same = |stored: WallTime| stored.0 / 1000 == created.0 / 1000;
+    ) -> Result<Vec<WallTime>, Failure> {
         match self {
             TargetView::Running(client) => {
                 let shard =
                     client.map().map_or(0, |map| map.owner_of_message(queue, partition, transaction_id));
                 let found = fetch::with_id(&client.shard(shard), queue, Some(partition), transaction_id)?;
-                Ok(found.iter().filter_map(|it| parse_time(&it.created_at)).any(is_same))
+                Ok(found.iter().filter_map(|it| parse_time(&it.created_at)).collect())
             }
             TargetView::Offline(view) => {
                 let found = stored_with_id(view, (queue, partition), transaction_id)?;
-                Ok(found.iter().any(|(_, _, run)| is_same(run.created)))
+                Ok(found.iter().map(|(_, _, run)| run.created).collect())
             }
-            TargetView::Empty => Ok(false),
+            TargetView::Empty => Ok(Vec::new()),
         }
     }
 

@@ -82,6 +82,8 @@ pub(crate) struct GroupCopy<'a> {
     /// The target queue.
     queue: &'a str,
     is_move: bool,
+    /// It copies the later messages of a queue whose earlier ones another run has copied.
+    pub(crate) continues_move: bool,
     /// Other shards have the rest of the queue.
     is_spread: bool,
     /// Some messages were unreadable, so the later ones have lower offsets in the target.
@@ -227,6 +229,7 @@ impl<'a> GroupCopy<'a> {
             selection,
             queue,
             is_move,
+            continues_move: false,
             is_spread: !other_shards(state, &selection.queue).is_empty(),
             has_loss: false,
             removes_completed,

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::Deserialize;
 
-use super::{Group, GroupCopy, Outcome, cursor, is_waiting};
+use super::{Group, GroupCopy, Outcome, cursor, is_waiting, pause, shards};
 use crate::copy_effects::pending_messages;
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -43,8 +43,8 @@ impl GroupCopy<'_> {
     /// source's timers that may have fired in the target.
     pub(crate) fn report_repeated_work(&self, client: &Client, directory: &mut Directory, due: u64) -> bool {
         // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
-        let is_second_pass =
-            self.is_move && (self.had_copies || self.has_more) && self.is_target_unused(client);
+        let is_repeated = self.continues_move || (self.is_move && (self.had_copies || self.has_more));
+        let is_second_pass = is_repeated && self.is_target_unused(client);
         let mut repeats = false;
         for group in &self.groups {
             let Group { name, has_contract, unfinished, .. } = group;
@@ -64,12 +64,24 @@ impl GroupCopy<'_> {
                 && let Ok(pending) = pending_messages(client, self.queue, name)
                 && !(*unfinished..=unfinished + due).contains(&pending)
             {
+                let pause_all = || {
+                    shards(client, self.queue)?
+                        .iter()
+                        .try_for_each(|it| pause(&client.shard(*it), self.queue, name))
+                };
+                let remedy = match *has_contract && pending > *unfinished && pause_all().is_ok() {
+                    true => {
+                        "It is paused there. To have its workers look up each effect first, run `combctl contracts declare-restore` and `combctl groups resume`"
+                    }
+                    false => {
+                        "Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
+                    }
+                };
                 format!(
                     "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
-                     work. Compare them with `combctl peek --group`, and move it with `combctl groups seek`"
+                     work. {remedy}"
                 )
-            } else if self.is_move
-                && (self.had_copies || self.has_more)
+            } else if is_repeated
                 && matches!(group.outcome, Outcome::Existed)
                 && let Ok(Some(partition)) = self.skipped_partition(client, directory, group)
             {

@@ -2,12 +2,14 @@
 
 use std::collections::VecDeque;
 
+use comb::types::WallTime;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
 use super::print::{self, Column, count, number, plain, rows, short};
 use super::{Client, Route, Session, operations};
+use crate::export::parse_time;
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -39,6 +41,11 @@ pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failur
     let was_restored =
         !queues.is_empty() || !report["lookupPeriod"].is_null() || report["lookupsEnded"] == true;
     Ok(was_restored.then_some(queues))
+}
+
+/// When the daemon began to run on restored data, if it can say so.
+pub(crate) fn began_at(client: &Client) -> Option<WallTime> {
+    parse_time(client.get::<Value>(&route()).ok()?.pointer("/lookupPeriod/beganAt")?.as_str()?)
 }
 
 /// A sentence about a lookup period, or nothing for null.

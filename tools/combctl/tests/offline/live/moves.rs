@@ -610,3 +610,28 @@ async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
     assert!(moved.partition("b").group("billing").pop(1).await.messages.is_empty());
     assert!(replay(&source, &cli, "", 0).error.contains("would skip work"));
 }
+
+#[tokio::test]
+async fn a_second_pass_with_since_fails_if_the_source_has_finished_earlier_work() {
+    let ((source, _), (_moved, cli)) = (fresh(), fresh());
+    let reader = source.partition("a").group("billing");
+    reader.push(&["a0", "a1"]).await;
+    reader.complete(&reader.pop(1).await).await;
+    replay(&source, &cli, "", 0);
+    let since = format!(" --since {}", jiff::Timestamp::now());
+    reader.push(&["a2"]).await;
+    replay(&source, &cli, &since, 0);
+    reader.complete(&reader.pop(1).await).await;
+    assert!(replay(&source, &cli, &since, 1).error.contains("would repeat or skip work"));
+}
+
+#[tokio::test]
+async fn a_replay_skips_what_a_restored_daemon_has_stored_again_before_its_window() {
+    let ((source, from), (_home, restored)) = (fresh(), target());
+    from.text("queues configure q dedupWindowSeconds=0");
+    assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+    source.push(&["lost", "resent", "also-lost"]).await;
+    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+    new.push(&["resent"]).await;
+    assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json(), json!({"stored": 2, "duplicates": 1}));
+}
