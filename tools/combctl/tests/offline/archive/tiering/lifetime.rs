@@ -75,6 +75,8 @@ async fn a_snapshot_and_tiering_share_one_upload() {
     daemon.add_flag("--log-compression=idle");
     daemon.restart();
     archived(&lane).await;
+    // Otherwise the next start takes the second one, which can upload the stub as a file.
+    eventually(async || (archive.objects("snapshots").len() >= 2).then_some(())).await;
     daemon.terminate(PATIENCE);
     assert!(!is_stub(&daemon.data(), FIRST_SEGMENT) && copy_of(&archive, 1).len() == 3);
     archive.assert_holds(&daemon.data(), &lane);
