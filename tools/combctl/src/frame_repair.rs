@@ -20,7 +20,7 @@ use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
 use comb::format::id_hash;
 use comb::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
-use comb::io::{BLOCK_BYTES, Fs as _, OpenMode, ReadAt as _};
+use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, LogTime, MessageId, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::tables::peek_partition;
@@ -69,7 +69,7 @@ impl Headless {
 const UNKNOWN: PartitionId = PartitionId(0);
 
 #[derive(Default)]
-pub(super) struct FrameRepair {
+pub(crate) struct FrameRepair {
     stretches: Vec<Stretch>,
     headless: Vec<Headless>,
 }
@@ -96,6 +96,38 @@ fn valid_entries(bytes: &[u8], partition: PartitionId, base: Offset) -> (usize, 
         (at, count) = (at + size, count + 1);
     }
     (at, count)
+}
+
+/// Whether the checksum of an entry shows that it belongs to this run. Entries from older versions fit any run.
+fn is_bound(run: &RunHeader, mut body: &[u8]) -> bool {
+    for offset in (run.base.0..run.end().0).map(Offset) {
+        if Entry::decode_at(body, run.partition, offset).is_ok() && entry_mask(body) != Some(0) {
+            return true;
+        }
+        body = entry::skip(body).ok().and_then(|size| body.get(size..)).unwrap_or_default();
+    }
+    false
+}
+
+/// Whether the damage of a message frame is confined to headers, so that a salvage keeps all its messages.
+pub(crate) fn has_all_messages(mut body: &[u8], log: LogId) -> bool {
+    loop {
+        let next = next_run(body, LogTime(0));
+        let (gap, rest) = body.split_at(next.map_or(body.len(), |(skipped, _)| skipped));
+        if !gap.is_empty()
+            && find_headless(gap, log).is_none_or(|(entries, ..)| entries != (RUN_HEADER_BYTES..gap.len()))
+        {
+            return false;
+        }
+        let Some((_, run)) = next else { return true };
+        let (entries, later) = rest.split_at(RUN_HEADER_BYTES).1.split_at(run.bytes as usize);
+        if run.form != RunForm::Bare
+            && run.messages(entries, run.base, Offset(run.end().0 - 1), |_, _| ()).is_err()
+        {
+            return false;
+        }
+        body = later;
+    }
 }
 
 /// Restores the lengths in the body of a run. Returns whether it has a valid entry.
@@ -126,7 +158,7 @@ fn repair_entries(run: &RunHeader, body: &mut [u8]) -> bool {
 
 impl FrameRepair {
     /// Reads every local segment.
-    pub(super) fn new(view: &View, layout: &Layout, log: LogId) -> Result<FrameRepair, Failure> {
+    pub(crate) fn new(view: &View, layout: &Layout, log: LogId) -> Result<FrameRepair, Failure> {
         let mut repair = FrameRepair::default();
         for segment in layout.numbers(view, FileKind::Segment)?.0 {
             let path = layout.path(FileKind::Segment, segment);
@@ -135,8 +167,16 @@ impl FrameRepair {
             let Some(walk) = file.and_then(|it| Walk::open(it, log, FileKind::Segment, segment).ok()) else {
                 continue;
             };
-            let mut scan = Scan::new(walk);
-            while scan.next()?.is_some() {}
+            let (mut scan, mut last_valid) = (Scan::new(walk), 0);
+            while let Some(found) = scan.next()? {
+                last_valid = found.position;
+            }
+            // The last frame can end in zeros, which a scan takes for unused space.
+            if let Some((from, to)) = scan.damaged.last_mut().filter(|(from, _)| *from > last_valid) {
+                let file = open()?;
+                let last = frame_headers(&file, log, segment)?.pop().filter(|(at, _)| at >= from);
+                *to = last.map_or(0, |(at, header)| at + header.frame_bytes()).min(file.bytes()?).max(*to);
+            }
             for (position, end) in scan.damaged.into_iter().filter(|(from, to)| from < to) {
                 let found = open()?.read_at(position, (end - position) as usize)?;
                 repair.stretches.push(Stretch { path: path.clone(), position, bytes: found.to_vec(), found });
@@ -161,10 +201,14 @@ impl FrameRepair {
                 continue;
             };
             let mut repaired = stored.to_vec();
-            if header.check_identity(stored).is_err() {
-                put(&mut repaired, 0, &header.encode());
-            }
-            if repaired.get_mut(RUN_HEADER_BYTES..).is_some_and(|body| repair_entries(&header, body)) {
+            put(&mut repaired, 0, &header.encode());
+            let Some(body) = repaired.get_mut(RUN_HEADER_BYTES..) else { continue };
+            if header.check_identity(stored).is_ok() {
+                stored.get_mut(RUN_HEADER_BYTES..).map(|body| repair_entries(&header, body));
+            } else if RunHeader::decode(stored).is_err()
+                && repair_entries(&header, body)
+                && is_bound(&header, body)
+            {
                 stored.copy_from_slice(&repaired);
             }
         }
@@ -246,7 +290,7 @@ impl FrameRepair {
     }
 
     /// Adds the patches to a horizon.
-    pub(super) fn applied_to(&self, mut horizon: Horizon) -> Horizon {
+    pub(crate) fn applied_to(&self, mut horizon: Horizon) -> Horizon {
         let mut patches = HashMap::<_, Vec<_>>::new();
         for Stretch { path, position, found, bytes } in &self.stretches {
             let blocks = (*position..)
@@ -265,7 +309,7 @@ impl FrameRepair {
 
     /// Gives a header to the entries that fit exactly one partition of a state which was recovered without them. Returns
     /// whether any did.
-    pub(super) fn identify(&mut self, directory: &mut Directory) -> Result<bool, Failure> {
+    pub(crate) fn identify(&mut self, directory: &mut Directory) -> Result<bool, Failure> {
         let (mut messages, state, mut has_changed) = (directory.messages(), &mut directory.state, false);
         for lost in std::mem::take(&mut self.headless) {
             let (mut fitting, mut is_stored) = (Vec::new(), false);
@@ -304,7 +348,7 @@ impl FrameRepair {
     }
 
     /// The intact entries whose partition is unknown, each with a header under which they can be read.
-    pub(super) fn unidentified(&self) -> impl Iterator<Item = (RunHeader, &[u8])> {
+    pub(crate) fn unidentified(&self) -> impl Iterator<Item = (RunHeader, &[u8])> {
         self.headless.iter().filter_map(|lost| {
             let entries = self.stretches.get(lost.stretch)?.bytes.get(lost.entries.clone())?;
             Some((lost.header(UNKNOWN, WallTime(0)), entries))

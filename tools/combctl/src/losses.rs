@@ -6,15 +6,17 @@ use std::fmt;
 use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::engine::Layout;
+use comb::format::frame::FRAME_HEADER_BYTES;
 use comb::format::index::RunRow;
 use comb::index::runs::{Place, Run};
-use comb::io::{Fs as _, OpenMode};
+use comb::io::{Fs as _, OpenMode, ReadAt as _};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, LogId, Offset, PartitionId};
 use comb::unstable::tables::is_on_disk;
 
 use crate::failure::Failure;
 use crate::frame_copies::each_commit;
+use crate::frame_repair::has_all_messages;
 use crate::messages::Messages;
 use crate::partitions::load_only;
 use crate::table::size;
@@ -120,6 +122,15 @@ pub(crate) fn count(
         if let Ok((Some(reference), _)) = read_body(&found.body)
             && let Some(loss) = losses.get_mut(&reference.segment).filter(|loss| loss.is_minimum)
             && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
+            && !view
+                .open(&messages.path(reference.segment), OpenMode::Read)
+                .and_then(|file| {
+                    file.read_at(
+                        reference.position + FRAME_HEADER_BYTES as u64,
+                        reference.body_bytes as usize,
+                    )
+                })
+                .is_ok_and(|body| body.len() == reference.body_bytes as usize && has_all_messages(&body, log))
         {
             loss.messages += 1;
             loss.uncounted_bytes += u64::from(reference.body_bytes);

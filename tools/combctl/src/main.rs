@@ -29,6 +29,7 @@ mod evidence;
 mod export;
 mod failure;
 mod frame_copies;
+mod frame_repair;
 mod group_copy;
 mod groups;
 mod headers;

@@ -26,15 +26,17 @@ use comb::wiring::broker_settings;
 use crate::directory::{checkpoint_info, freeze};
 use crate::failure::Failure;
 use crate::frame_copies::{last_segment, patches};
+use crate::frame_repair::FrameRepair;
 use crate::history::dropped_segments;
 use crate::scan::headed;
 use crate::second_checkpoint;
 use crate::view::{Horizon, View};
 
-/// Returns the files that need a header, and a horizon with those headers and with the indexes that were made.
+/// Returns the files that need a header, and a horizon with those headers, repaired frames and the indexes that were made.
 pub(crate) fn mend(layout: &Layout, block: &Superblock) -> Result<(Vec<Mended>, Horizon), Failure> {
     let (mended, plain) = mend_files(layout, block)?;
-    Ok((mended, mend_indexes(layout, block, plain)?))
+    let repair = FrameRepair::new(&View::new(plain.clone()), layout, block.log)?;
+    Ok((mended, mend_indexes(layout, block, repair.applied_to(plain))?))
 }
 
 /// The first half of `mend`: the headers, and the frames that have a copy.

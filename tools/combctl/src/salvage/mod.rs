@@ -6,7 +6,6 @@
 //!
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
-mod frame_repair;
 mod later_commits;
 mod newest;
 mod recover;
@@ -23,13 +22,13 @@ use comb::io::{Fs as _, OsFs, lock_holder};
 use comb::types::{Epoch, Seq, WallTime};
 use serde_json::json;
 
-use self::frame_repair::FrameRepair;
 use self::newest::{make_up, name_newest, newest};
 use self::recover::{NEVER_WRITTEN, Recovered, recover};
 use self::rest::Rest;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::Directory;
 use crate::failure::Failure;
+use crate::frame_repair::FrameRepair;
 use crate::keys::KeySource;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member;

@@ -22,12 +22,12 @@ use comb::types::{FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
 use serde_json::{Value, json};
 
-use super::frame_repair::FrameRepair;
 use super::has_contract;
 use super::later_commits::Gap;
 use crate::directory::Directory;
 use crate::export::Message;
 use crate::failure::Failure;
+use crate::frame_repair::FrameRepair;
 use crate::losses;
 use crate::lost_timers::LostTimers;
 use crate::lost_work::LostWork;

@@ -49,9 +49,14 @@ async fn everything_but_the_damaged_group_is_there_again_and_once() {
     let dump = ctl(&daemon.data(), &["--json", "dump"]).out;
     let lines = dump.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let third = lines.filter(|line| line["kind"] == "message").nth(2).unwrap();
-    let damaged = copy(&daemon.data());
-    write(damaged.path(), third["file"].as_str().unwrap(), third["position"].as_u64().unwrap(), b"damage");
+    let (damaged, file) = (copy(&daemon.data()), third["file"].as_str().unwrap());
+    let header = third["position"].as_u64().unwrap();
+    write(damaged.path(), file, header, b"damage");
+    let (_home, target, said) = salvage(damaged.path());
+    assert_eq!((messages(&target, &lane.queue).len(), &said.json()["lostMessages"]), (6, &json!(0)));
+    assert_eq!(ctl(damaged.path(), &["--json", "verify"]).json()["lostMessages"], 0);
 
+    write(damaged.path(), file, header + 48, b"damage to the entry as well");
     let (_home, target, said) = salvage(damaged.path());
     assert_eq!(said.status, 1, "{said:?}");
     let report = said.json();
@@ -177,7 +182,7 @@ async fn a_segment_whose_index_is_damaged_as_well_costs_what_cannot_be_read() {
     // The payload of one message, and the header of the run of a hundred.
     let header = 4096 + 128 + 10;
     // Block 2 has the spans, which a start needs. Block 3 has only ids.
-    for (position, block, lost) in [(SECOND_PAYLOAD, 3, 1), (header, 3, 100), (header, 2, 100)] {
+    for (position, block, lost) in [(SECOND_PAYLOAD, 3, 1), (header, 3, 0), (header, 2, 0)] {
         let (damaged, index) = (copy(&daemon.data()), FIRST_SEGMENT.replace(".seg", ".idx"));
         write(damaged.path(), FIRST_SEGMENT, position, b"!");
         write(damaged.path(), &index, block * 4096 + 100, b"damage");
@@ -216,15 +221,11 @@ async fn a_lost_segment_without_an_index_costs_only_its_messages() {
             fs::remove_file(damaged.path().join(FIRST_SEGMENT).with_extension("idx")).unwrap();
             let (_home, target, said) = salvage(damaged.path());
             let verified = ctl_still(damaged.path(), &["--json", "verify"]).json();
-            // Only the index finds the readable messages of a push that is cut in the middle.
-            let exact = if case == 0 { &["unreadable", "lostMessages"][..] } else { &[] };
-            for &field in [&["lastSeq", "messages", "lostMessagesIsMinimum"], exact].concat().iter() {
+            for field in ["lastSeq", "messages", "unreadable", "lostMessages", "lostMessagesIsMinimum"] {
                 assert_eq!(said.json()[field], expected[field], "case {case}, {field}: {said:?}");
             }
             assert!(said.status == 1 && expected["lostMessages"].as_u64() > Some(0), "{said:?}");
-            let [lost, least] = [&said.json(), &expected].map(|it| it["lostMessages"].as_u64().unwrap());
-            assert!((least..least + 100).contains(&lost), "{least}: {said:?}");
-            assert_eq!(verified["lostMessages"], lost, "case {case}: {verified}");
+            assert_eq!(verified["lostMessages"], expected["lostMessages"], "case {case}: {verified}");
             assert_eq!(verified["findings"][0]["file"], FIRST_SEGMENT, "case {case}: {verified}");
             if has_acks && case == 0 {
                 let lane = lane_on(Daemon::start_on(&target, SMALL_FILES), &lane);
@@ -368,22 +369,22 @@ async fn damage_in_the_open_segment_or_a_file_header_costs_no_later_commit() {
         .unwrap();
     for (data, file, position, lost) in [
         (daemon.data(), segment, at + 1000, 1),
-        (daemon.data(), segment, at - at % 4096, 1),
+        (daemon.data(), segment, at - at % 4096, 0),
         (backup.clone(), segment, at + 1000, 1),
-        (backup, segment, at - at % 4096, 1),
+        (backup, segment, at - at % 4096, 0),
         (daemon.data(), cursors, 8, 0),
         (daemon.data(), segment, 8, 0),
     ] {
         let damaged = copy(&data);
         write(damaged.path(), file, position, b"damage");
         let (_home, target, said) = salvage(damaged.path());
-        // A file header is listed as lost too.
+        // The header of a file or a frame is listed as lost too.
         assert_eq!(
             (said.status, &said.json()["groupsBehind"]),
-            (lost.max(i32::from(position == 8)), &json!(0)),
+            (1, &json!(0)),
             "{file} {position}: {said:?}"
         );
-        assert_eq!(said.json()["unreadable"].as_array().unwrap().len(), lost as usize, "{said:?}");
+        assert_eq!(said.json()["unreadable"].as_array().unwrap().len(), lost, "{said:?}");
         let saved = lane_on(Daemon::start_on(&target, SHARED), &lane);
         assert_eq!(saved.partition("acked").ids().await, ["waiting"]);
     }
@@ -436,8 +437,11 @@ async fn a_block_that_was_written_to_the_wrong_place_costs_only_what_it_replaced
     write(damaged.path(), FIRST_SEGMENT, middle as u64, &bytes[seal..seal + 4096]);
     let readable = messages(damaged.path(), &lane.queue);
     let (_home, saved, said) = salvage(damaged.path());
-    assert_eq!(messages(&saved, &lane.queue), readable, "{said:?}");
-    assert_eq!(said.json()["lostMessages"], messages(&daemon.data(), &lane.queue).len() - readable.len());
+    let kept = messages(&saved, &lane.queue);
+    assert!(readable.keys().all(|id| kept.get(id) == Some(&1)), "{said:?}");
+    // A block holds parts of four messages.
+    let lost = messages(&daemon.data(), &lane.queue).len() - kept.len();
+    assert_eq!((lost, &said.json()["lostMessages"]), (4, &json!(4)));
 }
 
 #[tokio::test]
