@@ -1,4 +1,4 @@
-//! Makes the intact messages of a damaged message frame readable again, by patches that only the salvage sees.
+//! Makes the intact messages of a damaged message frame readable again, by patches in a view of its file.
 //!
 //! A reader finds an entry by the lengths of the entries before it, and a run by the header before it. So a damaged block
 //! hides whatever follows it in its frame. The patches restore that structure, but never make a frame or a message valid:
@@ -307,10 +307,9 @@ impl FrameRepair {
         horizon
     }
 
-    /// Gives a header to the entries that fit exactly one partition of a state which was recovered without them. Returns
-    /// whether any did.
-    pub(crate) fn identify(&mut self, directory: &mut Directory) -> Result<bool, Failure> {
-        let (mut messages, state, mut has_changed) = (directory.messages(), &mut directory.state, false);
+    /// Gives a header to the entries that fit exactly one partition of a state which was recovered without them.
+    pub(crate) fn identify(&mut self, directory: &mut Directory) -> Result<(), Failure> {
+        let (mut messages, state) = (directory.messages(), &mut directory.state);
         for lost in std::mem::take(&mut self.headless) {
             let (mut fitting, mut is_stored) = (Vec::new(), false);
             for id in (1..state.next_partition.0).map(PartitionId).filter(|_| lost.first.0 != 0) {
@@ -339,12 +338,15 @@ impl FrameRepair {
                 _ if is_stored => {}
                 ([header], Some(stretch)) => {
                     put(&mut stretch.bytes, lost.entries.start - RUN_HEADER_BYTES, &header.encode());
-                    has_changed = true;
                 }
                 _ => self.headless.push(lost),
             }
         }
-        Ok(has_changed)
+        Ok(())
+    }
+
+    pub(crate) fn has_unidentified(&self) -> bool {
+        !self.headless.is_empty()
     }
 
     /// The intact entries whose partition is unknown, each with a header under which they can be read.

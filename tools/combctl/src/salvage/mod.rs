@@ -77,12 +77,14 @@ pub(crate) fn run(
     crate::copy::require_empty(target)?;
     let (mended, plain) = mend_files(&layout, &block)?;
     let mut repair = FrameRepair::new(&View::new(plain.clone()), &layout, block.log)?;
-    let Recovered { mut found, mut gap, known, raft_problem } = loop {
-        let mut recovered = recover(&layout, &block, repair.applied_to(plain.clone()), !mended.is_empty())?;
-        if !recovered.found.as_mut().map_or(Ok(false), |directory| repair.identify(directory))? {
-            break recovered;
-        }
-    };
+    let recover =
+        |repair: &FrameRepair| recover(&layout, &block, repair.applied_to(plain.clone()), !mended.is_empty());
+    if repair.has_unidentified()
+        && let Ok(mut without_them) = recover(&repair)?.found
+    {
+        repair.identify(&mut without_them)?;
+    }
+    let Recovered { mut found, mut gap, known, raft_problem } = recover(&repair)?;
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
     {
