@@ -6,9 +6,10 @@
 //! - The entries of a damaged stretch are replaced by as many invalid ones of the right total size.
 //! - A lost run header is taken from the index. Without one, the entries after the damage get a header of their own. Their
 //!   checksums depend on their partition and offset, and a recovered state shows which partition fits.
+//! - A block that belongs elsewhere is erased.
 //! - A lost frame header is made up, so that `scan::headed` finds the runs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -19,12 +20,12 @@ use comb::format::entry::{self, ENTRY_MIN_BYTES, Entry};
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
 use comb::format::id_hash;
-use comb::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
+use comb::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, Runs};
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, LogTime, MessageId, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::tables::peek_partition;
-use comb::unstable::{bound_offset, entry_mask};
+use comb::unstable::{REPLACED_HEADER, bound_offset, entry_mask};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -32,6 +33,7 @@ use crate::frame_copies::each_commit;
 use crate::losses::indexed_runs;
 use crate::partitions::load_only;
 use crate::scan::{Scan, frame_headers, next_run};
+use crate::stray_blocks::stray_blocks;
 use crate::view::{Horizon, View};
 
 /// A damaged range of a segment.
@@ -156,6 +158,76 @@ fn repair_entries(run: &RunHeader, body: &mut [u8]) -> bool {
     valid > 0 || end < body.len()
 }
 
+/// A header for the frame in a range of a segment, from its commit's cursor frame or else from the header of a neighbour.
+fn made_up_header(
+    view: &View,
+    layout: &Layout,
+    log: LogId,
+    (segment, range): (FileNumber, Range<u64>),
+    neighbour: Option<FrameHeader>,
+) -> Result<FrameHeader, Failure> {
+    let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+    let first = Walk::open(file, log, FileKind::Segment, segment).ok().map(|walk| walk.header().after_seq);
+    let first = first.filter(|seq| *seq != REPLACED_HEADER && range.start == BLOCK_BYTES as u64);
+    let mut header = FrameHeader {
+        kind: FrameKind::Commit,
+        file: segment,
+        epoch: neighbour.map(|it| it.epoch).unwrap_or_default(),
+        seq: first.or(neighbour.map(|it| it.seq)).unwrap_or_default().next(),
+        watermark: Seq(0),
+        chain: 0,
+        body_bytes: (range.end - range.start) as u32 - FRAME_HEADER_BYTES as u32,
+        records: 0,
+        mark: mark(log, segment),
+        body_hash: range.start,
+        log_time: neighbour.map(|it| it.log_time).unwrap_or_default(),
+    };
+    each_commit(view, layout, log, |found| match read_body(&found.body) {
+        Ok((Some(at), _)) if (at.segment, at.position) == (segment, range.start) => {
+            let (FrameHeader { epoch, seq, log_time, .. }, body_bytes) =
+                (found.header, at.body_bytes.min(header.body_bytes));
+            header = FrameHeader { epoch, seq, log_time, body_bytes, ..header };
+        }
+        _ if header.log_time == LogTime(0) => header.log_time = found.header.log_time,
+        _ => {}
+    })?;
+    Ok(header)
+}
+
+/// The partition and first offset of each run that a frame of this segment cannot have, because a valid frame has it. Only
+/// compaction repeats a run, and it does so in a later segment.
+fn valid_runs(
+    view: &View,
+    layout: &Layout,
+    log: LogId,
+    segment: FileNumber,
+) -> Result<HashSet<RunKey>, Failure> {
+    let mut runs = HashSet::new();
+    for number in [FileNumber(segment.0 - 1), segment] {
+        let Some(mut scan) = local_scan(view, layout, log, number) else { continue };
+        while let Some(found) = scan.next()? {
+            let headers = Runs::new(&found.body).map_while(Result::ok).map(|it| it.header);
+            runs.extend(
+                headers.filter(|it| it.form == RunForm::Pushed || number == segment).map(|it| key_of(&it)),
+            );
+        }
+    }
+    Ok(runs)
+}
+
+type RunKey = (PartitionId, Offset, u8);
+
+fn key_of(run: &RunHeader) -> RunKey {
+    (run.partition, run.base, run.form as u8)
+}
+
+fn local_scan(view: &View, layout: &Layout, log: LogId, segment: FileNumber) -> Option<Scan> {
+    let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read).ok();
+    Walk::open(file.filter(|file| file.stub().is_none())?, log, FileKind::Segment, segment)
+        .ok()
+        .map(Scan::new)
+}
+
 impl FrameRepair {
     /// Reads every local segment.
     pub(crate) fn new(view: &View, layout: &Layout, log: LogId) -> Result<FrameRepair, Failure> {
@@ -163,11 +235,8 @@ impl FrameRepair {
         for segment in layout.numbers(view, FileKind::Segment)?.0 {
             let path = layout.path(FileKind::Segment, segment);
             let open = || view.open(&path, OpenMode::Read);
-            let file = open().ok().filter(|file| file.stub().is_none());
-            let Some(walk) = file.and_then(|it| Walk::open(it, log, FileKind::Segment, segment).ok()) else {
-                continue;
-            };
-            let (mut scan, mut last_valid) = (Scan::new(walk), 0);
+            let Some(mut scan) = local_scan(view, layout, log, segment) else { continue };
+            let mut last_valid = 0;
             while let Some(found) = scan.next()? {
                 last_valid = found.position;
             }
@@ -179,7 +248,11 @@ impl FrameRepair {
             }
             for (position, end) in scan.damaged.into_iter().filter(|(from, to)| from < to) {
                 let found = open()?.read_at(position, (end - position) as usize)?;
-                repair.stretches.push(Stretch { path: path.clone(), position, bytes: found.to_vec(), found });
+                let mut bytes = found.to_vec();
+                for at in stray_blocks(view, layout, (segment, position), &found)? {
+                    put(&mut bytes, at, &[0; BLOCK_BYTES]);
+                }
+                repair.stretches.push(Stretch { path: path.clone(), position, bytes, found });
                 if !repair.use_index(view, layout, log, segment) {
                     repair.use_headers(view, layout, log, segment)?;
                 }
@@ -225,65 +298,58 @@ impl FrameRepair {
     ) -> Result<(), Failure> {
         let index = self.stretches.len() - 1;
         let Some(Stretch { path, position, bytes, .. }) = self.stretches.last_mut() else { return Ok(()) };
-        let headers = frame_headers(&view.open(path, OpenMode::Read)?, log, segment)?;
+        let mut headers = frame_headers(&view.open(path, OpenMode::Read)?, log, segment)?;
         let range = *position..*position + bytes.len() as u64;
+        let is_erased = |at: u64| bytes.get((at - range.start) as usize).is_some_and(|byte| *byte == 0);
+        headers.retain(|(at, _)| !(range.contains(at) && is_erased(*at)));
         let before = headers.iter().rfind(|(at, _)| *at < range.start).map(|(_, header)| *header);
+        let after = headers.iter().find(|(at, _)| *at >= range.start).map(|(_, header)| *header);
         let mut frames: Vec<_> = headers.into_iter().filter(|(at, _)| range.contains(at)).collect();
         let end = frames.first().map_or(range.end, |(at, _)| *at);
         if end > range.start + BLOCK_BYTES as u64 {
-            let body_bytes = (end - range.start) as u32 - FRAME_HEADER_BYTES as u32;
-            let mut like = before.map(|it| FrameHeader { seq: it.seq.next(), body_bytes, ..it });
-            each_commit(view, layout, log, |found| {
-                if let Ok((Some(at), _)) = read_body(&found.body)
-                    && (at.segment, at.position) == (segment, range.start)
-                {
-                    like = Some(FrameHeader { body_bytes: at.body_bytes.min(body_bytes), ..found.header });
-                }
-            })?;
-            let (epoch, seq, log_time) = like.map(|it| (it.epoch, it.seq, it.log_time)).unwrap_or_default();
-            let header = FrameHeader {
-                kind: FrameKind::Commit,
-                file: segment,
-                epoch,
-                seq,
-                watermark: Seq(0),
-                chain: 0,
-                body_bytes: like.map_or(body_bytes, |it| it.body_bytes),
-                records: 0,
-                mark: mark(log, segment),
-                body_hash: range.start,
-                log_time,
-            };
-            // The runs of a block that the disk has written to the wrong place are not those of this frame.
-            if FrameHeader::decode(bytes, segment).is_ok() {
-                put(bytes, 0, &[0; BLOCK_BYTES]);
-            }
+            let header = made_up_header(view, layout, log, (segment, range.start..end), before.or(after))?;
+            let header = FrameHeader { seq: header.seq.min(after.map_or(header.seq, |it| it.seq)), ..header };
             let mut encoded = [0; FRAME_HEADER_BYTES];
             header.encode(&mut encoded);
             put(bytes, 0, &encoded);
             frames.insert(0, (range.start, header));
         }
         let since = before.map(|it| it.log_time).unwrap_or_default();
+        let elsewhere = valid_runs(view, layout, log, segment)?;
         for (frame, header) in frames {
             let start = (frame - range.start) as usize + FRAME_HEADER_BYTES;
             let end = bytes.len().min(start + header.body_bytes as usize);
-            let mut at = start;
-            while at < end {
-                let Some(rest) = bytes.get_mut(at..end) else { break };
-                let next = next_run(rest, since);
-                let gap = rest.get(..next.map_or(rest.len(), |(skipped, _)| skipped)).unwrap_or_default();
-                self.headless.extend(find_headless(gap, log).map(|(entries, count, first)| Headless {
-                    stretch: index,
-                    lost_max: (entries.start / ENTRY_MIN_BYTES) as u64,
-                    entries: at + entries.start..at + entries.end,
-                    count,
-                    first,
-                    logged: header.log_time,
-                }));
+            let Some(body) = bytes.get_mut(start..end) else { continue };
+            let is_stray = |run: &RunHeader| {
+                (run.form == RunForm::Pushed && run.logged < since) || elsewhere.contains(&key_of(run))
+            };
+            let mut at = 0;
+            while let Some(rest) = body.get_mut(at..).filter(|rest| !rest.is_empty()) {
+                let next = next_run(rest, LogTime(0));
+                if let Some((skipped, _)) = next.filter(|(_, run)| is_stray(run)) {
+                    // It came with a block of another frame, whose own place may be gone.
+                    put(rest, skipped, &[0; RUN_HEADER_BYTES]);
+                    continue;
+                }
+                let (mut from, gap) = (0, next.map_or(rest.len(), |(skipped, _)| skipped));
+                while let Some((entries, count, first)) =
+                    rest.get(from..gap).and_then(|it| find_headless(it, log))
+                {
+                    let position = start + at + from;
+                    self.headless.push(Headless {
+                        stretch: index,
+                        lost_max: ((from + entries.start) / ENTRY_MIN_BYTES) as u64,
+                        entries: position + entries.start..position + entries.end,
+                        count,
+                        first,
+                        logged: header.log_time.max(next.map_or(LogTime(0), |(_, run)| run.logged)),
+                    });
+                    from += entries.end;
+                }
                 let Some((skipped, run)) = next else { break };
-                let body = skipped + RUN_HEADER_BYTES..skipped + RUN_HEADER_BYTES + run.bytes as usize;
-                at += body.end;
-                rest.get_mut(body).map(|body| repair_entries(&run, body));
+                let entries = skipped + RUN_HEADER_BYTES..skipped + RUN_HEADER_BYTES + run.bytes as usize;
+                at += entries.end;
+                rest.get_mut(entries).map(|entries| repair_entries(&run, entries));
             }
         }
         Ok(())
@@ -367,7 +433,9 @@ fn find_headless(gap: &[u8], log: LogId) -> Option<(Range<usize>, u32, (u32, Mes
         let base = bound_offset(mask, UNKNOWN);
         let (first, _) = Entry::decode_at(rest, UNKNOWN, base).ok()?;
         let (bytes, count) = valid_entries(rest, UNKNOWN, base);
-        (first.hash == id_hash(log, &first.transaction_id)).then_some((
+        // Only a neighbour or the end of the run shows that a single entry is complete.
+        let is_complete = count > 1 || rest.iter().skip(bytes).all(|byte| *byte == 0);
+        (is_complete && first.hash == id_hash(log, &first.transaction_id)).then_some((
             at..at + bytes,
             count as u32,
             (mask, first.id),

@@ -6,11 +6,14 @@ use std::fmt;
 use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::engine::Layout;
-use comb::format::frame::FRAME_HEADER_BYTES;
+use comb::format::file_header::FileKind;
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use comb::format::index::RunRow;
+use comb::format::run::RUN_HEADER_BYTES;
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode, ReadAt as _};
 use comb::log::sealed::Sealed;
+use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, Offset, PartitionId};
 use comb::unstable::tables::is_on_disk;
 
@@ -19,6 +22,7 @@ use crate::frame_copies::each_commit;
 use crate::frame_repair::has_all_messages;
 use crate::messages::Messages;
 use crate::partitions::load_only;
+use crate::scan::Scan;
 use crate::table::size;
 use crate::view::View;
 
@@ -137,6 +141,35 @@ pub(crate) fn count(
         }
     })?;
     Ok(losses.into_values().fold(Loss::default(), Loss::plus))
+}
+
+/// Whether a damaged frame is larger than its runs in the index. A salvage writes such an index if the headers of runs are
+/// lost, and nothing shows how many messages they had.
+pub(crate) fn has_unlisted_runs(
+    layout: &Layout,
+    view: &View,
+    log: LogId,
+    segment: FileNumber,
+) -> Result<bool, Failure> {
+    let Some(runs) = indexed_runs(layout, view, log, segment) else { return Ok(false) };
+    let open = || view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read);
+    let Ok(mut scan) = Walk::open(open()?, log, FileKind::Segment, segment).map(Scan::new) else {
+        return Ok(false);
+    };
+    while scan.next()?.is_some() {}
+    for (from, to) in scan.damaged {
+        let frame = open()?.read_at(from, (to - from) as usize)?;
+        // A copy keeps a damaged frame as it is, with the mark of its source.
+        let Ok(header) = FrameHeader::decode(&frame, segment) else { continue };
+        let body = frame.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + header.body_bytes as usize);
+        let own =
+            runs.iter().filter(|(_, run)| (from..from + header.frame_bytes()).contains(&run.place.position));
+        let listed: usize = own.map(|(_, run)| RUN_HEADER_BYTES + run.bytes as usize).sum();
+        if listed < header.body_bytes as usize && body.is_none_or(|body| !has_all_messages(body, log)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The runs with payloads that a segment's index lists, in file order. `None` without a valid index.

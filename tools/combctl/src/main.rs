@@ -71,6 +71,7 @@ mod second_checkpoint;
 mod sorter;
 mod spellings;
 mod spool;
+mod stray_blocks;
 mod table;
 mod target_view;
 mod timeline;

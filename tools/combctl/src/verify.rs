@@ -473,6 +473,9 @@ impl Check {
             let path = self.layout.path(FileKind::Segment, number);
             match damage.or_else(|| self.unpaired.remove(&number)) {
                 Some((position, what)) => {
+                    self.lost.is_minimum |=
+                        losses::has_unlisted_runs(&self.layout, &self.view, self.log, number)
+                            .unwrap_or(false);
                     let cost = self.lost_in(number, None)?;
                     self.find(&path, position, what, cost);
                     self.index_alone(number);

@@ -162,6 +162,9 @@ impl Rest<'_> {
         text += &self.timers.text();
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
+            if checked.lost_locally > 0 {
+                text += "an unreadable message can still make a push a duplicate, so resend it under a new transaction id\n";
+            }
         } else if loss.is_minimum {
             text += "confirmed messages may have been lost too; their number is unknown\n";
         }

@@ -40,9 +40,15 @@ fn frame_of(data: &Path, id: &str) -> (String, u64) {
 
 #[tokio::test]
 async fn the_other_messages_of_a_commit_are_kept_in_their_partitions() {
-    for (partitions, what_follows) in
-        [(1, "commit"), (7, "commit"), (1, "checkpoint"), (7, "seal"), (1, "seal"), (7, "nothing")]
-    {
+    for (partitions, what_follows) in [
+        (1, "commit"),
+        (7, "commit"),
+        (100, "commit"),
+        (1, "checkpoint"),
+        (7, "seal"),
+        (1, "seal"),
+        (7, "nothing"),
+    ] {
         let lane = start(&[]);
         let partition = |number: usize| format!("p{}", number * partitions / MESSAGES);
         let item = |number, id| json!({"queue": "q", "partition": partition(number), "transactionId": id, "payload": payload(number)});
@@ -86,6 +92,9 @@ async fn the_other_messages_of_a_commit_are_kept_in_their_partitions() {
             let (report, counted) = (said.json(), said.json()["lostMessages"].as_u64().unwrap());
             assert!(said.status == 1 && (6..=8).contains(&lost), "{lost} are lost with {case}");
             assert!(counted == lost || (counted < lost && report["lostMessagesIsMinimum"] == true), "{case}");
+            let verified = ctl(&saved, &["--json", "verify"]).json();
+            let is_true = verified["lostMessages"] == lost || verified["lostMessagesIsMinimum"] == true;
+            assert!(what_follows == "nothing" || is_true, "{verified} after {case}");
             assert!(what_follows == "nothing" || report["messages"] == 0, "{case}");
         }
     }
@@ -121,4 +130,54 @@ async fn the_lost_copy_of_a_stored_dead_letter_costs_no_other_state() {
     write(&data, &file, frame, &[0; 4096]);
     let report = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json();
     assert_eq!((&report["notRestored"], &report["lostMessages"]), (&Value::Null, &json!(1)), "{report}");
+}
+
+/// Pushes one message of the same size to each of many partitions.
+async fn push_round(lane: &Lane, name: &str) {
+    let item = |number| json!({"queue": "q", "partition": format!("p{number}"), "transactionId": format!("{name}{number}"), "payload": payload(number)});
+    lane.api.push_items((0..MESSAGES).map(item).collect()).await;
+}
+
+fn count_salvaged<const N: usize>(data: &Path, prefixes: [&str; N]) -> [usize; N] {
+    let (_home, saved) = target();
+    let said = ctl(data, &["--json", "salvage", saved.to_str().unwrap()]);
+    assert_eq!(said.json()["messages"], 0, "{said:?}");
+    let lines = ctl(&saved, &["export", "q"]).out;
+    prefixes.map(|prefix| lines.matches(&format!("\"transactionId\":\"{prefix}")).count())
+}
+
+#[tokio::test]
+async fn a_stray_block_costs_nothing_of_the_commit_that_it_came_from() {
+    let lane = start(&[]);
+    for name in ["a", "b", "c"] {
+        push_round(&lane, name).await;
+    }
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    let data = lane.api.daemon.data();
+    let [(file, a), (_, b), (_, c)] = ["a0", "b0", "c0"].map(|id| frame_of(&data, id));
+    let (bytes, block) =
+        (fs::read(data.join(&file)).unwrap(), |frame: u64, number: u64| frame + number * 4096);
+    for (from, to) in [(block(a, 5), 5), (a, 0), (c, 0), (c, 5), (block(b, 3), 5), (block(b, 7), 5)] {
+        let damaged = copy(&data);
+        write(damaged.path(), &file, block(b, to), &bytes[from as usize..][..4096]);
+        let kept = count_salvaged(damaged.path(), ["a", "b", "c"]);
+        assert!(
+            kept[0] + kept[2] == 2 * MESSAGES && kept[1] >= MESSAGES - 7,
+            "{from} to block {to}: {kept:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_first_frame_of_a_segment_is_repaired_without_its_cursor_frame() {
+    let lane = start(&[]);
+    push_round(&lane, "a").await;
+    let data = lane.api.daemon.data();
+    let (file, frame) = frame_of(&data, "a0");
+    while data.join("cursors/0000000000000001.wal").exists() {
+        pass_checkpoints(&lane).await;
+    }
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    write(&data, &file, frame, &[0; 4096]);
+    assert!(count_salvaged(&data, ["a"])[0] >= MESSAGES - 7);
 }
