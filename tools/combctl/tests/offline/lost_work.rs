@@ -323,7 +323,12 @@ async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last
     assert_eq!(ctl(&daemon.data(), &["--json", "verify"]).json()["lostMessagesIsMinimum"], true);
     let (_guard, copy) = target();
     let report = ctl(&daemon.data(), &["--json", "salvage", copy.to_str().unwrap()]).json();
-    assert_eq!((&report["lostMessages"], &report["deletionsUndone"]), (&json!(2), &json!(0)), "{report}");
+    // The last commit's timer is lost. Its message is intact, and goes to the file.
+    assert_eq!(
+        [&report["lostMessages"], &report["messages"], &report["deletionsUndone"]],
+        [1, 1, 0],
+        "{report}"
+    );
     assert_eq!(report["lostTimers"][0]["timerKey"], "push:last:Default", "{report}");
     let new = lane_on(Daemon::start_on(&copy, SMALL_FILES), &lane);
     assert_eq!(new.api.get("/api/v1/timers/later").await.json()["rows"][0]["txn"], "kept");
