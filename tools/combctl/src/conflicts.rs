@@ -1,4 +1,4 @@
-//! Finds the messages of an import that the target skipped as duplicates although it holds another payload, or none.
+//! Finds the messages of an import that the target skipped as duplicates although it holds another payload, a damaged one or none.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,7 @@ use crate::inside::Inside;
 use crate::live::{Client, fetch};
 use crate::output::warn;
 use crate::pending_timers::Met;
+use crate::target_view::TargetView;
 
 /// Skipped messages that are named on standard error.
 const NAMED_MAX: usize = 20;
@@ -39,7 +40,7 @@ struct Conflict {
     place: String,
     transaction_id: String,
     is_ambiguous: bool,
-    is_gone: bool,
+    stored: Stored,
 }
 
 /// What the target has under the id of a duplicate.
@@ -49,6 +50,8 @@ enum Stored {
     Other,
     /// It was deleted or has expired, and only its id is left.
     Gone,
+    /// Its message is damaged, and cannot be delivered.
+    Corrupt,
     /// It has the message, whose payload was not compared.
     Present,
     Unknown,
@@ -68,12 +71,13 @@ pub(crate) fn is_same_json(a: &str, b: &str) -> bool {
 }
 
 /// Whether an offline target still has the message of each duplicate.
-fn look_up(inside: &Inside, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
+fn look_up(inside: &Inside, view: &mut TargetView, duplicates: &[(&Item, &Verdict)]) -> Vec<Stored> {
     let places = duplicates
         .iter()
         .map(|(item, verdict)| (&*item.queue, &*item.partition, verdict.offset.unwrap_or(0)));
     let retained = inside.retained(&places.collect::<Vec<_>>()).unwrap_or_default();
     let stored = |(at, (item, _)): (usize, &(&Item, &Verdict))| match retained.get(at) {
+        Some(true) if view.has_corrupt(item) => Stored::Corrupt,
         Some(true) => Stored::Present,
         // With autoPartitions, the offset can belong to another partition.
         Some(false) if !item.partition.starts_with(comb::types::DEFAULT_PARTITION) => Stored::Gone,
@@ -140,12 +144,18 @@ impl Conflicts {
     }
 
     /// Examines the duplicates of one request to a shard of the target.
-    pub(crate) fn note(&mut self, (target, shard): (&Destination, u8), items: &[Item], verdicts: &[Verdict]) {
+    pub(crate) fn note(
+        &mut self,
+        (target, shard): (&Destination, u8),
+        view: &mut TargetView,
+        items: &[Item],
+        verdicts: &[Verdict],
+    ) {
         let duplicates: Vec<_> =
             items.iter().zip(verdicts).filter(|(_, verdict)| verdict.status == Status::Duplicate).collect();
         let stored = match target {
             Destination::Running(client) => self.compare(&client.shard(shard), &duplicates),
-            Destination::Offline(inside) => look_up(inside, &duplicates),
+            Destination::Offline(inside) => look_up(inside, view, &duplicates),
         };
         self.unchecked += stored.iter().filter(|stored| **stored == Stored::Unknown).count() as u64;
         for ((item, verdict), stored) in duplicates.into_iter().zip(stored) {
@@ -154,7 +164,7 @@ impl Conflicts {
                 Stored::Present | Stored::Unknown => item.is_ambiguous || verdict.payload_differs,
                 stored => stored != Stored::Same,
             };
-            if item.repeat_id.is_some() && stored != Stored::Gone {
+            if item.repeat_id.is_some() && !matches!(stored, Stored::Gone | Stored::Corrupt) {
                 // A repeated import: the message that an earlier line met is this later one of the same input.
                 self.found.entry(position).and_modify(|found| found.retain(|conflict| conflict.is_ambiguous));
             } else if is_missing {
@@ -163,7 +173,7 @@ impl Conflicts {
                     place: place.clone(),
                     transaction_id: transaction_id.clone(),
                     is_ambiguous: *is_ambiguous,
-                    is_gone: stored == Stored::Gone,
+                    stored,
                 };
                 self.found.entry(position).or_default().push(conflict);
             }
@@ -197,6 +207,7 @@ impl Conflicts {
                     }
                     // The response was full.
                     None if has_advanced && entry.error.is_none() => unread.push((item, offset, differs)),
+                    _ if entry.error.as_deref() == Some("CORRUPT_MESSAGE") => *differs = Stored::Corrupt,
                     // With autoPartitions, the offset can belong to another partition.
                     _ if item.partition.starts_with(comb::types::DEFAULT_PARTITION) => {
                         if let Ok(stored) =
@@ -205,7 +216,7 @@ impl Conflicts {
                             *differs = stored.map_or(Stored::Gone, |stored| Stored::compared(&stored, item));
                         }
                     }
-                    // The message exists, but is corrupt or lacks its key.
+                    // The message exists, but lacks its key.
                     _ if entry.error.is_some_and(|error| error != "OFFSET_OUT_OF_RANGE") => {
                         *differs = Stored::Present
                     }
@@ -220,15 +231,18 @@ impl Conflicts {
     pub(crate) fn report(&self, unit: &str) -> u64 {
         let all =
             || self.found.iter().flat_map(|(at, found)| found.iter().map(move |conflict| (at, conflict)));
-        for ((queue, partition, _), Conflict { place, transaction_id, is_gone, .. }) in all().take(NAMED_MAX)
-        {
-            let cause = if *is_gone { "no longer has its message" } else { "has another payload" };
+        for ((queue, partition, _), Conflict { place, transaction_id, stored, .. }) in all().take(NAMED_MAX) {
+            let cause = match stored {
+                Stored::Gone => "no longer has its message",
+                Stored::Corrupt => "has an unreadable message",
+                _ => "has another payload",
+            };
             warn(&format!(
                 "{unit} {place} is not stored: partition {partition:?} of queue {queue:?} {cause} with the \
                  transaction id {transaction_id:?}"
             ));
         }
-        let gone = all().filter(|(_, conflict)| conflict.is_gone).count();
+        let gone = all().filter(|(_, conflict)| conflict.stored == Stored::Gone).count();
         if gone > 0 {
             warn(&format!(
                 "messages that were deleted or have expired, and whose ids are still deduplicated: {gone}. They may have been \

@@ -313,7 +313,7 @@ impl<'a> Pusher<'a> {
                     )));
                 }
             };
-            self.conflicts.note((&self.destination, shard), items, &verdicts);
+            self.conflicts.note((&self.destination, shard), &mut self.precheck.view, items, &verdicts);
             self.stored += count as u64;
             self.duplicates +=
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;

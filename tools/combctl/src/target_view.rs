@@ -237,6 +237,16 @@ impl TargetView {
         }
     }
 
+    /// Whether an offline target has an unreadable message with the transaction id of an item.
+    pub(crate) fn has_corrupt(&mut self, item: &Item) -> bool {
+        let TargetView::Offline(view) = self else { return false };
+        let found =
+            stored_with_id(view, (&item.queue, &item.partition), &item.transaction_id).unwrap_or_default();
+        found.last().is_some_and(|(id, hit, run)| {
+            matches!(view.1.read(*id, run, (hit.offset, hit.offset), |_, _| ()), Err(Failure::File { .. }))
+        })
+    }
+
     /// Whether an offline target has this group.
     pub(crate) fn has_offline_group(&self, queue: &str, group: &str) -> bool {
         let TargetView::Offline(view) = self else { return false };

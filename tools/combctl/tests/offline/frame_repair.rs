@@ -11,7 +11,7 @@ use testkit::{Daemon, SMALL_FILES};
 
 use crate::ctl::{copy, ctl};
 use crate::live::Cli;
-use crate::setups::{target, write};
+use crate::setups::{lane_on, target, write};
 
 const MESSAGES: usize = 100;
 
@@ -180,4 +180,24 @@ async fn the_first_frame_of_a_segment_is_repaired_without_its_cursor_frame() {
     lane.api.daemon.terminate(Duration::from_secs(20));
     write(&data, &file, frame, &[0; 4096]);
     assert!(count_salvaged(&data, ["a"])[0] >= MESSAGES - 7);
+}
+
+#[tokio::test]
+async fn an_import_does_not_count_an_unreadable_message_as_present() {
+    let lane = start(&[]);
+    push_round(&lane, "a").await;
+    let (data, lines) = (lane.api.daemon.data(), Cli::of(&lane).text("export q"));
+    let (file, frame) = frame_of(&data, "a0");
+    lane.partition("later").push(&["later"]).await;
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    write(&data, &file, frame + 400, b"damage");
+    let (_home, saved) = target();
+    assert_eq!(ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json()["lostMessages"], 1);
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    let expected = json!({"stored": 0, "duplicates": MESSAGES - 1, "conflicts": 1});
+    let said = Cli::of(&new).feed("import - --json", &lines, 1);
+    assert!(said.json() == expected && said.error.contains("has an unreadable message"), "{said:?}");
+    new.api.daemon.kill();
+    let offline = format!("import - --json --to-data {}", new.api.daemon.data().display());
+    assert_eq!(Cli::of(&new).feed(&offline, &lines, 1).json(), expected);
 }
