@@ -81,7 +81,7 @@ pub(crate) struct Precheck {
     has_failed: bool,
     /// The target was restored lately. The copy is then meant to add what it lacks, and not to repeat what it has.
     pub(crate) is_restored: bool,
-    /// When that was, if it is known. Since then, its timers, schedules and producers may have stored any lost message again.
+    /// The time of the restore, if it is known. Timers, schedules and producers may have stored any lost message again after it.
     pub(crate) restored_at: Option<WallTime>,
 }
 
