@@ -206,6 +206,9 @@ pub const DEFAULT_PARTITION: &str = "Default";
 /// The internal consumer group of callers that name none.
 pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 
+/// The start of the names that a salvage gives to what has lost its own.
+pub(crate) const SALVAGED_PREFIX: &str = "salvaged-";
+
 /// Bytes that the wire contract counts for the tenant, which here is always the default one.
 const TENANT_BYTES: u64 = 36;
 

@@ -12,6 +12,7 @@ use crate::engine::Layout;
 use crate::engine::export::{Pins, invalid, open_walk};
 use crate::engine::rebuild::{Messages, RawCommit};
 use crate::format::attribute::lost_interval::records_loss;
+use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::attribute::shards::ShardHistory;
 use crate::format::attribute::steady_clock::SteadyAnchor;
 use crate::format::attribute::timeline::Timeline;
@@ -66,6 +67,7 @@ impl Commit {
             it.value::<Timeline>().is_some()
                 || it.value::<SteadyAnchor>().is_some()
                 || it.value::<ShardHistory>().is_some()
+                || it.value::<PreviousCommit>().is_some()
                 || records_loss(&it)
         };
         self.messages.is_none() && Deltas::new(&self.records).records().all(is_needless)

@@ -360,3 +360,28 @@ pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
     let queues: Vec<_> = report.groups.iter().map(|group| group.queue.to_string()).collect();
     Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
 }
+
+/// Replays a dead letter to a queue and partition. Returns whether that has stored a message, or `None` if there is no such dead letter.
+///
+/// # Errors
+/// The dead letter cannot be read or stored.
+#[cfg(feature = "unstable")]
+pub fn replay_letter(
+    comb: &Comb,
+    id: u128,
+    (queue, partition): (&str, &str),
+    is_for_one_group: bool,
+) -> Result<Option<bool>, Error> {
+    use crate::service::dead_letters::{Destination, ReplayScope, Replayed, replay_newest};
+    let filter = crate::service::dead_letters::LetterFilter {
+        id: Some(crate::types::DeadLetterId(id)),
+        ..Default::default()
+    };
+    let scope = if is_for_one_group { ReplayScope::Group } else { ReplayScope::Queue };
+    let destination =
+        Destination { queue: Some(queue.to_owned()), partition: Some(partition.to_owned()), scope };
+    Ok(match comb.executor.run(replay_newest(&comb.service, filter, &destination))? {
+        Replayed::Gone => None,
+        replayed => Some(matches!(replayed, Replayed::Moved(_))),
+    })
+}

@@ -65,6 +65,8 @@ pub struct Lane<File> {
     /// After a file could not be prepared, the boot time before which it is not requested again, in microseconds.
     pub again_at_us: u64,
     unsealed: VecDeque<Appender<File>>,
+    /// Of cursor files: the encoded `PreviousCommit` record for the next frame, or nothing.
+    pub(super) repetition: Vec<u8>,
 }
 
 impl<File> Lane<File> {
@@ -83,6 +85,7 @@ impl<File> Lane<File> {
             requested: None,
             again_at_us: 0,
             unsealed: unsealed.into(),
+            repetition: Vec::new(),
         }
     }
 

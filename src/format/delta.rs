@@ -284,22 +284,22 @@ pub use kind::is_known;
 
 /// The kind bytes of deltas. `ledger::kind` has the others.
 pub(super) mod kind {
-    pub(super) const QUEUE: u8 = 1;
-    pub(super) const QUEUE_DELETED: u8 = 2;
-    pub(super) const PARTITION: u8 = 3;
-    pub(super) const GROUP: u8 = 4;
-    pub(super) const CURSOR: u8 = 5;
+    pub(in crate::format) const QUEUE: u8 = 1;
+    pub(in crate::format) const QUEUE_DELETED: u8 = 2;
+    pub(in crate::format) const PARTITION: u8 = 3;
+    pub(in crate::format) const GROUP: u8 = 4;
+    pub(in crate::format) const CURSOR: u8 = 5;
     pub(in crate::format) const DEAD_LETTER: u8 = 6;
-    pub(super) const DEAD_LETTER_REMOVED: u8 = 7;
+    pub(in crate::format) const DEAD_LETTER_REMOVED: u8 = 7;
     pub(super) const NEXT_IDS: u8 = 8;
     pub(super) const PARTITION_START: u8 = 36;
     pub(super) const SEGMENTS_DROPPED: u8 = 37;
     pub(super) const PARTITION_DELETED: u8 = 39;
-    pub(super) const GROUP_DELETED: u8 = 40;
+    pub(in crate::format) const GROUP_DELETED: u8 = 40;
     pub(super) const TRACE: u8 = 41;
     pub(super) const TRACES_GONE: u8 = 42;
-    pub(super) const SUBSCRIBED: u8 = 43;
-    pub(super) const UNSUBSCRIBED: u8 = 44;
+    pub(in crate::format) const SUBSCRIBED: u8 = 43;
+    pub(in crate::format) const UNSUBSCRIBED: u8 = 44;
 
     /// Returns whether this build can decode a delta of this kind.
     #[must_use]
@@ -521,6 +521,11 @@ const CURSOR_ATTEMPTS: u8 = 0b0010_0000;
 const CURSOR_LEASE: u8 = 0b0100_0000;
 const CURSOR_SETTLED: u8 = 0b1000_0000;
 
+/// Whether these fields of a cursor record are those of a seek.
+pub(super) fn is_seek(fields: &[u8]) -> bool {
+    fields.first().is_some_and(|flags| flags & CURSOR_CAUSE == Cause::Seek.code())
+}
+
 fn encode_cursor(delta: &CursorDelta, out: &mut Vec<u8>) {
     let CursorDelta { partition, group, cause, state } = delta;
     let attempted = state.attempts != 0 || state.attempt_first != Offset(0);
@@ -725,6 +730,11 @@ impl<'a> Deltas<'a> {
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Deltas<'a> {
         Deltas { records: Records { rest: bytes } }
+    }
+
+    /// The remaining records, without decoding them.
+    pub(crate) fn encoded(&self) -> &'a [u8] {
+        self.records.rest
     }
 
     /// Returns an iterator over the remaining records, including attributes and rows.

@@ -278,8 +278,8 @@ pub enum LedgerDelta {
 pub(super) mod kind {
     pub(super) const OPERATION: u8 = 32;
     pub(super) const FORGOTTEN: u8 = 48;
-    pub(super) const CONTRACT: u8 = 49;
-    pub(super) const CONTRACT_DELETED: u8 = 50;
+    pub(in crate::format) const CONTRACT: u8 = 49;
+    pub(in crate::format) const CONTRACT_DELETED: u8 = 50;
     pub(super) const PASSED: u8 = 51;
     pub(super) const LEASE_ENDED: u8 = 52;
     pub(super) const LEASE_USE: u8 = 53;

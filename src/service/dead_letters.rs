@@ -10,6 +10,7 @@ use super::evidence::admission::asked_before;
 use super::json::put_text;
 use super::names::check_names;
 use super::{Error, Service, headers, read};
+use crate::broker::delivery::controls::status::{GroupName, GroupStatus, ReadStatuses};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::dead_letters::by_error::{CountByError, ErrorCounts};
 use crate::broker::query::dead_letters::list::{DeadLetterPage, ListWork};
@@ -19,6 +20,7 @@ use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
 use crate::format::headers::{SINCE_FORMAT, join_headers};
 use crate::format::id_hash;
+use crate::sorted::SortedSet;
 
 pub(crate) use crate::broker::query::dead_letters::LetterFilter;
 pub(crate) use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
@@ -53,6 +55,14 @@ pub(crate) struct Destination {
     pub(crate) queue: Option<String>,
     pub(crate) partition: Option<String>,
     pub(crate) scope: ReplayScope,
+}
+
+impl Destination {
+    /// The queue and the group that alone gets the replay of this dead letter.
+    pub(crate) fn recipient(&self, row: &DeadLetterRow) -> Option<GroupName> {
+        let queue = self.queue.as_deref().unwrap_or(&row.queue);
+        (self.scope == ReplayScope::Group).then(|| (queue.into(), (*row.group).into()))
+    }
 }
 
 /// A replay, with the message's old and new transaction id.
@@ -106,6 +116,36 @@ pub(crate) async fn replay_one(
     service.within(Duration::ZERO, service.handle()?.replay_letter(replay, scope)).await
 }
 
+/// Replays the newest dead letter that matches.
+#[cfg(feature = "unstable")]
+pub(crate) async fn replay_newest(
+    service: &Service,
+    filter: LetterFilter,
+    destination: &Destination,
+) -> Result<Replayed, Error> {
+    let found = service.dead_letters(DeadLetterQuery { filter, limit: 1, offset: 0 }).await?;
+    let Some(row) = found.rows.first() else { return Ok(Replayed::Gone) };
+    replay_one(service, prepare(service, row, destination).await?.replay, destination.scope).await
+}
+
+/// Logs and returns a warning if dead letters were replayed only to a group that does not read their destination.
+pub(crate) async fn warn_of_absent_group(
+    service: &Service,
+    recipients: SortedSet<GroupName>,
+) -> Option<String> {
+    let recipients = Some(Vec::from_iter(recipients)).filter(|it| !it.is_empty())?;
+    // The replay has succeeded, whatever becomes of this.
+    let statuses = service.run(ReadStatuses::new(recipients.clone())).await.ok()?;
+    let is_absent = |status: &Option<GroupStatus>| status.as_ref().is_some_and(|it| !it.is_registered);
+    let ((queue, group), _) = recipients.iter().zip(statuses).find(|(_, status)| is_absent(status))?;
+    let warning = format!(
+        "the group {group:?} does not read queue {queue:?}, so no worker gets its replayed messages until one pops as that \
+         group. If another group has replaced it, replay further dead letters with the scope queue"
+    );
+    tracing::warn!("{warning}");
+    Some(warning)
+}
+
 /// Counts of a bulk replay.
 #[derive(Default)]
 pub(crate) struct Progress {
@@ -115,6 +155,8 @@ pub(crate) struct Progress {
     pub(crate) gone: u64,
     /// The first dead letter that was skipped because its message cannot be read.
     pub(crate) unreadable: Option<Error>,
+    /// The queues and groups that got a message for themselves alone.
+    pub(crate) recipients: SortedSet<GroupName>,
 }
 
 /// Moves a batch from the front of `keys`.
@@ -132,7 +174,10 @@ pub(crate) async fn replay_batch(
     let (mut replays, mut outcome) = (Vec::with_capacity(rows.len()), Ok(()));
     for row in &rows {
         match prepare(service, row, destination).await {
-            Ok(prepared) => replays.push(prepared.replay),
+            Ok(prepared) => {
+                progress.recipients.extend(destination.recipient(row));
+                replays.push(prepared.replay);
+            }
             Err(error) if error.is_internal() => {
                 let skipped = error.followed_by(&format!("; the dead letter {} was skipped", row.id.text()));
                 progress.unreadable.get_or_insert(skipped.with("dlqId", row.id.text()));

@@ -127,7 +127,7 @@ impl<R: Ring> Follower<R> {
     /// Allows writing in a format version that the cluster has committed.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.opened.state.set_format_version(version);
-        self.opened.engine.write_behind.allow_format(version);
+        self.opened.engine.allow_format(version);
         self.status.set_format_version(version);
     }
 
@@ -295,7 +295,7 @@ impl<R: Ring> Leader<R> {
     /// Allows writing in a format version that the cluster has committed.
     pub(crate) fn allow_format(&mut self, version: u16) {
         self.storage.core.state.set_format_version(version);
-        self.storage.core.journal.write_behind.allow_format(version);
+        self.storage.core.journal.allow_format(version);
         self.storage.status.set_format_version(version);
     }
 

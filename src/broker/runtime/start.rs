@@ -374,7 +374,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
         engine.request_second_checkpoint();
     }
     engine.write_behind.share(status.pins(), maintenance.frame_sizes());
-    engine.write_behind.allow_format(version.get());
+    engine.allow_format(version.get());
     engine.extractions = maintenance.removal.extractions.clone();
     // Reset the gauge that an earlier term as leader may have left, because that compaction has ended.
     status.meters().rewrites.waiting_segments.set(0);

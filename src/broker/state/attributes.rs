@@ -13,6 +13,7 @@ use crate::engine::machine::Impossible;
 use crate::format::attribute::delivery::Subscriber;
 use crate::format::attribute::erasure::{DeletedAt, Erasure};
 use crate::format::attribute::former_name::FormerName;
+use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::attribute::shards::StoredAssignment;
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
 use crate::shards::Assignment;
@@ -195,6 +196,9 @@ impl State {
     }
 
     pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+        if record.kind == PreviousCommit::KIND {
+            return Ok(());
+        }
         if let Some(id) = record.key.owner.partition()
             && let Err(error) = self.will_change(id)
         {

@@ -1,6 +1,7 @@
 //! Applies the commits that follow a lost one to a state, for `combctl salvage` (`docs/adr/0109`).
 //!
-//! Records are absolute, so most of them apply as they are. The others show what the lost commit must have done:
+//! The next commit usually repeats what a damaged one had defined. Where it does not, most later records still apply as they are,
+//! because they are absolute. The others show what the lost commit must have done:
 //! - An unknown queue, group or partition was created there. Unless a later record names it, it gets the name `salvaged-ID`.
 //! - A name that is in use was given up there.
 //! - Missing offsets were appended there. They become placeholders, which read as corrupt messages.
@@ -22,21 +23,23 @@ use crate::engine::machine::Machine as _;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::encryption::KeyChange;
 use crate::format::attribute::id_times::IdTimes;
+use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::{
-    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
+    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, Deltas, GroupDef, PartitionDef, QueueDef,
+    StartPolicy,
 };
 use crate::format::entry::Entry;
 use crate::format::envelope::KeyId;
 use crate::format::ledger::{Effect, LedgerDelta, Operation, Place as MessagePlace, Settlement};
-use crate::format::record::Record;
+use crate::format::record::{Record, Records};
 use crate::format::row::{RowRecord, Space};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::format::stream::{Query, StateId, name_key, query_key};
 use crate::index::runs::Place;
 use crate::types::{
     BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
-    PartitionId, QueueId, QueueOptions,
+    PartitionId, QueueId, QueueOptions, SALVAGED_PREFIX,
 };
 
 /// The partition of the dead letters whose records are lost.
@@ -94,8 +97,15 @@ pub struct GapReplay<'a> {
     repairs: GapRepairs,
 }
 
+/// The records of the previous commit that this record repeats, and whether they are all of them.
+#[must_use]
+pub fn repeated_records<'a>(record: &'a Record<'_>) -> Option<(Records<'a>, bool)> {
+    let Record::Attribute(attribute) = record else { return None };
+    attribute.value::<PreviousCommit>().map(|it| (Deltas::new(&it.records).records(), it.is_whole))
+}
+
 fn made_up_name(id: impl std::fmt::Display) -> String {
-    format!("salvaged-{id}")
+    format!("{SALVAGED_PREFIX}{id}")
 }
 
 impl<'a> GapReplay<'a> {

@@ -3,6 +3,7 @@
 //! `backup`, `restore` and `salvage` copy all records. `export` and `replay` name each part that they do not copy. A
 //! test assigns every kind of record to a part or to the log as a whole, so a new kind cannot be left out unnoticed.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::policies::cursor_owner;
@@ -19,7 +20,7 @@ use crate::format::delta::StartPolicy;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
-use crate::types::{GroupId, PartitionId, QueueOptions, enum_table};
+use crate::types::{GroupId, Offset, PartitionId, QueueOptions, enum_table};
 
 enum_table! {
     /// A part of the state of a queue.
@@ -172,6 +173,12 @@ impl QueuePart {
     }
 }
 
+/// The offsets of a loaded partition whose messages were replayed to one group.
+#[must_use]
+pub fn replays_to_one_group(state: &State, partition: PartitionId) -> Vec<Range<Offset>> {
+    state.audiences(partition, Offset(0)..Offset(u64::MAX)).map(|(range, _)| range).collect()
+}
+
 fn changed_options(state: &State, queue: &Queue) -> usize {
     let own = AllOptions { base: queue.options.clone(), extensions: state.policy(queue.id) };
     let defaults = [QueueOptions::configured(), QueueOptions::created_on_use()]
@@ -188,8 +195,8 @@ mod tests {
 
     /// The attributes that describe the log or the daemon, or queues that are deleted or not stored.
     const OF_NO_QUEUE: &str = "deletedEncrypted downtime ephemeralQueue erasure historySince label lookupPeriod \
-        manifestPart partitionTable peerAuthorities runs shardHistory shardMap spans steadyClock subscriptionIdle \
-        timeline timerClock";
+        manifestPart partitionTable peerAuthorities previousCommit runs shardHistory shardMap spans steadyClock \
+        subscriptionIdle timeline timerClock";
 
     fn attributes(part: QueuePart) -> &'static str {
         match part {

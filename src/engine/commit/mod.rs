@@ -80,6 +80,7 @@ use crate::engine::reads::SegmentReads;
 use crate::engine::reasons::Reasons;
 use crate::engine::replicated::Replication;
 use crate::engine::space::DiskSpace;
+use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, MessageRef, frame_bytes};
 use crate::io::{Clock, Ring, Waker, shared_bytes};
@@ -172,6 +173,8 @@ pub struct Engine<R: Ring> {
     /// The state as a cluster member, or `None` on a single node.
     replication: Option<Box<Replication<R::File>>>,
     pub(super) purge: super::purge::Purge,
+    /// Whether the directory's format allows `PreviousCommit` records.
+    repeats_commits: bool,
 }
 
 impl<R: Ring> Engine<R> {
@@ -215,7 +218,14 @@ impl<R: Ring> Engine<R> {
             table_queues: Default::default(),
             replication: None,
             purge: Default::default(),
+            repeats_commits: false,
         }
+    }
+
+    /// Enables what the directory's format version allows.
+    pub(crate) fn allow_format(&mut self, version: u16) {
+        self.write_behind.allow_format(version);
+        self.repeats_commits = version >= PreviousCommit::SINCE_FORMAT;
     }
 
     /// The current log time. It resumes from the last frame at startup, and then advances with the boot clock.
@@ -321,7 +331,8 @@ impl<R: Ring> Engine<R> {
 
     /// Returns whether the cursor file can take the open commit's records, after rolling to the next file if necessary.
     fn make_cursor_file_room(&mut self) -> bool {
-        let bytes = frame_bytes(self.pipeline.open().deltas.len() + FRAME_HEADER_BYTES);
+        let bytes =
+            frame_bytes(self.pipeline.open().deltas.len() + self.repetition_bytes() + FRAME_HEADER_BYTES);
         if !self.renewal.rolls_now(&self.cursors, self.pipeline.submitted())
             && self.cursors.active.takes(bytes)
         {
@@ -338,6 +349,18 @@ impl<R: Ring> Engine<R> {
             ));
         }
         takes
+    }
+
+    /// The size of the record with which the open commit will repeat the previous one. It is 0 if the record does not fit the
+    /// commit, or if the disk is full. A follower's commits already have it.
+    fn repetition_bytes(&self) -> usize {
+        let bytes = self.cursors.repetition.len();
+        let is_added = bytes > 0
+            && self.repeats_commits
+            && !self.follows()
+            && (self.pipeline.open().deltas.len() + bytes) as u64 <= self.record_bytes_max()
+            && self.cursor_file_shortage().is_none();
+        if is_added { bytes } else { 0 }
     }
 
     /// Begins the next segment if one is needed and the open commit has no runs in the active one.
@@ -372,7 +395,11 @@ impl<R: Ring> Engine<R> {
 
     /// Turns the open commit into a message frame, if it has runs, and a cursor frame, and queues their writes.
     fn submit_commit(&mut self) {
+        if self.repetition_bytes() > 0 {
+            self.pipeline.open_mut().add_record().extend_from_slice(&self.cursors.repetition);
+        }
         let (seq, mut commit) = self.pipeline.take_open();
+        PreviousCommit::encode_for(&commit.deltas, &mut self.cursors.repetition);
         let bytes_before = self.checkpointing.bytes();
         self.advance_frame_time();
         let stamp = self.stamp();

@@ -52,11 +52,16 @@ impl<R: Ring> Engine<R> {
         self.space.cursor_file_shortage(&self.cursors).or(exhausted)
     }
 
+    /// The maximum size of a commit's records.
+    pub(super) fn record_bytes_max(&self) -> u64 {
+        self.settings.cursor_frame_bytes_max() - 2 * FRAME_HEADER_BYTES as u64
+    }
+
     /// Whether runs of `run_bytes` bytes and records of `delta_bytes` bytes can be staged together now.
     #[must_use]
     pub fn room(&self, run_bytes: u64, delta_bytes: u64) -> Room {
         let (open, header) = (self.pipeline.open(), FRAME_HEADER_BYTES as u64);
-        let cursor_max = self.settings.cursor_frame_bytes_max() - 2 * header;
+        let cursor_max = self.record_bytes_max();
         let records = open.deltas.len() as u64 + delta_bytes;
         if delta_bytes > cursor_max {
             return Room::TooLarge { limit: cursor_max };

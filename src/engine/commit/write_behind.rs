@@ -186,7 +186,7 @@ impl<File> WriteBehind<File> {
 
     /// Enables batches if the directory's format version allows them. Older builds cannot recover from a crash that
     /// interrupts a batch.
-    pub(crate) fn allow_format(&mut self, version: u16) {
+    pub(super) fn allow_format(&mut self, version: u16) {
         self.is_enabled = version >= WRITE_BEHIND_VERSION;
     }
 

@@ -394,7 +394,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             block.clean_seq = Seq(0);
         })?;
         let segments = self.open_lane(FileKind::Segment)?;
-        let cursors = self.open_lane(FileKind::Cursor)?;
+        let mut cursors = self.open_lane(FileKind::Cursor)?;
+        cursors.repetition = self.repetition;
         let mut readers = Readers::new(self.fs, self.layout);
         readers.add(segments.active.number(), segments.active.file_bytes());
         self.segments.iter().for_each(|open| readers.add(open.number, open.header.file_bytes));

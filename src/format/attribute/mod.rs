@@ -18,6 +18,7 @@ pub(crate) mod lost_interval;
 pub(crate) mod partitions;
 pub(crate) mod policy_definition;
 pub(crate) mod position;
+pub(crate) mod previous_commit;
 pub(crate) mod shards;
 pub(crate) mod steady_clock;
 pub mod timeline;
@@ -56,6 +57,7 @@ const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<delivery::Subscriber>(2),
     AttributeKind::of::<delivery::Downtime>(2),
     AttributeKind::of::<delivery::SuspendedExpiry>(lost_interval::SINCE_FORMAT),
+    AttributeKind::of::<previous_commit::PreviousCommit>(previous_commit::PreviousCommit::SINCE_FORMAT),
     AttributeKind::of::<encryption::KeyChange>(3),
     AttributeKind::of::<encryption::KeyRequired>(3),
     AttributeKind::of::<encryption::DeletedEncrypted>(encryption::DeletedEncrypted::SINCE_FORMAT),

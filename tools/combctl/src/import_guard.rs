@@ -16,7 +16,7 @@ use crate::import_line::Line;
 use crate::live::{Client, contracts, lost_interval};
 use crate::output::warn;
 
-const REPLAY_PREFIX: &str = "dlq:";
+pub(crate) const REPLAY_PREFIX: &str = "dlq:";
 pub(crate) const ORIGINAL_ID: &str = "comb-original-id";
 const IN_DOUBT: &str = "comb-in-doubt";
 

@@ -43,6 +43,7 @@ mod inside;
 mod inspect;
 mod keys;
 mod left_behind;
+mod letter_replays;
 mod listing;
 mod live;
 mod losses;

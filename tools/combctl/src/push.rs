@@ -35,6 +35,7 @@ use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::left_behind;
+use crate::letter_replays::{self, GroupReplays};
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection, lost_interval};
 use crate::ndjson::Lines;
@@ -222,7 +223,7 @@ impl<'a> Pusher<'a> {
     fn add(
         &mut self,
         line: &Line<'_>,
-        is_repeat: bool,
+        (is_repeat, is_for_one_group): (bool, bool),
         place: String,
         resume: String,
     ) -> Result<(), Failure> {
@@ -252,6 +253,17 @@ impl<'a> Pusher<'a> {
             Decision::EndsTimer(key) => {
                 self.conflicts.note_withheld(self.unit, &item, &key);
                 return self.skip(item.resume, false);
+            }
+        }
+        let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
+        if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
+            self.send()?;
+            if let Some(is_new) =
+                letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group)?
+            {
+                self.skip(item.resume, true)?;
+                self.duplicates -= u64::from(is_new);
+                return Ok(());
             }
         }
         self.bytes += item.bytes();
@@ -480,7 +492,7 @@ impl<'a> Pusher<'a> {
                         Failure::Plain(format!("cannot keep the later lines in TMPDIR: {error}"))
                     })
                 })?;
-                self.add(&line, is_repeat, number.to_string(), number.to_string())?;
+                self.add(&line, (is_repeat, false), number.to_string(), number.to_string())?;
             }
         }
         self.send()
@@ -643,6 +655,10 @@ pub(crate) fn replay(
     // A timer creates its queue only when it fires.
     let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
         && directory.state.queue_named(&selection.queue).is_none();
+    let group_replays = match pusher.precheck.is_restored && !has_only_timers {
+        true => GroupReplays::read(&mut directory.state, &selection)?,
+        false => GroupReplays::default(),
+    };
     let pushed = match has_only_timers {
         true => Ok(0),
         false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
@@ -651,7 +667,8 @@ pub(crate) fn replay(
             pusher.timer_ids.get_mut(&line.transaction_id).into_iter().for_each(|has_twin| *has_twin = true);
             let Exported { partition, offset, seen, .. } = *message;
             let resume = After { partition: partition.to_owned(), offset, seen: Some(seen) };
-            pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
+            let flags = (line.repeats_id, group_replays.contains(partition, offset));
+            pusher.add(&line, flags, format!("{partition}:{offset}"), resume.to_string())
         }),
     };
     let due = |state: &State| {

@@ -23,7 +23,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::dead_letters::{
     DeadLetterQuery, DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare,
-    replay_one,
+    replay_one, warn_of_absent_group,
 };
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -369,6 +369,10 @@ async fn replay(request: &mut Request) -> Reply {
     }))
 }
 
+fn joined(warnings: [Option<String>; 2]) -> Option<String> {
+    warnings.into_iter().flatten().reduce(|first, second| format!("{first}. Also, {second}"))
+}
+
 /// Moves the newest dead letter that matches; nothing if there is none.
 async fn move_one(
     app: &App,
@@ -387,6 +391,7 @@ async fn move_one(
         Replayed::Duplicate(verdict) => (PushVerdict { id: MessageId(0), ..verdict }, false),
         Replayed::Gone => return Ok(None),
     };
+    let absent = warn_of_absent_group(app, destination.recipient(&row).into_iter().collect()).await;
     Ok(Some(json_value(&DeadLetterReplayed {
         success: true,
         result: if moved { "moved" } else { "duplicate" },
@@ -397,6 +402,6 @@ async fn move_one(
         original_transaction_id: &original,
         replayed_as: PushResult::single(&queue, &transaction, PushVerdict { duplicate: !moved, ..verdict }),
         dlq_row_removed: moved,
-        warning: app.warn_about_plaintext_copy(&row.queue, &queue),
+        warning: joined([absent, app.warn_about_plaintext_copy(&row.queue, &queue)]),
     })))
 }

@@ -10,7 +10,7 @@ use crate::service::groups::{FormerName, RenameRejection, Renamed};
 use crate::service::json::{Text, envelope, given, parse};
 use crate::service::names::check_names;
 use crate::sorted::SharedSort as _;
-use crate::types::QUEUE_MODE_GROUP;
+use crate::types::{QUEUE_MODE_GROUP, SALVAGED_PREFIX};
 
 pub(super) fn routes() -> Vec<Route> {
     let route = |path, scope| {
@@ -99,7 +99,8 @@ async fn rename(request: &mut Request) -> Reply {
     };
     for name in [group.as_str(), name] {
         check_names(queue.as_deref().unwrap_or_default(), "", name, app.config.limits.name_bytes)?;
-        if name == QUEUE_MODE_GROUP {
+        // A salvage can have lost the name of the default group.
+        if name == QUEUE_MODE_GROUP && !group.starts_with(SALVAGED_PREFIX) {
             let text = format!("{name} is the group of pops that name none; it cannot be part of a rename");
             return Err(Error::bad_request(text).into());
         }

@@ -11,12 +11,13 @@ use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
 use comb::format::index::RunRow;
+use comb::format::record::Record;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, IdHash, LogId, MessageId, PartitionId, Seq};
-use comb::unstable::{GapRepairs, GapReplay};
+use comb::unstable::{GapRepairs, GapReplay, repeated_records};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -31,6 +32,8 @@ pub(super) struct Gap {
     pub(super) before: (Seq, FileNumber),
     /// The commits whose records are lost.
     pub(super) lost: Vec<RangeInclusive<u64>>,
+    /// The damaged commits whose records the next commit has repeated.
+    recovered: Vec<String>,
     pub(super) repairs: GapRepairs,
 }
 
@@ -53,6 +56,12 @@ impl Gap {
             ..
         } = &self.repairs;
         let mut lines = Vec::new();
+        lines.extend((!self.recovered.is_empty()).then(|| {
+            format!(
+                "seq {} is damaged, but the next commit has a copy of all its changes",
+                self.recovered.join(", ")
+            )
+        }));
         if !self.lost.is_empty() {
             let span = |seqs: &RangeInclusive<u64>| crate::unreadable::span(&(*seqs.start()..seqs.end() + 1));
             lines.push(format!(
@@ -76,7 +85,7 @@ impl Gap {
             }));
         }
         lines.extend(renamed.iter().map(|what| {
-            format!("{what} has lost its name; rename a group before its workers start. Workers of the default group, or of a queue, must use this name until they have finished its messages")
+            format!("{what} has lost its name; rename a group before its workers start, and the default group to __QUEUE_MODE__. Workers of a queue must use this name until they have finished its messages")
         }));
         lines.extend(restarted.iter().map(|what| {
             format!("{what} has lost its start, and begins at the first message wherever it has no cursor; seek it if it began later")
@@ -149,6 +158,33 @@ fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> 
     Ok(Some(last))
 }
 
+/// Passes on the readable records of some commits. Returns the commits that have lost records, and those that only the next has saved.
+fn each_record(
+    (view, layout, log): (&View, &Layout, LogId),
+    seqs: RangeInclusive<Seq>,
+    each: &mut dyn FnMut(&Record<'_>),
+) -> Result<(Vec<RangeInclusive<u64>>, Vec<String>), Failure> {
+    let (mut lost, mut recovered, mut next) = (Vec::new(), Vec::new(), *seqs.start());
+    each_commit(view, layout, log, |found| {
+        let (seq, body) = (found.header.seq, read_body(&found.body));
+        let Some((_, deltas)) = body.ok().filter(|_| (next..=*seqs.end()).contains(&seq)) else { return };
+        let records = deltas.records().map_while(Result::ok);
+        let mut damaged = next.0..=seq.0 - 1;
+        let last = if damaged.is_empty() { None } else { records.clone().last() };
+        if let Some((repeated, is_whole)) = last.as_ref().and_then(repeated_records) {
+            repeated.map_while(Result::ok).for_each(|record| each(&record));
+            if is_whole {
+                recovered.push(damaged.end().to_string());
+                damaged = next.0..=seq.0 - 2;
+            }
+        }
+        lost.extend((!damaged.is_empty()).then_some(damaged));
+        next = seq.next();
+        records.for_each(|record| each(&record));
+    })?;
+    Ok((lost, recovered))
+}
+
 type EachRun<'a> = &'a mut dyn FnMut(&RunHeader, &[(IdHash, MessageId)], Place);
 
 /// Passes on the runs from `from` to `to`. A valid index also has those whose headers are corrupt.
@@ -219,21 +255,10 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
     horizon.ends.insert(layout.path(FileKind::Segment, end.messages.0), end.messages.1);
     let (shortened, range) = (open(horizon)?, (directory.segment_end, end.messages));
 
-    let (mut replay, mut lost, mut reached) = (GapReplay::new(&mut directory.state), Vec::new(), before);
-    each_commit(&view, layout, log, |found| {
-        if let Ok((_, deltas)) = read_body(&found.body)
-            && (before.next()..=end.header.seq).contains(&found.header.seq)
-        {
-            deltas.records().map_while(Result::ok).for_each(|record| replay.foresee(&record));
-        }
-    })?;
-    each_commit(&view, layout, log, |found| {
-        let (seq, body) = (found.header.seq, read_body(&found.body));
-        let Some((_, deltas)) = body.ok().filter(|_| reached < seq && seq <= end.header.seq) else { return };
-        lost.extend((seq > reached.next()).then(|| reached.0 + 1..=seq.0 - 1));
-        reached = seq;
-        deltas.records().map_while(Result::ok).for_each(|record| replay.record(&record));
-    })?;
+    let (mut replay, files, seqs) =
+        (GapReplay::new(&mut directory.state), (&view, layout, log), before.next()..=end.header.seq);
+    each_record(files, seqs.clone(), &mut |record| replay.foresee(record))?;
+    let (lost, recovered) = each_record(files, seqs, &mut |record| replay.record(record))?;
     let (mut last_partition, mut messages) = (PartitionId(0), Messages::new(layout, &view, log));
     each_run((&view, layout, log), range, &mut |run, _, place| {
         last_partition = last_partition.max(run.partition);
@@ -248,7 +273,7 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
     })?;
     let repairs = replay.finish(end.messages.0, (!lost.is_empty()).then_some(end.header.log_time));
 
-    let gap = Gap { before: (before, directory.segment_end.0), lost, repairs };
+    let gap = Gap { before: (before, directory.segment_end.0), lost, recovered, repairs };
     directory.with_placeholders.clone_from(&gap.repairs.placeholders);
     // The index file of the last segment can list later runs, so the state supplies a new one.
     let is_damaged =

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{filter, target};
+use super::{filter, joined, target};
 use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
-use crate::service::dead_letters::{Progress, ReplayScope, SelectLetters, replay_batch};
+use crate::service::dead_letters::{
+    Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group,
+};
 
 /// Default and maximum number of dead letters per request.
 const MAX_LETTERS: u64 = 10_000;
@@ -60,7 +62,8 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         Some(error) => stopped = Some(error.into_text()),
         None => {}
     }
-    let warning = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
+    let plaintext = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
+    let warning = joined([warn_of_absent_group(app, progress.recipients).await, plaintext]);
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
         error: stopped,

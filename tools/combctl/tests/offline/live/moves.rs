@@ -635,3 +635,26 @@ async fn a_replay_skips_what_a_restored_daemon_has_stored_again_before_its_windo
     new.push(&["resent"]).await;
     assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json(), json!({"stored": 2, "duplicates": 1}));
 }
+
+#[tokio::test]
+async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
+    for is_offline in [false, true] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        from.text("queues configure q dedupWindowSeconds=0");
+        let (failing, other) = (source.group("failing"), source.group("other"));
+        source.push(&["a"]).await;
+        other.complete(&other.pop(1).await).await;
+        assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
+        let data = source.api.daemon.data();
+        assert_eq!(ctl(&data, &["restore", restored.to_str().unwrap()]).status, 0);
+        from.text("dlq replay q --group failing --yes");
+        if is_offline {
+            let said = ctl(&data, &["replay", "q", "--to-data", restored.to_str().unwrap()]);
+            assert!(said.out.contains("stored: 1,"), "{said:?}");
+        }
+        let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+        assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json()["stored"], u8::from(!is_offline));
+        assert!(new.dead_letters().await.is_empty());
+        assert_eq!((popped(&new, "failing").await.len(), popped(&new, "other").await.len()), (1, 0));
+    }
+}

@@ -1,0 +1,143 @@
+//! The record with which a commit repeats the one before it, so that a damaged block cannot lose a definition (`docs/adr/0109`).
+//!
+//! A later cursor record replaces an earlier one, but nothing states the name of a group or a dead letter again. A commit that has
+//! such a *lasting* record is repeated whole. Of a commit that only creates partitions, or that is too large, only the definitions
+//! of queues, groups and partitions are repeated. Applying the record changes nothing, and only a salvage reads it.
+
+use std::fmt;
+
+use super::contract_options::ContractOptions;
+use super::controls::GroupControls;
+use super::dispatch::DispatchOptions;
+use super::ephemeral::{Declaration, SubscriptionIdle};
+use super::erasure::{DeletedAt, Erasure};
+use super::excuse::StreamGate;
+use super::former_name::FormerName;
+use super::partitions::PartitionIdle;
+use super::policy::QueuePolicy;
+use super::policy_definition::{OwnOptions, PolicyDefinition};
+use super::shards::StoredAssignment;
+use super::{Attribute, AttributeRecord, Owner};
+use crate::format::delta::{is_seek, kind};
+use crate::format::wire::FieldReader;
+use crate::format::{DecodeError, ledger};
+
+/// Maximum size of the repeated records.
+const RECORD_BYTES_MAX: usize = 256 << 10;
+
+/// Encoded records of the previous commit. It is the last record of its own commit.
+pub(crate) struct PreviousCommit {
+    /// Whether these are all of its records.
+    pub(crate) is_whole: bool,
+    pub(crate) records: Vec<u8>,
+}
+
+fn is_lasting(record_kind: u8, fields: &[u8]) -> bool {
+    match record_kind {
+        kind::CURSOR => is_seek(fields),
+        kind::QUEUE | kind::QUEUE_DELETED | kind::GROUP | kind::GROUP_DELETED => true,
+        kind::DEAD_LETTER | kind::DEAD_LETTER_REMOVED | kind::SUBSCRIBED | kind::UNSUBSCRIBED => true,
+        ledger::kind::CONTRACT | ledger::kind::CONTRACT_DELETED | ContractOptions::KIND => true,
+        QueuePolicy::KIND | DispatchOptions::KIND | PartitionIdle::KIND | OwnOptions::KIND => true,
+        GroupControls::KIND | FormerName::KIND | StreamGate::KIND | DeletedAt::KIND => true,
+        PolicyDefinition::KIND | StoredAssignment::KIND | Declaration::KIND | SubscriptionIdle::KIND => true,
+        _ => false,
+    }
+}
+
+impl PreviousCommit {
+    pub(crate) const SINCE_FORMAT: u16 = 6;
+
+    /// Replaces `out` with the encoded record that repeats these valid records, or with nothing if they need no repetition.
+    pub(crate) fn encode_for(commit: &[u8], out: &mut Vec<u8>) {
+        out.clear();
+        let (mut reader, mut records) = (FieldReader::new("record", commit), Vec::new());
+        let (mut has_lasting, mut own_bytes) = (false, 0);
+        while !reader.rest().is_empty() {
+            let (Ok(record_kind), Ok(length)) = (reader.u8(), reader.varint_len()) else { return };
+            let Ok(fields) = reader.bytes(length) else { return };
+            let end = commit.len() - reader.rest().len();
+            match record_kind {
+                Self::KIND => break,
+                // The next commit outlives the files that this erasure removes.
+                Erasure::KIND => return,
+                kind::QUEUE | kind::GROUP | kind::PARTITION if records.len() < RECORD_BYTES_MAX => {
+                    records.extend_from_slice(commit.get(own_bytes..end).unwrap_or_default());
+                }
+                _ => {}
+            }
+            (has_lasting, own_bytes) = (has_lasting || is_lasting(record_kind, fields), end);
+        }
+        let is_whole = has_lasting && own_bytes <= RECORD_BYTES_MAX;
+        if is_whole {
+            records = commit.get(..own_bytes).unwrap_or_default().to_vec();
+        }
+        if !records.is_empty() {
+            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, records }).encode(out);
+        }
+    }
+}
+
+impl fmt::Debug for PreviousCommit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = if self.is_whole { "all records" } else { "the definitions" };
+        write!(f, "{what} of the previous commit, {} bytes", self.records.len())
+    }
+}
+
+impl Attribute for PreviousCommit {
+    const KIND: u8 = 83;
+    const NAME: &'static str = "previousCommit";
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.is_whole.into());
+        out.extend_from_slice(&self.records);
+    }
+
+    fn decode(bytes: &[u8]) -> Result<PreviousCommit, DecodeError> {
+        let mut reader = FieldReader::new(Self::NAME, bytes);
+        Ok(PreviousCommit { is_whole: reader.flag("flags")?, records: reader.rest().to_vec() })
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
+    use crate::format::record::Record;
+    use crate::types::{GroupId, PartitionId, QueueId, WallTime};
+
+    fn encoded(delta: &Delta<'_>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        delta.encode(&mut bytes);
+        bytes
+    }
+
+    fn cursor(cause: Cause) -> Vec<u8> {
+        let (partition, group, state) = (PartitionId(1), GroupId(1), CursorState::default());
+        encoded(&Delta::Cursor(CursorDelta { partition, group, cause, state }))
+    }
+
+    fn repeated(records: &[&[u8]]) -> Option<(bool, Vec<u8>)> {
+        let mut out = vec![0];
+        PreviousCommit::encode_for(&records.concat(), &mut out);
+        let Record::Attribute(record) = Record::decode(&mut out.as_slice()).ok()? else { return None };
+        record.value::<PreviousCommit>().map(|it| (it.is_whole, it.records.clone()))
+    }
+
+    #[test]
+    fn only_what_no_later_record_states_again_is_repeated() {
+        let (ack, seek) = (cursor(Cause::Ack), cursor(Cause::Seek));
+        let def = PartitionDef::empty(PartitionId(1), QueueId(1), "p", WallTime(1));
+        let (partition, mut nested, mut erasure) = (encoded(&Delta::Partition(def)), Vec::new(), Vec::new());
+        PreviousCommit::encode_for(&seek, &mut nested);
+        AttributeRecord::set(Owner::Log, Erasure::default()).encode(&mut erasure);
+        assert_eq!(repeated(&[&ack, &nested]), None);
+        assert_eq!(repeated(&[&ack, &partition, &ack]), Some((false, partition.clone())));
+        assert_eq!(repeated(&[&ack, &seek, &nested]), Some((true, [&ack[..], &seek].concat())));
+        assert_eq!(repeated(&[&seek.repeat(RECORD_BYTES_MAX), &partition]), Some((false, partition.clone())));
+        assert_eq!(repeated(&[&partition, &seek, &erasure]), None);
+        assert_eq!(nested.get(..7).unwrap(), [83, 5 + seek.len() as u8, 0, 0, 0, 1, 1]);
+    }
+}
