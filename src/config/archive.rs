@@ -29,6 +29,15 @@ pub(crate) struct ArchiveLimits {
     pub(crate) check_us: u64,
 }
 
+/// Warns if `archive.url` is a word that was probably meant to turn the archive on or off.
+pub(super) fn switch_warning(values: &Values) -> Option<String> {
+    let url = values.text("archive.url");
+    let mut words = "none null nil false off no disabled 0 true on yes 1".split(' ');
+    words.any(|word| word.eq_ignore_ascii_case(url.trim())).then(|| {
+        format!("archive.url is {url:?}, which is taken for a directory of that name; to run without an archive, leave it empty")
+    })
+}
+
 /// The `[tiering]` table. A limit of 0 is none.
 pub(crate) struct TieringSettings {
     pub(crate) local_bytes: u64,

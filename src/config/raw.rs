@@ -173,6 +173,7 @@ pub(super) fn read(
     super::cluster::validate(&values)?;
     super::archive::validate(&values)?;
     warnings.extend(security::unused_variable(&values, &environment));
+    warnings.extend(super::archive::switch_warning(&values));
     split_bind(&mut values, sources.get("bind").cmp(&sources.get("port")))?;
     let data = data_path(values.text("data"), home.as_deref(), &mut warnings)?;
     values.0.insert("data", Value::Text(data));
@@ -257,6 +258,14 @@ fn variables(environment: impl Iterator<Item = (OsString, OsString)>) -> Result<
         found.without_effect.extend(PROTECTION.iter().filter(|known| **known == name && is_on(&value)));
         let is_alias = name == "PORT" || ALIASES.iter().any(|(_, alias)| *alias == name);
         let is_ours = name.starts_with("COMB_") && !OF_CLIENTS.contains(&name.as_str());
+        if let Some(meant) = name.strip_prefix("COMBD_").map(|rest| format!("COMB_{rest}"))
+            && known_variables().any(|known| known == meant)
+            && !is_service_link(&meant, &value.to_string_lossy())
+        {
+            found
+                .warnings
+                .push(format!("ignoring the environment variable {name:?}: the setting is {meant}"));
+        }
         if !(is_alias || is_ours) || is_service_link(&name, &value.to_string_lossy()) {
             continue;
         }

@@ -207,6 +207,12 @@ fn tilde_is_the_home_directory() {
 }
 
 #[test]
+fn a_variable_with_the_prefix_of_the_program_or_a_switch_for_the_archive_is_a_warning() {
+    assert!(startup(&[], &[("COMBD_DATA", "/srv")]).warnings.concat().contains("COMB_DATA"));
+    assert!(startup(&[], &[("COMB_ARCHIVE_URL", "none")]).warnings.concat().contains("leave it empty"));
+}
+
+#[test]
 fn an_unrelated_variable_is_a_warning_without_its_value() {
     assert_eq!(startup(&[], &[("COMB_URL", "http://127.0.0.1"), ("COMB_TOKEN", "t")]).warnings, [""; 0]);
     for name in ["COMB_HOST", "COMB_GROUP", "COMB_QUEUE", "COMB_API_TOKEN", "COMB_VERSION"] {

@@ -4,6 +4,8 @@
 //! report.
 
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::evidence::late;
@@ -117,6 +119,7 @@ impl Service {
             group: pop.group.as_str().into(),
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
+        let presence = command.as_ref().map(|it| Arc::clone(&it.presence));
         let (reporting, claiming) = handle.report_and_pop(
             WorkerReport { steps, acks: call, delays, release, counts_per_message },
             command,
@@ -139,6 +142,7 @@ impl Service {
             }
             popped = &mut popping => (reporting.await?, popped),
         };
+        pop.notices.store(presence.map_or(0, |it| it.notices()), Ordering::Relaxed);
         self.finish_ack(&pop.group, acks, &reported.acks).await?;
         Ok((reported, popped))
     }

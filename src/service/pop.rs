@@ -5,6 +5,8 @@
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -32,7 +34,9 @@ use crate::types::{LeaseId, QUEUE_MODE_GROUP};
 
 pub(crate) use super::headers::Replayed;
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
-pub(crate) use crate::broker::protocol::pop::{Autopilot, Hints, Piece, PopReply, PopTarget, StartRequest};
+pub(crate) use crate::broker::protocol::pop::{
+    Autopilot, Hints, Notice, Piece, PopReply, PopTarget, StartRequest,
+};
 
 /// The parameters of a pop before validation. `None` selects the default.
 pub(crate) struct PopParams<'a> {
@@ -72,6 +76,8 @@ pub(crate) struct PopRequest {
     /// Lets the worker return the messages if it abandons this request.
     pub(crate) poll: Option<u128>,
     pub(crate) hints: Option<Arc<Hints>>,
+    /// Once the pop has ended: the bits of every `Notice`.
+    pub(super) notices: AtomicU8,
 }
 
 impl PopRequest {
@@ -126,7 +132,12 @@ impl PopRequest {
             peer: None,
             poll: None,
             hints: None,
+            notices: AtomicU8::new(0),
         })
+    }
+
+    pub(crate) fn has_notice(&self, notice: Notice) -> bool {
+        self.notices.load(Relaxed) & notice as u8 != 0
     }
 
     /// The queue's name; empty for a pop by namespace or task.
@@ -243,7 +254,13 @@ impl Service {
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<Popped<T>, Error> {
         let handle = self.handle()?;
-        self.finish_pop(request, pin!(handle.claim(request.command(handle, &self.inflight))), render).await
+        let (presence, claiming) = {
+            let command = request.command(handle, &self.inflight);
+            (Arc::clone(&command.presence), handle.claim(command))
+        };
+        let popped = self.finish_pop(request, pin!(claiming), render).await;
+        request.notices.store(presence.notices(), Relaxed);
+        popped
     }
 
     /// Waits for the claims of a pop, then reads, admits and renders their messages.
@@ -258,6 +275,13 @@ impl Service {
         let (mut reply, guard) = self.within(wait, claiming).await?.split();
         if !reply.waited {
             self.took(&self.meters().requests.pop_us, began);
+        }
+        if reply.conflation.applied && reply.conflation.conflict {
+            super::ignored::advise(
+                "conflation",
+                "is not set, but the group was registered with it, so it gets only the newest message of each partition; \
+                 set it, or use a new group to get every message",
+            );
         }
         if reply.claims.is_empty() {
             return Ok(Popped::Empty(reply));

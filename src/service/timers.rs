@@ -322,7 +322,14 @@ impl Service {
             }
             (None, Some(text)) => {
                 let at = instant(text).ok_or_else(|| bad(bad_time("at", text).into_text()))?;
-                Ok(((at.0 as f64 - self.wall_time()?.0 as f64) / 1000.0, Some(at)))
+                let delay_ms = (at.0 as f64 - self.wall_time()?.0 as f64) / 1000.0;
+                if delay_ms < -86_400_000.0 {
+                    super::ignored::advise(
+                        "at",
+                        "is more than a day ago, so the message is delivered now; check its date",
+                    );
+                }
+                Ok((delay_ms, Some(at)))
             }
             _ if is_push => Err(bad("a push needs exactly one of delayMs and at".to_owned())),
             _ => Err(bad("delayMs is required".to_owned())),

@@ -8,13 +8,13 @@ use testkit::api::Api;
 use testkit::openapi::OpenApi;
 
 /// A daemon of its own, because the warnings are listed as problems.
-struct Probe {
-    api: Api,
+pub(crate) struct Probe {
+    pub(crate) api: Api,
     http: reqwest::Client,
 }
 
 impl Probe {
-    fn new() -> Probe {
+    pub(crate) fn new() -> Probe {
         let http = reqwest::Client::builder().tls_built_in_root_certs(false).no_proxy().build().unwrap();
         Probe {
             api: Api::of(Arc::new(Daemon::start(&["--limits-poll-ms-max=1", "--limits-poll-ms-default=1"]))),
@@ -23,7 +23,7 @@ impl Probe {
     }
 
     /// The warnings of a response, and its body.
-    async fn send(&self, method: &str, target: &str, body: &Value) -> (Vec<String>, String) {
+    pub(crate) async fn send(&self, method: &str, target: &str, body: &Value) -> (Vec<String>, String) {
         let url = format!("{}{target}", self.api.daemon.url());
         let mut request = self.http.request(method.to_uppercase().parse().unwrap(), url);
         if !body.is_null() {
@@ -35,7 +35,7 @@ impl Probe {
         (warnings, response.text().await.unwrap())
     }
 
-    async fn warnings(&self, method: &str, target: &str, body: &Value) -> Vec<String> {
+    pub(crate) async fn warnings(&self, method: &str, target: &str, body: &Value) -> Vec<String> {
         self.send(method, target, body).await.0
     }
 }

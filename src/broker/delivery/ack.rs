@@ -46,6 +46,8 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
+use super::misdirected::other_holder;
+use super::repeats::report;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -73,7 +75,8 @@ use crate::format::ledger::Settlement;
 use crate::index::search::IdQuery;
 use crate::index::{Ids, Lookup};
 use crate::meters::Event;
-use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QueueId};
+use crate::problems::Code;
+use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QUEUE_MODE_GROUP, QueueId};
 
 /// The retry delay for a `failed` ack that follows Comb's temporary rejection of the worker's transaction. It equals
 /// the `Retry-After` of that rejection.
@@ -492,6 +495,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     let Some(queue) = cx.state.queues.get(&partition.queue).filter(|queue| cx.sees(&queue.name)) else {
         return no_partition;
     };
+    let names_nothing = set.lease == Reference::Absent && consumer == QUEUE_MODE_GROUP;
     let Some(consumer) = queue.groups.get(consumer) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
@@ -530,6 +534,19 @@ pub(in crate::broker) fn plan_ack<'a>(
     let holds = live_lease(&before, cx.now).is_some_and(|lease| set.lease == Reference::Id(lease.id));
     let trusts_hints = holds && !rules.conflating;
     let mut items = resolve_offsets(cx, partition, &span, calls, trusts_hints, &mut lookups);
+    if names_nothing
+        && lookups.is_empty()
+        && let Some((call, item)) = calls.last().zip(items.last())
+        && let Some(holder) = other_holder(cx, (queue, partition), &before, (call, item.found), &mut lookups)
+    {
+        if item.found != Found::Below {
+            return AckOutcome::Refused(AckRefusal::NoCursor);
+        }
+        // This can also be a resent ack of the default group, which must succeed.
+        let what = "receives a message again if it sent the ack that named neither a consumerGroup nor a leaseId, because that \
+                    ack went to the default group";
+        report(cx, Code::MessagesRepeated, holder, what);
+    }
     if !lookups.is_empty() {
         return AckOutcome::Load(Wait::Index(lookups));
     }
@@ -655,7 +672,7 @@ fn resolve_offsets<'a>(
 
 /// Searches the index for the messages with one transaction id, which up to `mentions` acks name. `is_resident` says
 /// that the index rows of all offsets in `span` are in memory.
-fn find_id(
+pub(super) fn find_id(
     cx: &Staging<'_>,
     partition: &Partition,
     span: &Span,

@@ -45,6 +45,7 @@ pub(crate) mod groups;
 pub(super) mod lease;
 mod matching;
 pub(super) mod metering;
+mod misdirected;
 mod parked;
 pub(crate) mod poison;
 mod pop;

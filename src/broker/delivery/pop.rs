@@ -424,11 +424,7 @@ impl Dispatcher {
         let def = GroupDef::new(group, queue, &pop.group, start, created);
         cx.stage(&Delta::Group(GroupDef { conflating: pop.conflation, ..def }));
         self.scan_group(cx, keeper, queue, group);
-        if self.report_repeats(cx, group)
-            && let Some(hints) = &pop.presence.hints
-        {
-            hints.repeats.store(true, std::sync::atomic::Ordering::Relaxed);
-        }
+        self.report_repeats(cx, group).into_iter().flatten().for_each(|notice| pop.presence.notify(notice));
         Ok(Some(group))
     }
 

@@ -1,7 +1,9 @@
 //! Warns when a change of consumer groups is about to repeat or skip work.
 //!
 //! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group that it
-//!   replaces, has finished. A new group beside other named groups is ordinary fan-out.
+//!   replaces, has finished. So does a new default group beside named ones, because its name was probably left out. A
+//!   new named group beside others is ordinary fan-out, unless a salvage may have lost its registration or its name.
+//! - A group skips work if its pops change to an earlier start than it was registered with.
 //! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
 //!   group if it starts after the backlog of a default group that is in use.
 //! - The only group of a queue loses work if it starts after unread messages, and retention then removes them as completed.
@@ -16,12 +18,12 @@ use std::sync::atomic::Ordering;
 
 use super::Dispatcher;
 use super::pop::PopGroups;
-use crate::broker::protocol::pop::{Pop, StartRequest};
+use crate::broker::protocol::pop::{Notice, Pop, StartRequest};
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::Position;
 use crate::broker::state::{Group, Partition};
-use crate::format::delta::StartPolicy;
+use crate::format::delta::{CursorState, StartPolicy};
 use crate::index::Lookup;
 use crate::problems::Code;
 use crate::sorted::SharedSort as _;
@@ -153,12 +155,16 @@ fn exposes_to_retention(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bo
         && examined(cx, queue).any(|it| offsets_from(cx, it, start).1 > it.start)
 }
 
-/// Whether a group starts after messages that its queue retains. A contract has its own start, which workers need not repeat.
-#[cold]
-fn starts_after_messages(cx: &Staging<'_>, id: GroupId) -> bool {
-    let group = cx.state.groups.get(&id).filter(|_| cx.state.ledger.contract(id).is_none());
-    let Some(&Group { queue, start: StartPolicy::From(start), .. }) = group else { return false };
-    examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > it.start)
+/// Whether the queue retains messages from `wanted` on that a group with this start does not receive.
+fn has_messages_before(cx: &Staging<'_>, queue: QueueId, wanted: WallTime, start: WallTime) -> bool {
+    examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > offsets_from(cx, it, wanted).1.max(it.start))
+}
+
+/// Whether a group has finished a message, or has failed one.
+fn has_worked(cx: &mut Staging<'_>, queue: QueueId, group: GroupId) -> bool {
+    let has_failed = |cursor: CursorState| cursor.attempts > 0 && cursor.lease.is_none();
+    GroupProgress::find(cx, queue, group, StartPolicy::All).is_some()
+        || examined(cx, queue).any(|it| cx.state.resident_cursor((it.id, group)).is_some_and(has_failed))
 }
 
 struct DeletedGroup {
@@ -246,7 +252,7 @@ impl GroupChanges {
 }
 
 /// Lists and logs a problem of a group. `what` continues the sentence that names the group.
-fn report(cx: &Staging<'_>, code: Code, group: &Group, what: &str) {
+pub(super) fn report(cx: &Staging<'_>, code: Code, group: &Group, what: &str) {
     let (name, queue) = (&*group.name, cx.state.queues.get(&group.queue).map_or("", |it| &*it.name));
     let problem =
         code.because(format!("the group {name:?} of queue {queue:?} {what}")).queue(queue).group(name);
@@ -258,56 +264,86 @@ fn report(cx: &Staging<'_>, code: Code, group: &Group, what: &str) {
 }
 
 impl Dispatcher {
-    /// Reports a problem if a newly registered consumer group repeats or skips messages. Returns whether it repeats any.
+    /// Reports a problem if a newly registered consumer group skips or repeats messages, and returns which it does.
     #[cold]
-    pub(super) fn report_repeats(&mut self, cx: &mut Staging<'_>, id: GroupId) -> bool {
-        let Some(group) = cx.state.groups.get(&id).cloned() else { return false };
-        let Some(queue) = cx.state.queues.get(&group.queue) else { return false };
-        let default = queue.groups.get(QUEUE_MODE_GROUP).copied().filter(|default| *default != id);
-        // The only group of a queue takes the place of a deleted one, whatever its name was.
-        let is_alone = queue.groups.len() == 1;
-        let predecessor = default.filter(|_| queue.groups.len() == 2);
+    pub(super) fn report_repeats(&mut self, cx: &mut Staging<'_>, id: GroupId) -> [Option<Notice>; 2] {
+        let Some(group) = cx.state.groups.get(&id).cloned() else { return [None; 2] };
         let former = self.changes.take_deleted(&group);
-        let mut others = self.changes.deleted.iter().filter(|it| is_alone && it.queue == group.queue);
-        let replaces = others.any(|it| it.progress.is_some_and(|it| it.is_repeated(cx, group.start)));
-        if let (Some(former), StartPolicy::From(start)) = (&former, group.start)
-            && former.backlog.is_some_and(|backlog| is_skipped(cx, backlog, start))
-        {
-            let what = "had unfinished messages when it was deleted. It has returned, and starts after them";
+        let skips = self.what_it_skips(cx, &group, former.as_ref()).map(|what| {
             report(cx, Code::MessagesSkipped, &group, what);
-        } else if let (Some(default), StartPolicy::From(start)) = (predecessor, group.start)
-            && GroupProgress::find(cx, group.queue, default, StartPolicy::All).is_some()
+            Notice::Skips
+        });
+        let repeats = self.finisher(cx, &group, former.as_ref()).map(|finisher| {
+            report(
+                cx,
+                Code::MessagesRepeated,
+                &group,
+                &format!("is new, and receives messages that {finisher}"),
+            );
+            Notice::Repeats
+        });
+        [skips, repeats]
+    }
+
+    fn what_it_skips(
+        &self,
+        cx: &mut Staging<'_>,
+        group: &Group,
+        former: Option<&DeletedGroup>,
+    ) -> Option<&'static str> {
+        let (StartPolicy::From(start), queue) = (group.start, cx.state.queues.get(&group.queue)?) else {
+            return None;
+        };
+        let (is_alone, is_salvaged) = (queue.groups.len() == 1, cx.state.may_lack_group(queue, cx.now));
+        let default = queue.groups.get(QUEUE_MODE_GROUP).copied().filter(|_| queue.groups.len() == 2);
+        let mut deleted = self.changes.deleted.iter().chain(former).filter(|it| it.queue == group.queue);
+        if former.and_then(|it| it.backlog).is_some_and(|backlog| is_skipped(cx, backlog, start)) {
+            Some("had unfinished messages when it was deleted. It has returned, and starts after them")
+        } else if let Some(default) = default
+            && has_worked(cx, group.queue, default)
             && backlog(cx, group.queue, default).is_some_and(|backlog| is_skipped(cx, backlog, start))
         {
-            let what = "is new, and starts after messages that the default group has not finished";
-            report(cx, Code::MessagesSkipped, &group, what);
-        } else if let (true, StartPolicy::From(start)) = (is_alone, group.start)
-            && !self
-                .changes
-                .deleted
-                .iter()
-                .chain(&former)
-                .any(|it| it.queue == group.queue && it.backlog.is_none())
+            Some("is new, and starts after messages that the default group has not finished")
+        } else if is_salvaged && has_messages_before(cx, group.queue, WallTime(0), start) {
+            Some(
+                "is new, and starts after messages that are its backlog if a salvage has lost its registration or its name",
+            )
+        } else if is_alone
+            && !deleted.any(|it| it.backlog.is_none())
             && exposes_to_retention(cx, group.queue, start)
         {
-            let what = "is the only one, and starts after older messages. They count as completed, so retention will remove them unread";
-            report(cx, Code::MessagesSkipped, &group, what);
-        }
-        let finisher = if former.and_then(|it| it.progress).is_some_and(|it| it.is_repeated(cx, group.start))
-        {
-            "it had finished before it was deleted"
-        } else if replaces {
-            "a deleted group had finished"
-        } else if default
-            .and_then(|default| GroupProgress::find(cx, group.queue, default, group.start))
-            .is_some()
-        {
-            "the default group has finished"
+            Some(
+                "is the only one, and starts after older messages. They count as completed, so retention will remove them unread",
+            )
         } else {
-            return false;
-        };
-        report(cx, Code::MessagesRepeated, &group, &format!("is new, and receives messages that {finisher}"));
-        true
+            None
+        }
+    }
+
+    /// Says which group has finished messages that a new one receives.
+    fn finisher(&self, cx: &mut Staging<'_>, group: &Group, former: Option<&DeletedGroup>) -> Option<String> {
+        let queue = cx.state.queues.get(&group.queue)?;
+        let is_repeated = |it: &DeletedGroup| it.progress.is_some_and(|it| it.is_repeated(cx, group.start));
+        // The only group of a queue takes the place of a deleted one, whatever its name was.
+        let mut replaced =
+            self.changes.deleted.iter().filter(|it| queue.groups.len() == 1 && it.queue == group.queue);
+        if former.is_some_and(is_repeated) {
+            return Some("it had finished before it was deleted".to_owned());
+        } else if replaced.any(is_repeated) {
+            return Some("a deleted group had finished".to_owned());
+        }
+        let suspects_any = *group.name == *QUEUE_MODE_GROUP || cx.state.may_lack_group(queue, cx.now);
+        let default = queue.groups.get(QUEUE_MODE_GROUP).and_then(|id| cx.state.groups.get(id));
+        let others = default.into_iter().chain(newest_groups(cx, group.queue).filter(|_| suspects_any));
+        let others: Vec<_> =
+            others.filter(|it| it.id != group.id).map(|it| (it.id, Arc::clone(&it.name))).collect();
+        let (_, name) = others
+            .into_iter()
+            .find(|(id, _)| GroupProgress::find(cx, group.queue, *id, group.start).is_some())?;
+        Some(match &*name {
+            QUEUE_MODE_GROUP => "the default group has finished".to_owned(),
+            name => format!("the group {name:?} has finished"),
+        })
     }
 
     /// Reports a problem if a group returns that another had replaced. A worker library marks its first poll. Of other
@@ -320,21 +356,51 @@ impl Dispatcher {
         groups: &PopGroups,
         previous: Option<LogTime>,
     ) {
-        let hints = pop.presence.hints.as_ref();
-        let starting = hints.filter(|hints| hints.starting.swap(false, Ordering::Relaxed));
-        if let (Some(hints), StartRequest::All, [(_, group)]) = (starting, pop.start, groups.as_slice()) {
-            hints.starts_later.store(starts_after_messages(cx, *group), Ordering::Relaxed);
-        }
-        let returns = starting.is_some()
-            || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
-        if returns
-            && let [(_, group)] = groups.as_slice()
-            && let Some((group, name)) = self.changes.note_return(cx, *group)
+        let [(_, id)] = *groups.as_slice() else { return };
+        let is_starting =
+            pop.presence.hints.as_ref().is_some_and(|it| it.starting.swap(false, Ordering::Relaxed));
+        let wanted = match pop.start {
+            StartRequest::All => Some(WallTime(0)),
+            StartRequest::From(time) => Some(time),
+            StartRequest::New | StartRequest::Arrived(_) => None,
+        };
+        if let Some(wanted) = wanted
+            && let Some(group @ &Group { start: StartPolicy::From(start), .. }) = cx.state.groups.get(&id)
+            && wanted < start
+            && pop.presence.start_error.is_none()
         {
+            self.report_start(cx, (pop, group), (wanted, start), (is_starting, previous.is_some()));
+        }
+        let returns =
+            is_starting || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
+        if returns && let Some((group, name)) = self.changes.note_return(cx, id) {
             let what =
                 format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
             report(cx, Code::MessagesRepeated, group, &what);
-            hints.inspect(|hints| hints.repeats.store(true, Ordering::Relaxed));
+            pop.presence.notify(Notice::Repeats);
+        }
+    }
+
+    /// Warns the first pop, and each worker, that asks for an earlier start than its group has. It is a problem only if
+    /// the group has popped without that wish, because an operator may have chosen its start. A contract has its own.
+    fn report_start(
+        &mut self,
+        cx: &Staging<'_>,
+        (pop, group): (&Pop, &Group),
+        (wanted, start): (WallTime, WallTime),
+        (is_starting, has_popped): (bool, bool),
+    ) {
+        let is_first = self.controls.note_earlier_start(cx, group.id);
+        if (is_first || is_starting)
+            && cx.state.ledger.contract(group.id).is_none()
+            && has_messages_before(cx, group.queue, wanted, start)
+        {
+            pop.presence.notify(Notice::StartsLater);
+            if is_first && has_popped {
+                let what = "keeps the start of its first pop, so the earlier start that a pop now asks for does not give it the \
+                            older messages";
+                report(cx, Code::MessagesSkipped, group, what);
+            }
         }
     }
 }
@@ -524,10 +590,11 @@ mod tests {
     fn fan_out_is_not_reported() {
         let mut bench = finished_by("first");
         consume(&mut bench, "second", StartRequest::All);
-        // The default group has its messages, but has finished none.
+        assert!(reported(&bench).is_empty());
+        // The name was probably left out. The default group then has its messages, but has finished none.
         bench.pop(named(QUEUE_MODE_GROUP, pop("q")));
         consume(&mut bench, "third", StartRequest::All);
-        assert!(reported(&bench).is_empty());
+        assert_eq!(reported(&bench), [QUEUE_MODE_GROUP]);
     }
 
     #[test]

@@ -26,6 +26,7 @@ use crate::types::{QueueId, QueueOptions};
 
 pub(crate) const POLICIES_MAX: usize = 256;
 const EXAMPLES_MAX: usize = 20;
+const DISTINCT_MAX: usize = 256;
 
 /// What a change of policies does.
 #[derive(Debug, Default)]
@@ -40,6 +41,8 @@ pub(crate) struct PolicyEffect {
     pub(crate) retention_changed: u64,
     /// Some of the changed queues, with their old and new options.
     pub(crate) examples: Vec<(Arc<str>, [AllOptions; 2])>,
+    /// One queue for each different change, among those that the request does not list.
+    pub(crate) distinct: Vec<(Arc<str>, [AllOptions; 2])>,
     /// The new options of the queues that may lose messages.
     pub(crate) limited: Vec<(QueueId, QueueOptions)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
@@ -131,7 +134,12 @@ impl ChangePolicies {
             let queue = cx.state.queues.get(&id).filter(|queue| !self.queues.contains_key(&*queue.name));
             let Some(queue) = queue else { continue };
             let (forcing, own) = (Forcing::new(rules.iter(), &queue.name), own_options(cx, queue));
-            self.effect.add(cx, queue, &forcing, &Resolved::new(cx, &forcing, &own).effective);
+            let change = [options_of(cx.state, queue), Resolved::new(cx, &forcing, &own).effective];
+            let ([old, new], distinct) = (&change, &self.effect.distinct);
+            let is_distinct =
+                old != new && distinct.len() < DISTINCT_MAX && distinct.iter().all(|it| it.1 != change);
+            self.effect.add(cx, queue, &forcing, new);
+            self.effect.distinct.extend(is_distinct.then(|| (queue.name.clone(), change)));
             if saves
                 && !forcing.is_empty()
                 && cx.state.attributes.get::<OwnOptions>(Owner::Queue(id)).is_none()

@@ -105,6 +105,7 @@ pub struct Presence {
     pub(in crate::broker) hints: Option<Arc<Hints>>,
     /// Why the pop's start position is invalid. Such a pop is rejected unless its group is registered.
     pub(in crate::broker) start_error: Option<Arc<str>>,
+    notices: AtomicU8,
 }
 
 /// What a worker library adds to a pop and learns from it. `Pop` and `PopReply` are released and cannot gain fields.
@@ -118,10 +119,17 @@ pub(crate) struct Hints {
     pub(crate) alone: AtomicBool,
     /// Set by the broker: the group has a rate limit.
     pub(crate) limited: AtomicBool,
-    /// Set by the broker: the group is new or has returned, and repeats finished messages.
-    pub(crate) repeats: AtomicBool,
-    /// Set by the broker: the worker asks for all messages, but its group starts after some of them.
-    pub(crate) starts_later: AtomicBool,
+}
+
+/// What the broker has noticed about the group of a pop. Each value is a bit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Notice {
+    /// The group is new or has returned, and repeats finished messages.
+    Repeats = 1,
+    /// The group is new, and skips unfinished messages.
+    Skips = 2,
+    /// The pop asks for an earlier start than its group has.
+    StartsLater = 4,
 }
 
 /// The memory from which responses are made.
@@ -148,6 +156,15 @@ impl Presence {
         start_error: Option<Arc<str>>,
     ) -> Presence {
         Presence { scope, memory, hints, start_error, ..Presence::default() }
+    }
+
+    pub(in crate::broker) fn notify(&self, notice: Notice) {
+        self.notices.fetch_or(notice as u8, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// The bits of every `Notice` so far.
+    pub(crate) fn notices(&self) -> u8 {
+        self.notices.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Lowers the messages and bytes of a pop to what its response has memory for.

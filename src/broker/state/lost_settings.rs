@@ -5,14 +5,14 @@
 
 use smol_str::SmolStr;
 
-use super::State;
 use super::age::{Cutoffs, is_limited};
+use super::{Queue, State};
 use crate::engine::machine::Machine as _;
 use crate::format::attribute::controls::{GroupControls, Pause};
 use crate::format::attribute::delivery::SuspendedExpiry;
 use crate::format::attribute::dispatch::{AUTO_PARTITIONS_MAX, EACH, FormerCounts};
 use crate::format::attribute::{AttributeRecord, Owner};
-use crate::types::{GroupId, LogTime, QueueId};
+use crate::types::{GroupId, LogTime, QueueId, SALVAGED_PREFIX};
 
 /// How long the daemon runs before messages expire again. A longer time could fill the disk.
 const SUSPENSION_SECONDS: u64 = 3600;
@@ -40,6 +40,14 @@ impl State {
         ));
     }
 
+    /// Whether a salvage may have lost the registration or the new name of one of a queue's groups, and no operator has had the
+    /// time to repeat it. A group that still has a made-up name counts at any time.
+    pub(in crate::broker) fn may_lack_group(&self, queue: &Queue, now: LogTime) -> bool {
+        self.attributes.get::<SuspendedExpiry>(Owner::Queue(queue.id)).is_some_and(|it| {
+            now < it.until || queue.groups.keys().any(|name| name.starts_with(SALVAGED_PREFIX))
+        })
+    }
+
     /// Makes a queue look for a resent id under every value of `autoPartitions`, for one deduplication window.
     pub(super) fn search_all_auto_partitions(&mut self, queue: QueueId, now: LogTime) {
         for (min, max) in [(1, AUTO_PARTITIONS_MAX), (EACH, EACH)] {
@@ -52,15 +60,15 @@ impl State {
 /// Suspends the age limits of every queue for the first hour after `now`, or until they change. Returns the names of the
 /// queues that have any.
 pub fn suspend_expiry(state: &mut State, now: LogTime) -> Vec<String> {
-    let limited = state.queues.values().filter(|it| !it.name.is_empty() && is_limited(&it.options));
-    let limited: Vec<_> =
-        limited.map(|it| (it.id, Cutoffs::limits(&it.options), it.name.to_string())).collect();
+    let queues = state.queues.values().filter(|it| !it.name.is_empty());
+    let name = |it: &Queue| is_limited(&it.options).then(|| it.name.to_string());
+    let queues: Vec<_> = queues.map(|it| (it.id, Cutoffs::limits(&it.options), name(it))).collect();
     let (until, mut names) = (now.plus_seconds(SUSPENSION_SECONDS), Vec::new());
-    for (queue, (all, completed), name) in limited {
+    for (queue, (all, completed), name) in queues {
         let (all_seconds, completed_seconds) = (all.unwrap_or(0), completed.unwrap_or(0));
         let suspended = SuspendedExpiry { all_seconds, completed_seconds, until };
         state.set_offline(&AttributeRecord::set(Owner::Queue(queue), suspended));
-        names.push(name);
+        names.extend(name);
     }
     names
 }

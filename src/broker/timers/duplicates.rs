@@ -11,7 +11,7 @@ use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::rules::repeated_ids::{data_differs, has_contract};
 use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::rows::Row;
 use crate::format::entry::{self, Entry};
 use crate::format::row::Space;
@@ -56,6 +56,15 @@ pub(super) fn stored_copy(
     }
     cx.find_named((queue, &message.partition), hash, since, asked).or_else(|| {
         Some(Siblings::of(cx, queue, &message.partition)?.find(cx, (&message.entries, hash), since, asked)?.0)
+    })
+}
+
+/// Whether one of the queue's first groups holds this message under a live lease.
+pub(super) fn is_leased(cx: &Staging<'_>, queue: &str, partition: PartitionId, offset: Offset) -> bool {
+    const GROUPS_MAX: usize = 64;
+    let groups = cx.state.queue_named(queue).into_iter().flat_map(|it| it.groups.values()).take(GROUPS_MAX);
+    groups.filter_map(|group| cx.state.resident_cursor((partition, *group))).any(|cursor| {
+        live_lease(&cursor, cx.now).is_some_and(|lease| (cursor.next..=lease.end).contains(&offset))
     })
 }
 

@@ -3,7 +3,7 @@
 use hashbrown::HashSet;
 
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
-use super::duplicates::{Collision, check_payloads, collision, repeats_id, stored_copy};
+use super::duplicates::{Collision, check_payloads, collision, is_leased, repeats_id, stored_copy};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
@@ -64,8 +64,8 @@ pub(crate) enum TimerOutcome {
     Cancelled(Row),
     /// A delayed push is already pending.
     Pending(Row),
-    /// A delayed push is already stored, as this message.
-    Stored(MessageId),
+    /// A delayed push is already stored, as this message. The flag says that a worker holds that message now.
+    Stored(MessageId, bool),
     Absent,
 }
 
@@ -88,7 +88,7 @@ impl<'a> TimerRider<'a> {
 
 impl Rider for TimerRider<'_> {
     /// For each operation: the row key, the stored message that a delayed push repeats, and `Timer::repeats_id`.
-    type Plan = Vec<(Vec<u8>, Option<MessageId>, bool)>;
+    type Plan = Vec<(Vec<u8>, Option<(MessageId, bool)>, bool)>;
     type Output = Vec<TimerOutcome>;
     type Rejection = TableFull;
 
@@ -125,7 +125,9 @@ impl Rider for TimerRider<'_> {
                 check_appendable(cx, message)?;
                 repeats = repeats_id(cx, message, current, &footprint.cursors, &mut asked);
                 if op.by_id && !repeats {
-                    stored = stored_copy(cx, message, 0, &mut asked).map(|(_, hit)| hit.id);
+                    let copy = stored_copy(cx, message, 0, &mut asked);
+                    stored = copy
+                        .map(|(partition, hit)| (hit.id, is_leased(cx, &op.queue, partition, hit.offset)));
                 }
                 if stored.is_none() {
                     if op.by_id {
@@ -182,7 +184,7 @@ impl Rider for TimerRider<'_> {
             };
             let current = match (named.pop(), stored) {
                 (Some(row), _) if op.by_id => return TimerOutcome::Pending(row),
-                (_, Some(id)) => return TimerOutcome::Stored(id),
+                (_, Some((id, is_leased))) => return TimerOutcome::Stored(id, is_leased),
                 (current, None) => current.inspect(|row| agenda.remove(row)),
             };
             let delay_us = &at.map_or(*delay_us, |at| at.0.wrapping_sub(wall.0).cast_signed());
@@ -219,7 +221,7 @@ impl Rider for TimerRider<'_> {
                 && !has_contract(cx, &op.queue)
                 && let Some((_, hit)) = stored_copy(cx, message, 0, &mut Vec::new())
             {
-                *outcome = TimerOutcome::Stored(hit.id);
+                *outcome = TimerOutcome::Stored(hit.id, false);
             }
             if let TimerOutcome::Scheduled(row, found) | TimerOutcome::Rescheduled(row, found) = outcome
                 && let Some(Schedule { message, delay_us, .. }) = &op.schedule

@@ -81,7 +81,16 @@ impl<'a> TimerResult<'a> {
             TimerOutcome::Rescheduled(row, _) => ("rescheduled", Some(decode(row)?)),
             TimerOutcome::Cancelled(row) => ("cancelled", Some(decode(row)?)),
             TimerOutcome::Pending(row) => ("duplicate", Some(decode(row)?)),
-            TimerOutcome::Stored(_) => ("duplicate", None),
+            TimerOutcome::Stored(_, is_leased) => {
+                if *is_leased {
+                    crate::service::ignored::advise(
+                        "txn",
+                        "is the id of a message that a worker is handling, so the delayed push is a duplicate and stores nothing; \
+                         give each further run its own id",
+                    );
+                }
+                ("duplicate", None)
+            }
             TimerOutcome::Absent => ("absent", None),
         };
         let pending = stored.as_ref().filter(|_| !matches!(outcome, TimerOutcome::Cancelled(_)));
@@ -96,7 +105,7 @@ impl<'a> TimerResult<'a> {
                 .or(given(&sent.txn))
                 .map(str::to_owned),
             message_id: match outcome {
-                TimerOutcome::Stored(id) => Some(id.text()),
+                TimerOutcome::Stored(id, _) => Some(id.text()),
                 _ => pending.map(|(_, entry)| entry.id.text()),
             },
             deliver_at: pending.map(|(timer, _)| ExactTimestamp(timer.deliver_at)),

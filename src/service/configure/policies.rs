@@ -28,7 +28,7 @@ use crate::service::json::Scalar;
 use crate::service::json::schema::{to_map, to_value};
 use crate::service::json::{Items, Members, Object, Text, envelope, parse};
 use crate::service::{Error, Service};
-use crate::sorted::{SharedSort as _, SortedMap};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::QueueOptions;
 
 const PATTERNS_MAX: usize = 32;
@@ -279,6 +279,17 @@ impl Service {
             done.queues.iter().map(|(name, change)| (name.clone(), change.after.1.dispatch.auto_partitions));
         let check = CheckPartitionQuotas::new(policies.clone(), counts.collect());
         effect.warnings.extend(self.run(check).await?);
+        let warnings_of = |it: &AllOptions| warnings(&it.base, &it.extensions, self.keys());
+        let forced = |policy: &PolicyDefinition| warnings_of(&policy.forced.with_implied().values);
+        let mut said: SortedSet<_> = policies.values().flatten().flat_map(forced).collect();
+        for (queue, [old, new]) in &done.distinct {
+            let known = warnings_of(old);
+            let caused =
+                warnings_of(new).into_iter().filter(|it| !known.contains(it) && said.insert(it.clone()));
+            effect
+                .warnings
+                .extend(caused.map(|warning| format!("in queue {queue:?}, and any like it, {warning}")));
+        }
         let mut queues = Vec::with_capacity(done.queues.len());
         for ((queue, change), was_encrypted) in done.queues.into_iter().zip(were_encrypted) {
             let configured = self.with_warnings(queue, change, was_encrypted, false).await?;
@@ -287,13 +298,22 @@ impl Service {
         let policies = policies.into_iter().map(|(name, after)| {
             let before = done.before.get(&name);
             let [from, to] = [before, after.as_ref()].map(|policy| to_value(&policy.map(Policy::from)));
-            let forced = after.map(|policy| policy.forced.with_implied().values);
-            let warnings =
-                forced.map(|it| warnings(&it.base, &it.extensions, self.keys())).unwrap_or_default();
+            let mut warnings = after.as_ref().map(forced).unwrap_or_default();
+            warnings.extend(after.iter().flat_map(|it| &it.patterns).filter_map(|it| pattern_warning(it)));
             (name, PolicyChange { existed: before.is_some(), changes: changes(&from, &to), warnings })
         });
         Ok(BatchConfigured { policies: policies.collect(), queues, effect })
     }
+}
+
+/// Warns about a prefix, a list, or the wildcard of another tool.
+fn pattern_warning(pattern: &str) -> Option<String> {
+    let is_doubtful = pattern.ends_with(['.', '-', '_', ':', '/', ' '])
+        || pattern.starts_with([' ', '^'])
+        || pattern.contains(['>', '#', '%', '?', '+', ',', '|', '[', '{', '\\']);
+    is_doubtful.then(|| {
+        format!("in the pattern {pattern:?}, every character but * stands for itself; list patterns such as \"billing.*\"")
+    })
 }
 
 fn patterns(given: &[Text<'_>]) -> Result<Vec<String>, Error> {

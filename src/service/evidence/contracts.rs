@@ -42,11 +42,15 @@ impl Service {
         }
         let mut warnings = Vec::from_iter(warning);
         if changes_provider_keys {
-            warnings.push(format!(
-                "the provider keys of group {:?} have changed. Make a new backup: after a restore to an earlier time, lookups \
+            let text = format!(
+                "the provider keys of group {:?} have changed, so finished work counts as new: a message that is resent after \
+                 the deduplication window, replayed or sought back to causes its effect again. To avoid that, restore \
+                 operationKey and operationScope. Otherwise make a new backup: after a restore to an earlier time, lookups \
                  miss the effects under one of the two keys",
                 view.group
-            ));
+            );
+            tracing::warn!(queue = ?view.queue, group = ?view.group, "{text}");
+            warnings.push(text);
         }
         warnings.extend(self.warning_after_restore(&view, start).await);
         Ok((view, warnings))

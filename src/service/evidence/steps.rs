@@ -328,6 +328,20 @@ pub(crate) fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> 
     Ok(text)
 }
 
+/// The statuses with which providers say that something has not happened, or not yet, in lower case and without separators.
+const STATUSES: &str = "0 -1 400 401 402 403 404 408 409 410 422 429 500 502 503 504 declined denied rejected refused \
+    cancelled canceled voided expired invalid unpaid fail failed failure error notfound timeout unknown pending processing \
+    inprogress incomplete requiresaction requirespaymentmethod insufficientfunds carddeclined";
+
+/// Whether a result id is probably a status. Most ids are ruled out by a digit.
+fn is_status(result: &str) -> bool {
+    if result.len() > 32 || (result.len() > 3 && result.bytes().any(|byte| byte.is_ascii_digit())) {
+        return false;
+    }
+    let word = result.replace([' ', '_'], "");
+    STATUSES.split(' ').any(|status| status.eq_ignore_ascii_case(&word))
+}
+
 /// Evidence as a step or an acknowledgement carries it.
 pub(super) fn evidence(
     at: &dyn Display,
@@ -339,8 +353,16 @@ pub(super) fn evidence(
         None => WallTime(0),
         Some(text) => instant(text).ok_or_else(|| bad_time(&format!("{at}observedAt"), text))?,
     };
+    let result = given(result).unwrap_or_default();
+    if is_status(result) {
+        advise(
+            "resultId",
+            "looks like a status, but any result records that the effect happened; check the operation, and report a \
+             failure or an unknown outcome as such",
+        );
+    }
     Ok(Evidence {
-        result: value(at, "resultId", given(result).unwrap_or_default())?.into(),
+        result: value(at, "resultId", result)?.into(),
         source: value(at, "source", given(source).unwrap_or_default())?.into(),
         observed,
         recorded: WallTime(0),

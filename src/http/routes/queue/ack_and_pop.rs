@@ -173,7 +173,7 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
             out.push(b'}');
             let body = ResponseBody::with_claims(out, guard, permit);
             let mut response = json_response(StatusCode::OK, Vec::new()).map(|_| body);
-            warnings::report_hints(&asked.pop, &mut response);
+            warnings::report_notices(&asked.pop, &mut response);
             return Ok(response);
         }
         Ok(Popped::Empty(reply)) => {
@@ -188,6 +188,6 @@ fn respond<T>(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<(Vec<u8>, T
     }
     out.push(b'}');
     let mut response = json_response(StatusCode::OK, out);
-    warnings::report_hints(&asked.pop, &mut response);
+    warnings::report_notices(&asked.pop, &mut response);
     Ok(response)
 }

@@ -24,6 +24,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::ResponseBody;
 use crate::service::evidence::admission::Operations;
 use crate::service::headers::put_headers;
+use crate::service::ignored::advise;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time_bytes,
 };
@@ -185,6 +186,12 @@ impl Asked {
     pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
         let (delivery, limits) = (DeliveryQuery::read(query)?, &config.limits);
         let params = params(&PopQuery::read(query)?, &delivery, config);
+        if params.group == QUEUE_MODE_GROUP && query.get("consumerGroup") == Some("") {
+            advise(
+                "consumerGroup",
+                "is empty, so this pop uses the default group; name the group, or leave the parameter out",
+            );
+        }
         Ok(Asked {
             client_timeout_ms: clamp(
                 params.timeout_ms,
@@ -289,17 +296,19 @@ async fn pop(request: &mut Request) -> Reply {
         let claim_limit = app.patience() + Duration::from_micros(asked.pop.wait_us);
         before_client_gives_up(Duration::from_millis(asked.client_timeout_ms.into()), claim_limit, poll).await
     };
-    match popped.map_err(ApiError::of_pop)? {
+    let mut response = match popped.map_err(ApiError::of_pop)? {
         Popped::Messages { rendered: (body, content_type), guard, permit } => {
             let mut response = Response::new(ResponseBody::with_claims(body, guard, permit));
             *response.headers_mut() = std::mem::take(&mut request.parts.headers);
             response.headers_mut().insert(CONTENT_TYPE, content_type);
-            Ok(response)
+            response
         }
-        Popped::Empty(reply) => Ok(asked
-            .render_empty(&reply)?
-            .map_or_else(no_content, |body| json_response(StatusCode::OK, body))),
-    }
+        Popped::Empty(reply) => {
+            asked.render_empty(&reply)?.map_or_else(no_content, |body| json_response(StatusCode::OK, body))
+        }
+    };
+    warnings::report_notices(&asked.pop, &mut response);
+    Ok(response)
 }
 
 /// The body of an answer with messages, and with the operations of those that are under a contract. `delivered` gets what stands where.

@@ -7,8 +7,6 @@ mod spelling;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, Response};
 
@@ -20,7 +18,7 @@ use crate::http::wire::body::ResponseBody;
 use crate::problems::Code;
 use crate::service::ignored::{self, BESIDE_LIST, IgnoredName, IgnoredNames, Place};
 use crate::service::json::Members;
-use crate::service::pop::PopRequest;
+use crate::service::pop::{Notice, PopRequest};
 
 const WARNING: HeaderName = HeaderName::from_static("comb-warning");
 
@@ -49,7 +47,11 @@ const OUTCOMES: &str = "fail* isfail* nack* nak requeue* reject* retry abandon* 
                         op ackstatus acktype iserror haserror processed handled";
 
 /// Names that a pop's query lacks, and for which the most similar parameter would be the wrong advice.
-const POP_OPTIONS: [(&str, &str); 2] = [
+const POP_OPTIONS: [(&str, &str); 3] = [
+    (
+        "peek* browse* dryrun preview",
+        "a pop always leases its messages; to read without that, use POST /api/v1/fetch",
+    ),
     (
         "partition partitionid partitionname partitionkey",
         "to pop one partition, end the path with /queue/QUEUE/partition/NAME",
@@ -169,17 +171,22 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
     }
 }
 
-/// Tells a worker what the broker has noticed about its group.
+/// Tells a client what the broker has noticed about its group.
 #[inline]
-pub(crate) fn report_hints(pop: &PopRequest, response: &mut Response<ResponseBody>) {
-    let Some(hints) = &pop.hints else { return };
-    if hints.repeats.load(Relaxed) {
-        let what = "is new or has returned, and receives finished messages again; see `combctl status`";
-        warn_of_group(pop, what, response);
+pub(crate) fn report_notices(pop: &PopRequest, response: &mut Response<ResponseBody>) {
+    if pop.has_notice(Notice::Repeats) {
+        warn_of_group(
+            pop,
+            "is new or has returned, and receives finished messages again; see `combctl status`",
+            response,
+        );
     }
-    if hints.starts_later.load(Relaxed) {
-        let what = "exists with a later start, so the start \"all\" does not give it the earlier messages; if it still needs \
-                    them, use `combctl groups seek`";
+    if pop.has_notice(Notice::Skips) {
+        warn_of_group(pop, "is new, and starts after unfinished messages; see `combctl status`", response);
+    }
+    if pop.has_notice(Notice::StartsLater) {
+        let what = "exists with a later start, so the start of this pop does not give it the earlier messages; if it still \
+                    needs them, use `combctl groups seek`";
         warn_of_group(pop, what, response);
     }
 }

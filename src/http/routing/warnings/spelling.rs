@@ -5,7 +5,7 @@
 const SYNONYMS: &[&str] = &[
     "consumergroup group groupid groupname consumergroupid consumergroupname consumer subscription durable",
     "transactionid txn txid txnid id messageid msgid jobid dedupid dedupkey deduplicationid messagededuplicationid \
-     idempotencykey uniquekey singletonkey",
+     idempotencykey uniquekey singletonkey taskid eventid requestid uuid",
     "partition partitionid partitionname partitionkey key orderingkey routingkey groupkey messagegroupid groupid group \
      sessionid",
     "queue queuename topic subject channel",

@@ -13,6 +13,7 @@ use testkit::{Daemon, SMALL_FILES};
 use crate::ctl::{copy, ctl};
 use crate::live::Cli;
 use crate::lost_work::{charge, unowned};
+use crate::repeated_commits::damage_with_copy;
 use crate::setups::{lane_on, small, target, write};
 
 const ROUNDS: usize = 6;
@@ -74,13 +75,14 @@ async fn a_damaged_block_costs_no_other_commit() {
         let (case, report) = (format!("seq {seq} in {file} at {position}: {said:?}"), said.json());
         assert_eq!((&report["lastSeq"], &report["lostTimers"]), (&json!(last), &json!([])), "{case}");
         let has_records = file.starts_with("segments");
-        assert_eq!(report["groupsBehind"], u64::from(!has_records), "{case}");
+        let is_repeated = report["notes"].to_string().contains("a copy of all its changes");
+        assert_eq!(report["groupsBehind"], u64::from(!has_records && !is_repeated), "{case}");
 
         let found = ctl(&saved, &["--json", "inspect"]).json();
         let lacks = |table, field| total(&whole, table, field) - total(&found, table, field);
         let exported = report["messages"].as_u64().unwrap();
         assert!(lacks("queues", "messages") - exported <= 3, "{case}");
-        assert!(lacks("queues", "deadLetters") <= u64::from(!has_records), "{case}");
+        assert_eq!(lacks("queues", "deadLetters"), 0, "{case}");
         assert!(lacks("tables", "rows") <= u64::from(!has_records), "{case}");
         assert!(total(&found, "groups", "waiting") <= 2 + if has_records { 0 } else { 3 }, "{case}");
         let is_whole = ctl(&saved, &["verify"]).status == 0 && lacks("queues", "messages") == 0;
@@ -101,7 +103,7 @@ async fn a_dead_letter_whose_record_is_lost_stays_a_dead_letter() {
     let dump = ctl(&data, &["--json", "dump"]).lines();
     let letter = dump.iter().filter(|line| line["kind"] == "deadLetter").nth(1).unwrap();
     // A clean stop has written the copy to the segment too.
-    write(&data, letter["file"].as_str().unwrap(), letter["position"].as_u64().unwrap(), b"damage");
+    damage_with_copy(&data, letter["file"].as_str().unwrap(), letter["position"].as_u64().unwrap());
     let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
     assert!(said.status == 1 && said.out.contains("salvaged-dead-letters: 1"), "{said:?}");
     let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
@@ -129,7 +131,7 @@ async fn a_cursor_stays_before_an_operation_whose_outcome_is_lost() {
     daemon.terminate(Duration::from_secs(20));
     let (file, position) =
         (confirmation["file"].as_str().unwrap(), confirmation["position"].as_u64().unwrap());
-    write(&daemon.data(), file, position, b"damage");
+    damage_with_copy(&daemon.data(), file, position);
     let (_home, saved) = target();
     assert_eq!(ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]).status, 1);
 
@@ -176,12 +178,17 @@ async fn a_backup_whose_checkpoint_is_damaged_is_restored_from_the_second_copy()
     assert!(!daemon.data().join("spare/checkpoint-copy.tmp").exists());
 }
 
-/// Damages the first commit with a record of this kind that `is_meant`, and salvages. Returns the report.
-fn salvage_without(daemon: &Daemon, saved: &Path, kind: &str, is_meant: impl Fn(&Value) -> bool) -> Value {
+/// Damages the first commit with a record of this kind that `is_meant`, and its copy, and salvages. Returns the report.
+pub(crate) fn salvage_without(
+    daemon: &Daemon,
+    saved: &Path,
+    kind: &str,
+    is_meant: impl Fn(&Value) -> bool,
+) -> Value {
     daemon.terminate(Duration::from_secs(20));
     let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
     let line = dump.iter().find(|line| line["kind"] == kind && is_meant(&line["fields"])).unwrap();
-    write(&daemon.data(), line["file"].as_str().unwrap(), line["position"].as_u64().unwrap(), b"damage");
+    damage_with_copy(&daemon.data(), line["file"].as_str().unwrap(), line["position"].as_u64().unwrap());
     let said = ctl(&daemon.data(), &["--json", "salvage", saved.to_str().unwrap()]);
     assert_eq!(said.status, 1, "{said:?}");
     said.json()
@@ -239,7 +246,7 @@ async fn the_state_of_a_lost_stream_query_is_named() {
         "ack": {"leaseId": message["leaseId"], "transactionId": "a"}});
     assert_eq!(lane.api.post("/streams/v1/cycle", &cycle).await.status, 200);
     daemon.terminate(Duration::from_secs(20));
-    write(&daemon.data(), &registered.1, registered.2, b"damage");
+    damage_with_copy(&daemon.data(), &registered.1, registered.2);
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
     assert!(said.out.contains("reset them") && said.out.contains("are left out: 1"), "{said:?}");
@@ -317,7 +324,7 @@ async fn a_lost_change_of_a_contract_pauses_its_group() {
     charge(&desk).await;
     desk.push("second", json!({"order": 1})).await;
     daemon.terminate(Duration::from_secs(20));
-    write(&daemon.data(), &file, position, b"damage");
+    damage_with_copy(&daemon.data(), &file, position);
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
     assert!(said.status == 1 && said.out.contains("has lost its contract or a change of it"), "{said:?}");
@@ -337,7 +344,7 @@ async fn unread_messages_outlast_an_age_limit_whose_change_may_be_lost() {
     lane.partition("kept").push(&["kept"]).await;
     lane.partition("expired").push(&["expired"]).await;
     daemon.terminate(Duration::from_secs(20));
-    write(&daemon.data(), &file, position, b"damage");
+    damage_with_copy(&daemon.data(), &file, position);
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);
     assert!(said.out.contains(&format!("within that time: [{:?}]", lane.queue)), "{said:?}");

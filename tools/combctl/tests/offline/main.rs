@@ -25,6 +25,7 @@ mod lost_work;
 mod mutilated;
 mod paged;
 mod point_in_time;
+mod repeated_commits;
 mod rollbacks;
 mod round_trip;
 mod rows;

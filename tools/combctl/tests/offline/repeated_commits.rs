@@ -1,0 +1,117 @@
+//! One damaged block loses no definition, because the next commit repeats it.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, body_hash, chain_after};
+use comb::format::record::Record;
+use comb::types::FileNumber;
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::{copy, ctl};
+use crate::live::Cli;
+use crate::setups::{lane_on, small, target, write};
+
+/// Damages a cursor frame, and makes the copy in the next commit unreadable, as if an earlier release had written them.
+pub(crate) fn damage_with_copy(data: &Path, file: &str, position: u64) {
+    let layout = comb::engine::Layout::new(data);
+    let log = comb::engine::superblock::read(&comb::io::OsFs::buffered(), &layout).unwrap().unwrap().0.log;
+    let number = Path::new(file).file_stem().unwrap().to_str().unwrap();
+    let number = FileNumber(u64::from_str_radix(number, 16).unwrap());
+    let (mut bytes, mut at, mut previous) = (fs::read(data.join(file)).unwrap(), position as usize, None);
+    let damaged = FrameHeader::decode(&bytes[at..at + FRAME_HEADER_BYTES], number).unwrap().seq;
+    while let Ok(mut header) = FrameHeader::decode(&bytes[at..at + FRAME_HEADER_BYTES], number) {
+        let (head, rest) = bytes[at..].split_first_chunk_mut::<FRAME_HEADER_BYTES>().unwrap();
+        let body = &mut rest[..header.body_bytes as usize];
+        let records = comb::cursor::read_body(body).ok().filter(|_| header.seq == damaged.next());
+        if let Some(Ok(Record::Attribute(last))) = records.and_then(|it| it.1.records().last())
+            && last.name() == "previousCommit"
+        {
+            let mut encoded = Vec::new();
+            last.encode(&mut encoded);
+            let value_bytes =
+                encoded.len() - encoded.windows(4).position(|it| it == [0, 0, 0, 1]).unwrap() - 4;
+            body[header.body_bytes as usize - value_bytes..].fill(0);
+            header.body_hash = body_hash(log, number, header.seq, body);
+        }
+        header.chain = previous.unwrap_or(header.chain);
+        header.encode(head);
+        (previous, at) = (Some(chain_after(head)), at + header.frame_bytes() as usize);
+    }
+    fs::write(data.join(file), bytes).unwrap();
+    write(data, file, position, b"damage");
+}
+
+/// The queues, groups, partitions and settings of a directory, without their progress.
+fn definitions(data: &Path, lane: &Lane) -> Vec<Value> {
+    let new = lane_on(Daemon::start_on(data, SMALL_FILES), lane);
+    let cli = Cli::of(&new);
+    let pick = |command: &str, fields: &[&str]| {
+        let row = |row: &Value| fields.iter().map(|field| row.get(field).unwrap().clone()).collect::<Value>();
+        let mut rows: Vec<Value> = cli.rows(command).iter().map(row).collect();
+        rows.sort_by_key(Value::to_string);
+        Value::from(rows)
+    };
+    vec![
+        cli.text("config export").into(),
+        pick("groups list", &["name", "queueName"]),
+        pick("dlq list Q", &["id", "partition", "consumerGroup", "errorMessage", "transactionId"]),
+        cli.text("export Q").into(),
+    ]
+}
+
+#[tokio::test]
+async fn no_block_of_a_cursor_file_is_the_only_one_with_a_definition() {
+    let (daemon, lane) = small("defined");
+    let (cli, default) = (Cli::of(&lane), lane.group("__QUEUE_MODE__"));
+    lane.push(&["a", "b"]).await;
+    default.complete(&default.pop(1).await).await;
+    assert!(lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await[0].success);
+    cli.text("groups rename G renamed --yes");
+    // The next commit is the first of another process.
+    daemon.kill();
+    daemon.restart();
+    lane.configure(json!({"retryLimit": 9, "autoPartitions": 4})).await;
+    lane.partition("second").push(&["c"]).await;
+    lane.group("idle").pop(1).await;
+    lane.partition("second").push(&["last"]).await;
+    daemon.terminate(Duration::from_secs(20));
+
+    let lines = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    let kinds = ["queue", "group", "partition", "deadLetter"];
+    let defining = lines.iter().filter(|line| kinds.iter().any(|kind| line["kind"] == *kind));
+    let mut frames: Vec<_> =
+        defining.map(|it| (it["file"].as_str().unwrap(), it["position"].as_u64().unwrap())).collect();
+    frames.dedup();
+    assert!(frames.len() >= 7, "{frames:?}");
+    let whole = definitions(copy(&daemon.data()).path(), &lane);
+    for (file, position) in frames {
+        let (damaged, (_home, saved)) = (copy(&daemon.data()), target());
+        write(damaged.path(), file, position, &[0; 4096]);
+        let said = ctl(damaged.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+        assert_eq!(definitions(&saved, &lane), whole, "{position}: {said:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_group_without_any_copy_of_its_name_is_reported_and_can_become_the_default_group_again() {
+    let (daemon, lane) = small("nameless");
+    let default = lane.group("__QUEUE_MODE__");
+    lane.push(&["done", "waiting"]).await;
+    default.complete(&default.pop(1).await).await;
+    lane.push(&["last"]).await;
+    let (_home, saved) = target();
+    let report = crate::later_commits::salvage_without(&daemon, &saved, "group", |_| true);
+    let name = report["renamed"][0].as_str().unwrap().split('"').nth(1).unwrap();
+
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &default);
+    new.api.get(&format!("/api/v1/pop/queue/{}?consumerGroup=late", new.queue)).await;
+    assert_eq!(testkit::problems::expect(&new.api, "messages_skipped").await["group"], "late");
+    new.group("early").pop(1).await;
+    assert_eq!(testkit::problems::expect(&new.api, "messages_repeated").await["group"], "early");
+    Cli::of(&new).text(&format!("groups rename {name} __QUEUE_MODE__ --yes"));
+    assert_eq!(new.group(&default.group).pop(9).await.ids(), ["waiting", "last"]);
+}
