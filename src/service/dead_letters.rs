@@ -116,18 +116,6 @@ pub(crate) async fn replay_one(
     service.within(Duration::ZERO, service.handle()?.replay_letter(replay, scope)).await
 }
 
-/// Replays the newest dead letter that matches.
-#[cfg(feature = "unstable")]
-pub(crate) async fn replay_newest(
-    service: &Service,
-    filter: LetterFilter,
-    destination: &Destination,
-) -> Result<Replayed, Error> {
-    let found = service.dead_letters(DeadLetterQuery { filter, limit: 1, offset: 0 }).await?;
-    let Some(row) = found.rows.first() else { return Ok(Replayed::Gone) };
-    replay_one(service, prepare(service, row, destination).await?.replay, destination.scope).await
-}
-
 /// Logs and returns a warning if dead letters were replayed only to a group that does not read their destination.
 pub(crate) async fn warn_of_absent_group(
     service: &Service,

@@ -6,7 +6,8 @@
 //! - A name that is in use was given up there.
 //! - Missing offsets were appended there. They become placeholders, which read as corrupt messages.
 //! - An unknown partition whose messages are operations is an archive of the ledger.
-//! - A copy in a dead-letter partition that no record names lost its dead letter there. It gets a new one.
+//! - A copy in a dead-letter partition that no record names lost its dead letter there. It gets a new one, unless
+//!   later commits have removed as many unknown dead letters of its group as there are such copies.
 //!
 //! The lost commit can also have confirmed or parked an operation, and nothing shows which. A cursor therefore stays
 //! before the first operation that has no outcome in this state.
@@ -39,7 +40,7 @@ use crate::format::stream::{Query, StateId, name_key, query_key};
 use crate::index::runs::Place;
 use crate::types::{
     BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
-    PartitionId, QueueId, QueueOptions, SALVAGED_PREFIX,
+    PartitionId, QueueId, QueueOptions, SALVAGED_PREFIX, WallTime,
 };
 
 /// The partition of the dead letters whose records are lost.
@@ -62,6 +63,8 @@ pub struct GapRepairs {
     pub renamed_partitions: u64,
     /// The number of dead letters whose partition and reason are lost.
     pub dead_letters: u64,
+    /// How many of those dead letters a later commit has removed. It is unknown which ones.
+    pub removed_letters: u64,
     /// The number of records and runs that contradict the state, and are left out.
     pub skipped: u64,
     /// The partitions whose queue is unknown. Their messages are not in the state.
@@ -92,6 +95,10 @@ pub struct GapReplay<'a> {
     uncontracted: BTreeSet<GroupId>,
     /// The copies that a dead letter's record has named.
     copies: BTreeSet<(PartitionId, Offset)>,
+    /// The time of the last stamp before the gap, and the dead letters that records have defined since.
+    letters: (WallTime, BTreeSet<DeadLetterId>),
+    /// For each group, the dead letters that this replay has made up, and the number of unknown ones that records have removed.
+    lost_letters: BTreeMap<GroupId, (Vec<DeadLetterId>, usize)>,
     /// The queues that have later pushes in partitions that are named like automatic ones.
     spread: BTreeSet<QueueId>,
     repairs: GapRepairs,
@@ -113,6 +120,8 @@ impl<'a> GapReplay<'a> {
     pub fn new(state: &'a mut State) -> GapReplay<'a> {
         GapReplay {
             first: (state.next_queue, state.next_group, state.next_partition),
+            letters: (state.last_stamp, BTreeSet::new()),
+            lost_letters: BTreeMap::new(),
             state,
             queue_names: BTreeMap::new(),
             group_names: BTreeMap::new(),
@@ -212,7 +221,9 @@ impl<'a> GapReplay<'a> {
                 self.need_internal(def.copy_partition, def.group, false);
                 self.note_reach(def.copy_partition, def.copy_offset.next());
                 self.copies.insert((def.copy_partition, def.copy_offset));
+                self.letters.1.insert(def.id);
             }
+            Delta::DeadLetterRemoved(id) => self.note_removal(*id),
             Delta::PartitionStart { partition, .. } if self.is_lost(*partition) => return,
             Delta::PartitionStart { partition, start } => self.note_reach(*partition, *start),
             Delta::PartitionDeleted(id) => return self.delete_partition(*id),
@@ -251,6 +262,18 @@ impl<'a> GapReplay<'a> {
     #[must_use]
     pub fn is_lost(&self, id: PartitionId) -> bool {
         id >= self.first.2 && !self.partitions.contains(&id)
+    }
+
+    /// Counts the removal of a dead letter that a lost commit has created. Its id begins with the millisecond of its failure,
+    /// and ends with the id of its group (ADR 88).
+    fn note_removal(&mut self, id: DeadLetterId) {
+        let (gap_start, defined) = &self.letters;
+        if (id.0 >> 80) as u64 >= gap_start.0 / 1000
+            && !defined.contains(&id)
+            && self.state.letter_with_id(id).is_none()
+        {
+            self.lost_letters.entry(GroupId((id.0 as u32).into())).or_default().1 += 1;
+        }
     }
 
     fn note_reach(&mut self, partition: PartitionId, offset: Offset) {
@@ -474,9 +497,10 @@ impl<'a> GapReplay<'a> {
             if !self.copies.contains(&(run.partition, copy_offset))
                 && let Some(partition) = self.letters_partition(queue)
             {
-                self.repairs.dead_letters += u64::from(self.apply(&Delta::DeadLetter(DeadLetterDef {
-                    // A placeholder has no message id.
-                    id: DeadLetterId(id.0 ^ (u128::from(group.0) << 64 | u128::from(copy_offset.0))),
+                // A placeholder has no message id.
+                let id = DeadLetterId(id.0 ^ (u128::from(group.0) << 64 | u128::from(copy_offset.0)));
+                let is_applied = self.apply(&Delta::DeadLetter(DeadLetterDef {
+                    id,
                     partition,
                     group,
                     offset: Offset(0),
@@ -486,7 +510,8 @@ impl<'a> GapReplay<'a> {
                     error: "the reason and the partition were lost in a salvage",
                     created: run.created,
                     failed: run.created,
-                })));
+                }));
+                self.lost_letters.entry(group).or_default().0.extend(is_applied.then_some(id));
             }
         }
     }
@@ -511,6 +536,14 @@ impl<'a> GapReplay<'a> {
     pub fn finish(mut self, segment: FileNumber, lost_by: Option<LogTime>) -> GapRepairs {
         for (partition, end) in std::mem::take(&mut self.reach) {
             self.fill(partition, end, segment);
+        }
+        for (made_up, removed) in std::mem::take(&mut self.lost_letters).into_values() {
+            if removed >= made_up.len() {
+                made_up.into_iter().for_each(|id| _ = self.apply(&Delta::DeadLetterRemoved(id)));
+            } else {
+                self.repairs.dead_letters += made_up.len() as u64;
+                self.repairs.removed_letters += removed as u64;
+            }
         }
         let operations = self.state.ledger.operations.from(0);
         let cursors: BTreeSet<_> = operations

@@ -13,7 +13,7 @@ use super::ephemeral::{Declaration, SubscriptionIdle};
 use super::erasure::{DeletedAt, Erasure};
 use super::excuse::StreamGate;
 use super::former_name::FormerName;
-use super::partitions::PartitionIdle;
+use super::partitions::{FirstOffset, PartitionIdle, Predecessors, TombstonesUntil};
 use super::policy::QueuePolicy;
 use super::policy_definition::{OwnOptions, PolicyDefinition};
 use super::shards::StoredAssignment;
@@ -22,8 +22,11 @@ use crate::format::delta::{is_seek, kind};
 use crate::format::wire::FieldReader;
 use crate::format::{DecodeError, ledger};
 
-/// Maximum size of the repeated records.
-const RECORD_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of the repeated records. A commit is closed at half of this, unless one request is larger.
+const RECORD_BYTES_MAX: usize = 2 << 20;
+
+/// The capacity that the buffer keeps.
+const KEPT_BYTES: usize = 64 << 10;
 
 /// Encoded records of the previous commit. It is the last record of its own commit.
 pub(crate) struct PreviousCommit {
@@ -45,12 +48,26 @@ fn is_lasting(record_kind: u8, fields: &[u8]) -> bool {
     }
 }
 
+/// A partition's definition includes where its predecessors have left their transaction ids and offsets.
+fn is_definition(record_kind: u8) -> bool {
+    matches!(
+        record_kind,
+        kind::QUEUE
+            | kind::GROUP
+            | kind::PARTITION
+            | Predecessors::KIND
+            | TombstonesUntil::KIND
+            | FirstOffset::KIND
+    )
+}
+
 impl PreviousCommit {
     pub(crate) const SINCE_FORMAT: u16 = 6;
 
     /// Replaces `out` with the encoded record that repeats these valid records, or with nothing if they need no repetition.
     pub(crate) fn encode_for(commit: &[u8], out: &mut Vec<u8>) {
         out.clear();
+        out.shrink_to(KEPT_BYTES);
         let (mut reader, mut records) = (FieldReader::new("record", commit), Vec::new());
         let (mut has_lasting, mut own_bytes) = (false, 0);
         while !reader.rest().is_empty() {
@@ -61,7 +78,7 @@ impl PreviousCommit {
                 Self::KIND => break,
                 // The next commit outlives the files that this erasure removes.
                 Erasure::KIND => return,
-                kind::QUEUE | kind::GROUP | kind::PARTITION if records.len() < RECORD_BYTES_MAX => {
+                _ if is_definition(record_kind) && records.len() < RECORD_BYTES_MAX => {
                     records.extend_from_slice(commit.get(own_bytes..end).unwrap_or_default());
                 }
                 _ => {}
@@ -106,7 +123,7 @@ mod tests {
     use super::*;
     use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
     use crate::format::record::Record;
-    use crate::types::{GroupId, PartitionId, QueueId, WallTime};
+    use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 
     fn encoded(delta: &Delta<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -136,8 +153,14 @@ mod tests {
         assert_eq!(repeated(&[&ack, &nested]), None);
         assert_eq!(repeated(&[&ack, &partition, &ack]), Some((false, partition.clone())));
         assert_eq!(repeated(&[&ack, &seek, &nested]), Some((true, [&ack[..], &seek].concat())));
-        assert_eq!(repeated(&[&seek.repeat(RECORD_BYTES_MAX), &partition]), Some((false, partition.clone())));
+        assert_eq!(
+            repeated(&[&seek.repeat(RECORD_BYTES_MAX / 4), &partition]),
+            Some((false, partition.clone()))
+        );
         assert_eq!(repeated(&[&partition, &seek, &erasure]), None);
+        let (mut ids, earlier) = (Vec::new(), Predecessors([(PartitionId(0), LogTime(1))].into()));
+        AttributeRecord::set(Owner::Partition(PartitionId(1)), earlier).encode(&mut ids);
+        assert_eq!(repeated(&[&partition, &ids, &ack]), Some((false, [&partition[..], &ids].concat())));
         assert_eq!(nested.get(..7).unwrap(), [83, 5 + seek.len() as u8, 0, 0, 0, 1, 1]);
     }
 }

@@ -26,7 +26,10 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::Limits => ("group limits", ""),
         QueuePart::FormerNames => ("former group names", ""),
         QueuePart::DeadLetters => ("dead letters", " (a copied cursor has passed their messages)"),
-        QueuePart::Audiences => ("replays to one group", " (every group gets those messages)"),
+        QueuePart::Audiences => (
+            "replays to one group",
+            " (every group gets those messages, unless the target has their dead letters)",
+        ),
         QueuePart::Contracts => (
             "contracts",
             " (and the evidence, so the target repeats finished effects unless you run `combctl contracts declare-restore` there first)",

@@ -251,6 +251,12 @@ impl Precheck {
         decision
     }
 
+    /// Whether the partition of an item has a message with this transaction id.
+    pub(crate) fn has_id(&mut self, item: &Item, transaction_id: &str) -> bool {
+        let times = patiently(|| self.view.times_of((&item.queue, &item.partition), transaction_id));
+        times.inspect_err(|failure| self.note_failure(failure)).is_ok_and(|times| !times.is_empty())
+    }
+
     /// Whether an earlier run has copied a timer, and it has fired.
     pub(crate) fn has_fired(&mut self, item: &Item) -> Result<bool, Failure> {
         self.load(&item.queue)?;

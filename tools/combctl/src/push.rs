@@ -223,7 +223,7 @@ impl<'a> Pusher<'a> {
     fn add(
         &mut self,
         line: &Line<'_>,
-        (is_repeat, is_for_one_group): (bool, bool),
+        (is_repeat, is_for_one_group): (bool, Option<bool>),
         place: String,
         resume: String,
     ) -> Result<(), Failure> {
@@ -258,9 +258,12 @@ impl<'a> Pusher<'a> {
         let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
         if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
             self.send()?;
-            if let Some(is_new) =
-                letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group)?
-            {
+            let replayed = letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group)?;
+            // Under a contract the item has its original id, under which the precheck does not find a replay.
+            let is_there = replayed.is_none()
+                && item.transaction_id != line.transaction_id
+                && self.precheck.has_id(&item, &line.transaction_id);
+            if let Some(is_new) = replayed.or(is_there.then_some(false)) {
                 self.skip(item.resume, true)?;
                 self.duplicates -= u64::from(is_new);
                 return Ok(());
@@ -492,7 +495,7 @@ impl<'a> Pusher<'a> {
                         Failure::Plain(format!("cannot keep the later lines in TMPDIR: {error}"))
                     })
                 })?;
-                self.add(&line, (is_repeat, false), number.to_string(), number.to_string())?;
+                self.add(&line, (is_repeat, None), number.to_string(), number.to_string())?;
             }
         }
         self.send()
@@ -667,7 +670,7 @@ pub(crate) fn replay(
             pusher.timer_ids.get_mut(&line.transaction_id).into_iter().for_each(|has_twin| *has_twin = true);
             let Exported { partition, offset, seen, .. } = *message;
             let resume = After { partition: partition.to_owned(), offset, seen: Some(seen) };
-            let flags = (line.repeats_id, group_replays.contains(partition, offset));
+            let flags = (line.repeats_id, Some(group_replays.contains(partition, offset)));
             pusher.add(&line, flags, format!("{partition}:{offset}"), resume.to_string())
         }),
     };

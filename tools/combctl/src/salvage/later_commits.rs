@@ -52,6 +52,7 @@ impl Gap {
             has_streams,
             renamed_partitions,
             dead_letters,
+            removed_letters,
             skipped,
             ..
         } = &self.repairs;
@@ -70,7 +71,7 @@ impl Gap {
                 self.lost.iter().map(span).collect::<Vec<_>>().join(", ")
             ));
             lines.push(
-                "if options, a pause, a contract or the name of a group were changed there, or a group was moved, repeat that before \
+                "if options, a schedule, a pause, a contract or the name of a group were changed there, or a group was moved, repeat that before \
                  producers and workers resume"
                     .to_owned(),
             );
@@ -114,6 +115,11 @@ impl Gap {
             (
                 dead_letters,
                 "dead letters that have lost their reason, and are now in the partition salvaged-dead-letters",
+            ),
+            (
+                removed_letters,
+                "of those, the ones that were later replayed, purged or deleted with their partition; it is unknown which, so check each \
+                 before you replay it, and purge those of a deleted partition",
             ),
             (skipped, "later changes that depend on a lost commit, and are left out"),
         ];

@@ -281,7 +281,7 @@ async fn a_dead_letter_in_a_lost_log_object_is_listed_as_unreadable() {
     daemon.terminate(PATIENCE);
     write(&archive.path(), &lost, 30, b"damage");
     let (_home, saved) = target();
-    assert!(archive.ctl(&["salvage", saved.to_str().unwrap()]).out.contains("salvaged-dead-letters: 1"));
+    assert!(archive.ctl(&["salvage", saved.to_str().unwrap()]).out.contains("a copy of all its changes"));
     let new = crate::setups::lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
     let cli = crate::live::Cli::of(&new);
     assert_eq!(cli.rows("dlq list Q").len(), 3);

@@ -638,7 +638,7 @@ async fn a_replay_skips_what_a_restored_daemon_has_stored_again_before_its_windo
 
 #[tokio::test]
 async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
-    for is_offline in [false, true] {
+    for (is_offline, is_import) in [(false, false), (true, false), (false, true)] {
         let ((source, from), (_home, restored)) = (fresh(), target());
         from.text("queues configure q dedupWindowSeconds=0");
         let (failing, other) = (source.group("failing"), source.group("other"));
@@ -653,7 +653,11 @@ async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
             assert!(said.out.contains("stored: 1,"), "{said:?}");
         }
         let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
-        assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json()["stored"], u8::from(!is_offline));
+        let copied = match is_import {
+            true => Cli::of(&new).feed("import - --json", from.text("export q"), 0),
+            false => replay(&source, &Cli::of(&new), " --json", 0),
+        };
+        assert_eq!(copied.json()["stored"], u8::from(!is_offline));
         assert!(new.dead_letters().await.is_empty());
         assert_eq!((popped(&new, "failing").await.len(), popped(&new, "other").await.len()), (1, 0));
     }

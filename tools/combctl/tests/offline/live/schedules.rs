@@ -101,7 +101,7 @@ async fn a_delayed_push_is_deduplicated_cancelled_and_delivered() {
 
     let soon = "push Q 1 --delay 1ms --id fired -p P --header a=b";
     cli.text(soon);
-    assert_eq!(lane.pop_with(&[("wait", "true")]).await.ids(), ["fired"]);
+    assert_eq!(lane.pop_with(&[("wait", "true"), ("autoAck", "true")]).await.ids(), ["fired"]);
     assert_eq!(cli.json("peek Q")["headers"], json!({"a": "b"}));
     assert_eq!(cli.json(soon)["duplicates"], 1);
     assert_eq!(cli.feed("push Q --delay 1h --batch 1000 --json", "1\n".repeat(300), 0).json()["stored"], 300);

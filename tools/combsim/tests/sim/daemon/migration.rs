@@ -90,7 +90,7 @@ fn recovery_writes_tables_if_the_checkpoint_does_not_fit_and_survives_power_cuts
     let (mut bench, mut interrupted, mut operations) = (flat(PARTITIONS), 0, 3);
     while run(&mut bench, Some(32 << 20), operations, Crash::Power) {
         interrupted += usize::from(tables(&bench) > 0);
-        operations *= 3;
+        operations += operations / 2;
     }
     assert!(interrupted > 0);
     assert_migrated(&bench, PARTITIONS);
