@@ -4,6 +4,7 @@
 use serde_json::value::RawValue;
 
 use super::error::clip;
+use super::ignored::advise;
 use super::permissions::denied;
 use super::{Error, ErrorKind, Service};
 use crate::broker::kv::decimal::Decimal;
@@ -203,6 +204,7 @@ impl<'a> KvOperation<'a> {
                 "a request cannot choose a tenant; remove tenant and tenantId",
             ));
         }
+        self.note_foreign_fields();
         let bad_expect = |text| invalid("kv_bad_expect", text);
         let action = match (given(&self.op).unwrap_or_default(), self.expected_version()?) {
             ("getMany", _) => return self.get_many(namespace),
@@ -229,6 +231,24 @@ impl<'a> KvOperation<'a> {
         };
         let key = checked_key(namespace, "key", given(&self.key).unwrap_or_default())?;
         Ok(Op { key, action, required: self.required.flatten().unwrap_or(false) })
+    }
+
+    /// Warns about a field of another operation, with which a write could be meant to be bounded or conditional.
+    fn note_foreign_fields(&self) {
+        let (op, has_value) =
+            (given(&self.op).unwrap_or_default(), self.value.is_some_and(|it| it.get() != "null"));
+        let bounds = [("delta", self.delta), ("min", self.min), ("max", self.max)];
+        if let Some((name, _)) = bounds.iter().find(|(_, value)| value.flatten().is_some() && op != "incr") {
+            advise(name, "is ignored by this op; use the op incr");
+        }
+        match op {
+            "incr" if self.limit.flatten().is_some() => advise("limit", "is ignored by incr; use \"max\""),
+            "incr" if has_value => advise("value", "is ignored by incr; use \"delta\""),
+            "delete" | "check" if has_value => {
+                advise("value", "is not compared; set \"expect\" to the key's version")
+            }
+            _ => {}
+        }
     }
 
     fn get_many(&self, namespace: &str) -> Result<Op, Error> {

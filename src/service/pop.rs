@@ -69,6 +69,8 @@ pub(crate) struct PopRequest {
     pub(crate) start: StartRequest,
     /// Why the requested start is invalid. That matters only if this pop could register the group.
     pub(crate) start_error: Option<Arc<str>>,
+    /// Whether `start` is the client's choice, and not a default.
+    names_start: bool,
     /// Take ownership of the messages' operations.
     reserve: bool,
     /// The worker's address, which is shown as the holder of its lease.
@@ -128,12 +130,17 @@ impl PopRequest {
                 .map_err(Error::bad_request)?,
             start,
             start_error,
+            names_start: false,
             reserve,
             peer: None,
             poll: None,
             hints: None,
             notices: AtomicU8::new(0),
         })
+    }
+
+    pub(crate) fn naming_start(self, names_start: bool) -> PopRequest {
+        PopRequest { names_start, ..self }
     }
 
     pub(crate) fn has_notice(&self, notice: Notice) -> bool {
@@ -153,6 +160,7 @@ impl PopRequest {
             Some(Arc::<Pool>::clone(pool)),
             self.hints.clone(),
             self.start_error.clone(),
+            self.names_start && self.start_error.is_none(),
         );
         let PopRequest {
             batch, partitions, open, conflation, auto_ack, wait_us, lease_seconds, start, ..
@@ -280,7 +288,7 @@ impl Service {
             super::ignored::advise(
                 "conflation",
                 "is not set, but the group was registered with it, so it gets only the newest message of each partition; \
-                 set it, or use a new group to get every message",
+                 to get every message, use a new group; otherwise set it",
             );
         }
         if reply.claims.is_empty() {

@@ -175,9 +175,9 @@ impl Tracker<'_> {
         {
             self.caveats.insert(FAILURES_DROPPED);
         }
-        if message.status == Status::Completed
-            && message.standing.first_start.is_some_and(|start| message.created < start)
-        {
+        let is_before_start = message.status == Status::Completed
+            && message.standing.first_start.is_some_and(|start| message.created < start);
+        if is_before_start {
             self.caveats.insert(BEFORE_START);
         }
         let (identity, hash, id) = read::one(self.service, message.piece.clone(), |entry| {
@@ -200,6 +200,33 @@ impl Tracker<'_> {
             } else if let Some(hop) = hops.get_mut(index) {
                 hop.exits.push((letter.group, replay));
             }
+        }
+        if is_before_start && self.is_thorough && hops.len() == 1 {
+            self.add_replay_of_deleted_group(hops, &message, &identity).await?;
+        }
+        Ok(())
+    }
+
+    /// A deleted group leaves no record of its dead letters, so their replays are found only by a search.
+    async fn add_replay_of_deleted_group(
+        &mut self,
+        hops: &mut Vec<Hop>,
+        message: &Message,
+        identity: &Identity,
+    ) -> Result<(), Error> {
+        let (queue, partition) = (Some(message.queue.to_string()), Some(message.partition.to_string()));
+        let query = BrowseQuery { queue, partition, from: Some(message.created), ..BrowseQuery::default() };
+        let is_its_replay = |it: &Candidate| {
+            identity.original.is_some()
+                && it.identity.original == identity.original
+                && it.identity.payload == identity.payload
+        };
+        let first = self.scan(&query, is_its_replay).await.into_iter().min_by_key(|it| it.failed);
+        let Some(Candidate { at, .. }) = first else { return Ok(()) };
+        if let Some(replay) = self.service.message_at(at.partition, at.offset).await? {
+            let group = replay.standing.readers.first().map(|it| Arc::clone(&it.group));
+            hops.iter_mut().for_each(|hop| hop.exits.extend(group.clone().map(|group| (group, Some(1)))));
+            hops.push(Hop::new(at.partition, replay));
         }
         Ok(())
     }

@@ -202,6 +202,12 @@ fn decompress(compressed: &[u8]) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Whether an ISO time ends without `Z` or an offset.
+fn lacks_offset(text: &str) -> bool {
+    let time = text.trim().split_once(['T', ' ']).filter(|(date, _)| date.contains('-'));
+    time.is_some_and(|(_, time)| time.bytes().all(|byte| byte.is_ascii_digit() || b":.".contains(&byte)))
+}
+
 fn invalid(code: &'static str, text: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, code, text)
 }
@@ -327,6 +333,11 @@ impl Service {
                     super::ignored::advise(
                         "at",
                         "is more than a day ago, so the message is delivered now; check its date",
+                    );
+                } else if lacks_offset(text) {
+                    super::ignored::advise(
+                        "at",
+                        "has no UTC offset, and is read as UTC; end it with Z or an offset such as +01:00",
                     );
                 }
                 Ok((delay_ms, Some(at)))

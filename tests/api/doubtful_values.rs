@@ -58,8 +58,101 @@ async fn a_pop_that_has_lost_the_name_of_its_group_is_warned() {
     lane.push(&["done"]).await;
     lane.complete(&lane.pop(1).await).await;
     let warnings = pop(&probe, "consumerGroup=").await;
-    assert!(warnings.contains("is empty") && warnings.contains("finished messages again"), "{warnings}");
+    assert!(warnings.contains("finished messages again"), "{warnings}");
     assert_eq!(expect(&probe.api, "messages_repeated").await["group"], "__QUEUE_MODE__");
+    // The worker libraries name the default group like this.
+    assert_eq!(pop(&probe, "consumerGroup=&subscriptionMode=all").await, "");
+    assert!(pop(&probe, "consumerGroup=other&subscriptionMode=").await.contains("is empty"));
+}
+
+#[tokio::test]
+async fn an_ack_without_group_and_lease_is_reported_if_the_default_group_passes_what_another_has_finished() {
+    let (probe, lane) = fresh();
+    let default = lane.group("__QUEUE_MODE__");
+    lane.push(&["first"]).await;
+    default.complete(&default.pop(1).await).await;
+    lane.push(&["second"]).await;
+    let taken = lane.pop_with(&[("autoAck", "true")]).await;
+    probe
+        .api
+        .post("/api/v1/ack", &json!({"transactionId": "second", "partitionId": taken.partition_id}))
+        .await;
+    assert_eq!(expect(&probe.api, "messages_skipped").await["group"], "__QUEUE_MODE__");
+}
+
+#[tokio::test]
+async fn every_way_to_name_a_start_is_warned_if_the_group_keeps_the_other_one() {
+    for (first, second, expected) in [("new", "all", "later start"), ("all", "new", "does not skip")] {
+        let (probe, lane) = fresh();
+        lane.push(&["backlog"]).await;
+        let register = async |start: &str| {
+            probe
+                .warnings("post", "/api/v1/consumer-groups/g/queues/q/register", &json!({"start": start}))
+                .await
+                .concat()
+        };
+        assert_eq!([register(first).await, register(first).await], ["", ""]);
+        assert!(register(second).await.contains(expected));
+        assert_eq!(pop(&probe, "consumerGroup=g").await, "");
+        assert!(pop(&probe, &format!("consumerGroup=g&subscriptionMode={second}")).await.contains(expected));
+        let contract = testkit::desk::contract(json!({"start": second}));
+        let (_, said) = probe.send("put", "/api/v1/contracts/q/g", &contract).await;
+        assert!(said.contains(expected), "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_group_that_continues_after_the_default_group_may_drop_its_start() {
+    let (probe, lane) = fresh();
+    let default = lane.group("__QUEUE_MODE__");
+    lane.push(&["done"]).await;
+    default.complete(&default.pop(1).await).await;
+    for start in ["new", "all"] {
+        assert_eq!(pop(&probe, &format!("consumerGroup=g&subscriptionMode={start}")).await, "");
+    }
+}
+
+#[tokio::test]
+async fn a_cycle_is_warned_about_an_unknown_status_and_about_a_count_that_it_exceeds() {
+    let (probe, lane) = fresh();
+    lane.push(&["a", "b"]).await;
+    let query = json!({"name": "total", "source_queue": "q", "config_hash": "1"});
+    let id = probe.api.post("/streams/v1/queries", &query).await.json()["query_id"].take();
+    for (status, expected) in [("Completed", "counts as failed"), ("completed", "release_lease")] {
+        let batch = lane.group("streams.total").pop(2).await;
+        let ack = json!({"leaseId": batch.lease_id, "transactionId": "a", "count": 1, "status": status});
+        let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack});
+        assert!(
+            probe.warnings("post", "/streams/v1/cycle", &cycle).await.concat().contains(expected),
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_field_of_another_key_value_operation_is_warned() {
+    let probe = Probe::new();
+    for (op, field) in [("incr", "limit"), ("delete", "value"), ("put", "max")] {
+        let mut operation = json!({"op": op, "ns": "n", "key": "k", field: 1});
+        if op != "delete" {
+            (operation["forever"], operation[if op == "put" { "value" } else { "delta" }]) =
+                (true.into(), 1.into());
+        }
+        let warnings =
+            probe.warnings("post", "/api/v1/kv", &json!({"operations": [operation]})).await.concat();
+        assert!(warnings.starts_with(&format!("{field:?}")), "{op}: {warnings}");
+    }
+}
+
+#[tokio::test]
+async fn policies_that_defeat_each_other_are_warned_before_they_have_a_queue() {
+    let probe = Probe::new();
+    let put = async |name: &str, options: Value| {
+        let policy = json!({"queues": ["r.*"], "options": options});
+        probe.send("put", &format!("/api/v1/policies/{name}"), &policy).await.1
+    };
+    assert!(put("delay", json!({"delayedProcessing": 3})).await.contains(r#""warnings":[]"#));
+    assert!(put("expiry", json!({"maxWaitTimeSeconds": 1})).await.contains("before delayedProcessing"));
 }
 
 #[tokio::test]
@@ -127,6 +220,9 @@ async fn a_replay_to_a_deleted_group_is_warned() {
         let said = replay(route).await;
         assert!(said.contains("no worker gets"), "{route}: {said}");
     }
+    pop(&probe, "consumerGroup=successor").await;
+    let found = probe.api.get("/api/v1/messages?queue=q&transactionId=a").await.json();
+    assert_eq!(found["messages"][0]["status"], "pending", "{found}");
 }
 
 #[tokio::test]
@@ -156,4 +252,5 @@ async fn a_delayed_push_is_warned_if_it_has_the_id_of_a_running_message_or_an_ol
     lane.pop(1).await;
     assert!(delayed("poll", &soon).await.contains("its own id"));
     assert!(delayed("other", "2020-01-01T00:00:00Z").await.contains("check its date"));
+    assert!(delayed("local", soon.trim_end_matches('Z')).await.contains("read as UTC"));
 }

@@ -46,8 +46,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::misdirected::other_holder;
-use super::repeats::report;
+use super::misdirected::check_nameless;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -75,7 +74,6 @@ use crate::format::ledger::Settlement;
 use crate::index::search::IdQuery;
 use crate::index::{Ids, Lookup};
 use crate::meters::Event;
-use crate::problems::Code;
 use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QUEUE_MODE_GROUP, QueueId};
 
 /// The retry delay for a `failed` ack that follows Comb's temporary rejection of the worker's transaction. It equals
@@ -537,15 +535,10 @@ pub(in crate::broker) fn plan_ack<'a>(
     if names_nothing
         && lookups.is_empty()
         && let Some((call, item)) = calls.last().zip(items.last())
-        && let Some(holder) = other_holder(cx, (queue, partition), &before, (call, item.found), &mut lookups)
+        && let Err(refusal) =
+            check_nameless(cx, (queue, partition), &before, (call, item.found), &mut lookups)
     {
-        if item.found != Found::Below {
-            return AckOutcome::Refused(AckRefusal::NoCursor);
-        }
-        // This can also be a resent ack of the default group, which must succeed.
-        let what = "receives a message again if it sent the ack that named neither a consumerGroup nor a leaseId, because that \
-                    ack went to the default group";
-        report(cx, Code::MessagesRepeated, holder, what);
+        return AckOutcome::Refused(refusal);
     }
     if !lookups.is_empty() {
         return AckOutcome::Load(Wait::Index(lookups));

@@ -1,39 +1,62 @@
-//! Recognizes an ack that lacks both its group and its lease, and would act on the default group in place of another.
+//! Recognizes an ack that lacks both its group and its lease, and so acts on the default group in place of another.
 
 use super::ack::find_id;
-use crate::broker::protocol::AckItem;
+use super::repeats::report;
+use crate::broker::protocol::{AckItem, AckRefusal};
 use crate::broker::rules::decide::{Found, Span};
 use crate::broker::staging::Staging;
-use crate::broker::state::{Group, Partition, Queue};
+use crate::broker::state::{Partition, Queue};
 use crate::format::delta::CursorState;
 use crate::index::Lookup;
+use crate::problems::Code;
 use crate::types::{LogTime, QUEUE_MODE_GROUP};
 
 /// Maximum number of a queue's groups that are examined.
 const GROUPS_MAX: usize = 64;
 
-/// The named group that holds the message of a leaseless ack for the default group, unless the default group may have
-/// received it too. `cursor` is that of the default group. If this appends to `lookups`, the result is incomplete.
+/// Checks a leaseless ack for the default group, whose cursor is `cursor`. If this appends to `lookups`, the result is
+/// incomplete. Where a correct program can send such an ack, it only raises a problem.
+///
+/// # Errors
+/// A named group holds the message, and the default group has never received it.
 #[cold]
-pub(super) fn other_holder<'a>(
-    cx: &'a Staging<'_>,
+pub(super) fn check_nameless(
+    cx: &Staging<'_>,
     (queue, partition): (&Queue, &Partition),
     cursor: &CursorState,
     (item, found): (&AckItem, Found),
     lookups: &mut Vec<Lookup>,
-) -> Option<&'a Group> {
-    let may_have_it = match (found, cursor.lease) {
-        (Found::In(offset), Some(lease)) => offset <= lease.end,
-        (Found::In(_), None) => cursor.attempts > 0,
-        (Found::Below | Found::Nowhere, _) => false,
+) -> Result<(), AckRefusal> {
+    let Some(hash) = item.hash else { return Ok(()) };
+    let is_undelivered = match (found, cursor.lease) {
+        (Found::In(offset), Some(lease)) => offset > lease.end,
+        (Found::In(_), None) => cursor.attempts == 0,
+        (Found::Below, _) => false,
+        (Found::Nowhere, _) => return Ok(()),
     };
-    let hash = item.hash.filter(|_| !may_have_it)?;
     let groups = queue.groups.values().take(GROUPS_MAX).filter_map(|id| cx.state.groups.get(id));
-    groups.filter(|group| *group.name != *QUEUE_MODE_GROUP).find(|group| {
-        let held = cx.state.cursor((partition.id, group.id)).filter(|it| it.lease.is_some());
+    let (default, named): (Vec<_>, Vec<_>) = groups.partition(|group| *group.name == *QUEUE_MODE_GROUP);
+    let mut cursors =
+        named.into_iter().filter_map(|group| Some((group, cx.state.cursor((partition.id, group.id))?)));
+    let holder = cursors.clone().filter(|(_, held)| held.lease.is_some()).find(|(_, held)| {
         // At the earliest time, an expired lease counts too.
-        held.map(|held| Span::of(&held, LogTime(0))).is_some_and(|span| {
-            matches!(find_id(cx, partition, &span, (hash, 1), false, lookups).next(), Found::In(_))
-        })
-    })
+        let span = Span::of(held, LogTime(0));
+        matches!(find_id(cx, partition, &span, (hash, 1), false, lookups).next(), Found::In(_))
+    });
+    match (holder, found) {
+        (Some(_), _) if is_undelivered => return Err(AckRefusal::NoCursor),
+        (Some((holder, _)), _) => {
+            let what = "receives a message again if it sent the ack that named neither a consumerGroup nor a leaseId, because \
+                        that ack went to the default group";
+            report(cx, Code::MessagesRepeated, holder, what);
+        }
+        (None, Found::In(offset))
+            if is_undelivered && lookups.is_empty() && cursors.any(|(_, other)| other.next > offset) =>
+        {
+            let what = "has passed messages that it never received, because an ack named neither a consumerGroup nor a leaseId";
+            default.into_iter().for_each(|default| report(cx, Code::MessagesSkipped, default, what));
+        }
+        (None, _) => {}
+    }
+    Ok(())
 }

@@ -56,6 +56,7 @@ pub(crate) mod registration;
 mod remote;
 pub(crate) mod rename;
 mod repeats;
+mod starts;
 pub(crate) mod subscriptions;
 pub(crate) mod tasks;
 pub(crate) mod unreadable;

@@ -117,7 +117,10 @@ impl Dispatcher {
                 pop.looks += 1;
                 Err(Wait::Index(lookups).into())
             }
-            Ok((reply, lookups)) if pop.wait_us == 0 || !reply.claims.is_empty() => {
+            // A warning must not wait for the end of a long poll.
+            Ok((reply, lookups))
+                if pop.wait_us == 0 || !reply.claims.is_empty() || pop.presence.notices() != 0 =>
+            {
                 cx.wanted.extend(lookups);
                 count_pop(cx, pop, &reply);
                 Ok(reply)

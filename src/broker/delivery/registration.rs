@@ -1,7 +1,9 @@
 //! Registers a consumer group without a pop, so that a client can give it the same start position on several shards.
 
 use super::Dispatcher;
+use super::starts::effective_difference;
 use crate::broker::evidence::EvidenceKeeper;
+use crate::broker::protocol::pop::{Notice, StartRequest};
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::rules::create::queue_on_use;
 use crate::broker::staging::Staging;
@@ -18,7 +20,8 @@ pub(crate) enum GroupStart {
     At(WallTime),
 }
 
-/// Registers a consumer group unless it exists. Returns the group's start position, or `None` if it is not registered.
+/// Registers a consumer group unless it exists. Returns the group's start position, or `None` if it is not registered,
+/// and what the client should know about it.
 pub(crate) struct RegisterGroup {
     pub(crate) queue: String,
     pub(crate) group: String,
@@ -27,7 +30,7 @@ pub(crate) struct RegisterGroup {
 }
 
 tasks! {
-    impl Task for RegisterGroup => Option<StartPolicy> {
+    impl Task for RegisterGroup => (Option<StartPolicy>, Option<Notice>) {
         |task, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| task.register(cx, dispatcher, keeper);
     }
 }
@@ -38,13 +41,21 @@ impl RegisterGroup {
         cx: &mut Staging<'_>,
         dispatcher: &mut Dispatcher,
         keeper: &mut EvidenceKeeper,
-    ) -> Result<Option<StartPolicy>, Interrupt> {
+    ) -> Result<(Option<StartPolicy>, Option<Notice>), Interrupt> {
         let RegisterGroup { queue, group, start } = self;
         cx.check_owner(|parts| parts.queue(queue))?;
         cx.state.check_group_name(queue, group)?;
         let known = cx.state.queue_named(queue);
         let stored = known.and_then(|queue| cx.state.groups.get(queue.groups.get(group.as_str())?));
-        let (None, Some(start)) = (stored, *start) else { return Ok(stored.map(|group| group.start)) };
+        let start = match (stored, *start) {
+            (None, Some(start)) => start,
+            (Some(stored), Some(start @ (GroupStart::All | GroupStart::New))) => {
+                let wanted =
+                    if matches!(start, GroupStart::All) { StartRequest::All } else { StartRequest::New };
+                return Ok((Some(stored.start), effective_difference(cx, stored, wanted)));
+            }
+            _ => return Ok((stored.map(|group| group.start), None)),
+        };
         // If the queue was deleted and created again, the group is still subscribed to it, and must not miss what was
         // pushed since.
         let subscribed = known.and_then(|queue| cx.state.subscribed_since(group, queue));
@@ -60,7 +71,6 @@ impl RegisterGroup {
         };
         let queue = queue_on_use(cx, queue);
         let id = dispatcher.register_at(cx, keeper, queue, group, start)?;
-        dispatcher.report_repeats(cx, id);
-        Ok(Some(start))
+        Ok((Some(start), dispatcher.report_repeats(cx, id).into_iter().flatten().next()))
     }
 }

@@ -3,7 +3,6 @@
 //! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group that it
 //!   replaces, has finished. So does a new default group beside named ones, because its name was probably left out. A
 //!   new named group beside others is ordinary fan-out, unless a salvage may have lost its registration or its name.
-//! - A group skips work if its pops change to an earlier start than it was registered with.
 //! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
 //!   group if it starts after the backlog of a default group that is in use.
 //! - The only group of a queue loses work if it starts after unread messages, and retention then removes them as completed.
@@ -18,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use super::Dispatcher;
 use super::pop::PopGroups;
-use crate::broker::protocol::pop::{Notice, Pop, StartRequest};
+use crate::broker::protocol::pop::{Notice, Pop};
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::Position;
@@ -93,7 +92,7 @@ impl GroupProgress {
 }
 
 /// The partitions in memory that the checks look at.
-fn examined<'a>(cx: &'a Staging<'_>, queue: QueueId) -> impl Iterator<Item = &'a Partition> {
+pub(super) fn examined<'a>(cx: &'a Staging<'_>, queue: QueueId) -> impl Iterator<Item = &'a Partition> {
     let ids = cx.state.queues.get(&queue).map(|queue| queue.partitions.ids()).into_iter();
     ids.flat_map(|ids| ids.iter().rev().take(EXAMINED_MAX).chain(ids.iter().take(EXAMINED_MAX)))
         .filter_map(|id| cx.state.resident(id))
@@ -110,7 +109,7 @@ fn backlog(cx: &mut Staging<'_>, queue: QueueId, group: GroupId) -> Option<Backl
 }
 
 /// The lowest and the highest offset that the first message from this time on can have, without reading an index file.
-fn offsets_from(cx: &Staging<'_>, partition: &Partition, time: WallTime) -> (Offset, Offset) {
+pub(super) fn offsets_from(cx: &Staging<'_>, partition: &Partition, time: WallTime) -> (Offset, Offset) {
     match cx.created_from(partition, time) {
         Ok(offset) => (offset, offset),
         Err(_) if time > partition.last_created => (partition.next, partition.next),
@@ -155,9 +154,9 @@ fn exposes_to_retention(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bo
         && examined(cx, queue).any(|it| offsets_from(cx, it, start).1 > it.start)
 }
 
-/// Whether the queue retains messages from `wanted` on that a group with this start does not receive.
-fn has_messages_before(cx: &Staging<'_>, queue: QueueId, wanted: WallTime, start: WallTime) -> bool {
-    examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > offsets_from(cx, it, wanted).1.max(it.start))
+/// Whether the queue retains messages that a group with this start does not receive.
+fn has_messages_before(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bool {
+    examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > it.start)
 }
 
 /// Whether a group has finished a message, or has failed one.
@@ -304,7 +303,7 @@ impl Dispatcher {
             && backlog(cx, group.queue, default).is_some_and(|backlog| is_skipped(cx, backlog, start))
         {
             Some("is new, and starts after messages that the default group has not finished")
-        } else if is_salvaged && has_messages_before(cx, group.queue, WallTime(0), start) {
+        } else if is_salvaged && has_messages_before(cx, group.queue, start) {
             Some(
                 "is new, and starts after messages that are its backlog if a salvage has lost its registration or its name",
             )
@@ -359,18 +358,7 @@ impl Dispatcher {
         let [(_, id)] = *groups.as_slice() else { return };
         let is_starting =
             pop.presence.hints.as_ref().is_some_and(|it| it.starting.swap(false, Ordering::Relaxed));
-        let wanted = match pop.start {
-            StartRequest::All => Some(WallTime(0)),
-            StartRequest::From(time) => Some(time),
-            StartRequest::New | StartRequest::Arrived(_) => None,
-        };
-        if let Some(wanted) = wanted
-            && let Some(group @ &Group { start: StartPolicy::From(start), .. }) = cx.state.groups.get(&id)
-            && wanted < start
-            && pop.presence.start_error.is_none()
-        {
-            self.report_start(cx, (pop, group), (wanted, start), (is_starting, previous.is_some()));
-        }
+        self.report_start(cx, pop, id, is_starting, previous.is_some());
         let returns =
             is_starting || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
         if returns && let Some((group, name)) = self.changes.note_return(cx, id) {
@@ -378,29 +366,6 @@ impl Dispatcher {
                 format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
             report(cx, Code::MessagesRepeated, group, &what);
             pop.presence.notify(Notice::Repeats);
-        }
-    }
-
-    /// Warns the first pop, and each worker, that asks for an earlier start than its group has. It is a problem only if
-    /// the group has popped without that wish, because an operator may have chosen its start. A contract has its own.
-    fn report_start(
-        &mut self,
-        cx: &Staging<'_>,
-        (pop, group): (&Pop, &Group),
-        (wanted, start): (WallTime, WallTime),
-        (is_starting, has_popped): (bool, bool),
-    ) {
-        let is_first = self.controls.note_earlier_start(cx, group.id);
-        if (is_first || is_starting)
-            && cx.state.ledger.contract(group.id).is_none()
-            && has_messages_before(cx, group.queue, wanted, start)
-        {
-            pop.presence.notify(Notice::StartsLater);
-            if is_first && has_popped {
-                let what = "keeps the start of its first pop, so the earlier start that a pop now asks for does not give it the \
-                            older messages";
-                report(cx, Code::MessagesSkipped, group, what);
-            }
         }
     }
 }
@@ -443,7 +408,7 @@ mod tests {
     /// Starts a worker after some seconds, which finishes the available messages.
     fn deploy(bench: &mut Bench, seconds: u64, group: &str, start: StartRequest) {
         let hints = Arc::new(Hints { starting: true.into(), ..Hints::default() });
-        let presence = Arc::new(Presence::new(None, None, Some(hints), None));
+        let presence = Arc::new(Presence::new(None, None, Some(hints), None, false));
         bench.pass_ms(seconds * 1000);
         bench.pop(Pop { start, auto_ack: true, presence, ..named(group, pop("q")) });
     }

@@ -11,6 +11,7 @@ use crate::broker::protocol::settings::PolicyPatch;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, Configure, RequestError};
 use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
+use crate::broker::rules::create::{options_on_use, own_on_use};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
 use crate::broker::staging::Staging;
@@ -27,6 +28,7 @@ use crate::types::{QueueId, QueueOptions};
 pub(crate) const POLICIES_MAX: usize = 256;
 const EXAMPLES_MAX: usize = 20;
 const DISTINCT_MAX: usize = 256;
+const PATTERNS_MAX: usize = 64;
 
 /// What a change of policies does.
 #[derive(Debug, Default)]
@@ -41,7 +43,7 @@ pub(crate) struct PolicyEffect {
     pub(crate) retention_changed: u64,
     /// Some of the changed queues, with their old and new options.
     pub(crate) examples: Vec<(Arc<str>, [AllOptions; 2])>,
-    /// One queue for each different change, among those that the request does not list.
+    /// One queue for each different change, among those that the request does not list, and the request's patterns.
     pub(crate) distinct: Vec<(Arc<str>, [AllOptions; 2])>,
     /// The new options of the queues that may lose messages.
     pub(crate) limited: Vec<(QueueId, QueueOptions)>,
@@ -150,6 +152,15 @@ impl ChangePolicies {
         Err(Wait::Yield.into())
     }
 
+    /// Finds the effect on a queue that a push would create for each pattern of the request.
+    fn examine_patterns(&mut self, cx: &Staging<'_>, rules: &[Rule]) {
+        let patterns = self.policies.values().flatten().flat_map(|rule| &rule.policy.patterns);
+        for pattern in patterns.take(PATTERNS_MAX).filter(|pattern| cx.state.queue_named(pattern).is_none()) {
+            let new = Forcing::new(rules.iter(), pattern).over(own_on_use(cx, pattern));
+            self.effect.distinct.push((pattern.as_str().into(), [options_on_use(cx, pattern), new]));
+        }
+    }
+
     fn stage(&mut self, cx: &mut Staging<'_>, rules: &[Rule]) -> Result<(), Interrupt> {
         let patterns = self.policies.values().flatten().flat_map(|rule| &rule.policy.patterns);
         let mut bytes = 2 * DELTA_BYTES * self.policies.len() as u64
@@ -194,7 +205,9 @@ impl Task for ChangePolicies {
         if !self.is_staged {
             let rules = self.rules(cx)?;
             self.examine_queues(cx, &rules)?;
-            self.stage(cx, &rules)?;
+            let examined = self.effect.distinct.len();
+            self.examine_patterns(cx, &rules);
+            self.stage(cx, &rules).inspect_err(|_| self.effect.distinct.truncate(examined))?;
             self.is_staged = true;
             upkeep.wake(cx.now);
         }

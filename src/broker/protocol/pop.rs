@@ -105,6 +105,8 @@ pub struct Presence {
     pub(in crate::broker) hints: Option<Arc<Hints>>,
     /// Why the pop's start position is invalid. Such a pop is rejected unless its group is registered.
     pub(in crate::broker) start_error: Option<Arc<str>>,
+    /// Whether the client has named the pop's start position.
+    pub(in crate::broker) names_start: bool,
     notices: AtomicU8,
 }
 
@@ -122,7 +124,7 @@ pub(crate) struct Hints {
 }
 
 /// What the broker has noticed about the group of a pop. Each value is a bit.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
     /// The group is new or has returned, and repeats finished messages.
     Repeats = 1,
@@ -130,6 +132,32 @@ pub(crate) enum Notice {
     Skips = 2,
     /// The pop asks for an earlier start than its group has.
     StartsLater = 4,
+    /// The pop asks for new messages only, but its group has older ones left.
+    StartsEarlier = 8,
+}
+
+impl Notice {
+    pub(crate) const ALL: [Notice; 4] =
+        [Notice::Repeats, Notice::Skips, Notice::StartsLater, Notice::StartsEarlier];
+
+    /// The warning, in printable ASCII.
+    pub(crate) fn about(self, group: &str) -> String {
+        let what = match self {
+            Notice::Repeats => {
+                "is new or has returned, and receives finished messages again; see `combctl status`"
+            }
+            Notice::Skips => "is new, and starts after unfinished messages; see `combctl status`",
+            Notice::StartsLater => {
+                "exists with a later start, so the requested start does not give it the earlier messages; if it still needs \
+                 them, use `combctl groups seek`"
+            }
+            Notice::StartsEarlier => {
+                "exists with the start \"all\", so the start \"new\" does not skip its older messages; to skip them, use \
+                 `combctl groups seek`"
+            }
+        };
+        format!("the group \"{}\" {what}", group.escape_default())
+    }
 }
 
 /// The memory from which responses are made.
@@ -154,8 +182,9 @@ impl Presence {
         memory: Option<Arc<dyn ResponseMemory>>,
         hints: Option<Arc<Hints>>,
         start_error: Option<Arc<str>>,
+        names_start: bool,
     ) -> Presence {
-        Presence { scope, memory, hints, start_error, ..Presence::default() }
+        Presence { scope, memory, hints, start_error, names_start, ..Presence::default() }
     }
 
     pub(in crate::broker) fn notify(&self, notice: Notice) {

@@ -19,7 +19,7 @@ pub(in crate::broker) fn options_on_use(cx: &Staging<'_>, name: &str) -> AllOpti
     cx.policies.forcing(name).over(own_on_use(cx, name))
 }
 
-fn own_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
+pub(in crate::broker) fn own_on_use(cx: &Staging<'_>, name: &str) -> AllOptions {
     let mut base = cx.defaults.over(QueueOptions::created_on_use());
     base.encryption_enabled |= cx.inherits_encryption(name);
     AllOptions { base, extensions: cx.defaults.policy }

@@ -16,7 +16,7 @@ use crate::http::App;
 use crate::http::app::profile;
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, warnings};
 use crate::service::Error;
 use crate::service::configure::effect::ValueChange;
 use crate::service::error::clip;
@@ -352,10 +352,13 @@ async fn register(request: &mut Request) -> Reply {
             Some(GroupStart::At(instant(clip(text, TIME_BYTES_MAX)).ok_or_else(|| bad_time("start", text))?))
         }
     };
-    let start =
-        request.app.register_group(RegisterGroup { queue, group, start }).await?.map(|start| match start {
-            StartPolicy::All => "all".to_owned(),
-            StartPolicy::From(time) => exact_time(time),
-        });
-    Ok(json_value(&Registration { start }))
+    let (start, notice) =
+        request.app.register_group(RegisterGroup { queue, group: group.clone(), start }).await?;
+    let start = start.map(|start| match start {
+        StartPolicy::All => "all".to_owned(),
+        StartPolicy::From(time) => exact_time(time),
+    });
+    let mut response = json_value(&Registration { start });
+    notice.into_iter().for_each(|notice| warnings::report_notice(notice, &group, &mut response));
+    Ok(response)
 }

@@ -221,7 +221,7 @@ envelope!(
 ///
 /// # Errors
 /// `bad_body` for malformed JSON, or `invalid_contract` with the name of an invalid field.
-pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Additions, ContractStart), Error> {
+pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Additions, Option<ContractStart>), Error> {
     let body: ContractDocument<'_> = parse(body, depth, "contract")?;
     let fingerprint = body.fingerprint.flatten().unwrap_or_default();
     let evidence = body.evidence.flatten().unwrap_or_default();
@@ -280,7 +280,7 @@ pub(super) fn read(body: &[u8], depth: u32) -> Result<(Contract, Additions, Cont
     };
     let additions = Additions { schema_pointer: schema_pointer.map(Into::into), options };
     check_options(&contract, &additions)?;
-    Ok((contract, additions, word("start", &body.start, &STARTS)?))
+    Ok((contract, additions, given(&body.start).and(Some(word("start", &body.start, &STARTS)?))))
 }
 
 /// Rejects an option that would have no effect, or that contradicts another field.

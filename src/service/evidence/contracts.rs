@@ -2,7 +2,9 @@
 
 use super::contract;
 use super::model::{ContractGap, VersionedContract};
+use crate::broker::delivery::contracts::ContractStart;
 use crate::broker::delivery::contracts::{Consequences, PutContract};
+use crate::broker::delivery::registration::{GroupStart, RegisterGroup};
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
@@ -23,7 +25,8 @@ impl Service {
     ) -> Result<(ContractView, Vec<String>), Error> {
         let limits = &self.config.limits;
         check_names(&queue, "", &group, limits.name_bytes)?;
-        let (contract, additions, start) = contract::read(document, limits.json_depth)?;
+        let (contract, additions, named_start) = contract::read(document, limits.json_depth)?;
+        let start = named_start.unwrap_or_default();
         self.check_contract_change(&queue, &group, (&contract, &additions)).await?;
         let task = PutContract { queue, group, contract, additions, start };
         let (view, Consequences { history, changes_provider_keys }) =
@@ -45,12 +48,19 @@ impl Service {
             let text = format!(
                 "the provider keys of group {:?} have changed, so finished work counts as new: a message that is resent after \
                  the deduplication window, replayed or sought back to causes its effect again. To avoid that, restore \
-                 operationKey and operationScope. Otherwise make a new backup: after a restore to an earlier time, lookups \
+                 operationKey and operationScope. Make a new backup if you keep the change: after a restore to an earlier time, lookups \
                  miss the effects under one of the two keys",
                 view.group
             );
             tracing::warn!(queue = ?view.queue, group = ?view.group, "{text}");
             warnings.push(text);
+        }
+        if named_start.is_some() {
+            let start = Some(if start == ContractStart::All { GroupStart::All } else { GroupStart::New });
+            let task = RegisterGroup { queue: view.queue.to_string(), group: view.group.to_string(), start };
+            // The group exists, so this only reads. The contract is stored, whatever becomes of it.
+            warnings
+                .extend(self.run(task).await.ok().and_then(|(_, notice)| Some(notice?.about(&view.group))));
         }
         warnings.extend(self.warning_after_restore(&view, start).await);
         Ok((view, warnings))

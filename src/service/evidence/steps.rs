@@ -12,6 +12,7 @@ use serde::de::IgnoredAny;
 use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
+use super::status_words::is_status;
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
@@ -328,20 +329,6 @@ pub(crate) fn value<'t>(at: &dyn Display, name: &'static str, text: &'t str) -> 
     Ok(text)
 }
 
-/// The statuses with which providers say that something has not happened, or not yet, in lower case and without separators.
-const STATUSES: &str = "0 -1 400 401 402 403 404 408 409 410 422 429 500 502 503 504 declined denied rejected refused \
-    cancelled canceled voided expired invalid unpaid fail failed failure error notfound timeout unknown pending processing \
-    inprogress incomplete requiresaction requirespaymentmethod insufficientfunds carddeclined";
-
-/// Whether a result id is probably a status. Most ids are ruled out by a digit.
-fn is_status(result: &str) -> bool {
-    if result.len() > 32 || (result.len() > 3 && result.bytes().any(|byte| byte.is_ascii_digit())) {
-        return false;
-    }
-    let word = result.replace([' ', '_'], "");
-    STATUSES.split(' ').any(|status| status.eq_ignore_ascii_case(&word))
-}
-
 /// Evidence as a step or an acknowledgement carries it.
 pub(super) fn evidence(
     at: &dyn Display,
@@ -356,9 +343,9 @@ pub(super) fn evidence(
     let result = given(result).unwrap_or_default();
     if is_status(result) {
         advise(
-            "resultId",
-            "looks like a status, but any result records that the effect happened; check the operation, and report a \
-             failure or an unknown outcome as such",
+            &format!("resultId={result}"),
+            "looks like a status, but counts as evidence like any id; check the operations with this result in `combctl \
+             operations list`, and report a failure or an unknown outcome as such",
         );
     }
     Ok(Evidence {

@@ -64,6 +64,27 @@ async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, bef
     assert shop.log().count("the default group always starts at the first message") == ("start" in after)
 
 
+@pytest.mark.parametrize("consume", [False, True])
+@pytest.mark.parametrize(("first", "second", "warning"), [("new", "all", "later start"), ("all", "new", "does not skip")])
+async def test_a_start_that_the_group_does_not_take_over_is_logged(
+    shop: Shop, consume: bool, first: str, second: str, warning: str
+) -> None:
+    await shop.push("a")
+    await shop.client.request("POST", f"/api/v1/consumer-groups/sender/queues/{QUEUE}/register", {"start": first})
+    if not consume:
+        # The worker then does not store a contract, whose response would warn.
+        await shop.client.request("PUT", f"/api/v1/contracts/{QUEUE}/sender", {"attemptMaxSeconds": 600})
+    shop.worker(consume=consume, group="sender", start=second)
+    await until(lambda: warning in shop.log())
+
+
+async def test_a_consumer_of_the_default_group_gets_no_warning(shop: Shop) -> None:
+    await shop.push("a")
+    shop.worker(consume=True, group="")
+    await until(lambda: shop.provider.calls)
+    assert "the daemon warns" not in shop.log()
+
+
 async def test_a_group_that_starts_at_new_messages_is_registered_before_any_pop(shop: Shop, proxy: Proxy) -> None:
     def paths() -> list[str]:
         return [path for path, _ in proxy.requests if path.endswith("/register") or "/ack-and-pop/" in path]

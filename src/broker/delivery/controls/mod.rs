@@ -54,8 +54,8 @@ struct GroupActivity {
     /// The cause and time of the last claim that the controls denied.
     last_denial: Option<(Denial, LogTime)>,
     throttle: Option<Box<Throttle>>,
-    /// Whether a pop has asked for an earlier start than the group has.
-    has_earlier_start: bool,
+    /// Whether a pop has named another start than the group has, or a seek has made its start irrelevant.
+    has_other_start: bool,
 }
 
 impl GroupActivity {
@@ -138,9 +138,9 @@ impl Controls {
         previous
     }
 
-    /// Records a pop that asks for an earlier start than its group has, and returns whether it is the first.
-    pub(super) fn note_earlier_start(&mut self, cx: &Staging<'_>, group: GroupId) -> bool {
-        !std::mem::replace(&mut self.activity(cx, group).has_earlier_start, true)
+    /// Records a seek, or a pop that names another start than its group has, and returns whether it is the first.
+    pub(super) fn note_other_start(&mut self, cx: &Staging<'_>, group: GroupId) -> bool {
+        !std::mem::replace(&mut self.activity(cx, group).has_other_start, true)
     }
 
     /// Updates the group's count of leases after a cursor has changed. If the list was closed by the concurrency limit,

@@ -11,6 +11,7 @@ use crate::broker::query::reads::times::first_from;
 use crate::broker::query::survey::queues_with;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
+use crate::format::attribute::policy::Audience;
 use crate::index::Lookup;
 use crate::index::search::IdQuery;
 use crate::sorted::SortedSet;
@@ -204,6 +205,7 @@ impl Task for SearchStage {
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Stage, Interrupt> {
         if self.only_replays
             && self.queues.is_none()
+            && cx.state.attributes.count::<Audience>() == 0
             && !cx.state.groups.values().any(|group| has_removed_letters(cx.state, group))
         {
             return Ok(Stage::default());

@@ -147,7 +147,7 @@ impl Handle {
     /// connected.
     #[must_use]
     pub fn pop_identity(&self) -> (PopTicket, Arc<Presence>) {
-        self.pop_identity_within(None, None, None)
+        self.pop_identity_within(None, None, None, false)
     }
 
     /// Like `pop_identity`, for a pop that claims only what fits in `memory`.
@@ -156,10 +156,11 @@ impl Handle {
         memory: Option<Arc<dyn ResponseMemory>>,
         hints: Option<Arc<Hints>>,
         start_error: Option<Arc<str>>,
+        names_start: bool,
     ) -> (PopTicket, Arc<Presence>) {
         (
             PopTicket(self.inner.next_ticket.fetch_add(1, Ordering::Relaxed)),
-            Arc::new(Presence::new(self.scope().cloned(), memory, hints, start_error)),
+            Arc::new(Presence::new(self.scope().cloned(), memory, hints, start_error, names_start)),
         )
     }
 

@@ -8,6 +8,7 @@ use super::{checked_queue, invalid, parse_body, required};
 use crate::ephemeral::{Name, Outcome, Pop};
 use crate::http::codec::parameters::{Milliseconds, non_negative, parameters};
 use crate::http::codec::response::{Reply, json_response, json_status, json_value};
+use crate::http::routes::queue::ack::check_status;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness, warnings};
 use crate::http::wire::body::ResponseBody;
 use crate::problems::Code;
@@ -274,6 +275,7 @@ async fn ack(request: &mut Request) -> Reply {
     for (index, item) in batch("acks", body.acks.as_ref())?.iter().enumerate() {
         let id = required(format_args!("acks[{index}].id"), item.id.as_ref())?;
         let status = item.status.as_ref().and_then(Option::as_ref).map(Text::as_str);
+        check_status(status);
         acks.push((id.as_str(), matches!(status, None | Some("completed" | "success" | "acked" | "ok"))));
     }
     let outcomes = app.ephemeral.get(app)?.ack(queue, group.unwrap_or(QUEUE_MODE_GROUP), &acks).await;

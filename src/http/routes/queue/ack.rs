@@ -187,6 +187,16 @@ impl AckSource for Acknowledgement<'_> {
     }
 }
 
+/// Warns about an unknown status on a route whose results have no place for that.
+pub(in crate::http::routes) fn check_status(word: Option<&str>) {
+    if status(word) == AckStatus::Failed && word != Some("failed") {
+        ignored::advise(
+            "status",
+            "is unknown and counts as failed, so the message is delivered again; use completed, in lower case",
+        );
+    }
+}
+
 /// Status words are exact. A word that nobody knows is a failure, so that a typing error never loses a message.
 fn status(word: Option<&str>) -> AckStatus {
     match word {

@@ -24,7 +24,6 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::ResponseBody;
 use crate::service::evidence::admission::Operations;
 use crate::service::headers::put_headers;
-use crate::service::ignored::advise;
 use crate::service::json::{
     put_flag, put_number, put_optional, put_payload, put_text, put_transaction_id, put_uuid, wire_time_bytes,
 };
@@ -185,20 +184,16 @@ impl Asked {
 
     pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
         let (delivery, limits) = (DeliveryQuery::read(query)?, &config.limits);
-        let params = params(&PopQuery::read(query)?, &delivery, config);
-        if params.group == QUEUE_MODE_GROUP && query.get("consumerGroup") == Some("") {
-            advise(
-                "consumerGroup",
-                "is empty, so this pop uses the default group; name the group, or leave the parameter out",
-            );
-        }
+        let query = PopQuery::read(query)?;
+        let params = params(&query, &delivery, config);
+        let names_start = query.subscription_mode.0.or(query.subscription_from).is_some();
         Ok(Asked {
             client_timeout_ms: clamp(
                 params.timeout_ms,
                 limits.poll_ms_default.max(CLIENT_TIMEOUT_MS),
                 u32::MAX,
             ),
-            pop: PopRequest::new(target, params, limits)?,
+            pop: PopRequest::new(target, params, limits)?.naming_start(names_start),
             frames: delivery.frames,
             headers: delivery.headers,
         })

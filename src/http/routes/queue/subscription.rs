@@ -41,6 +41,13 @@ pub(super) fn start(
     let from = from.map(position).transpose()?;
     let mode = match (query.subscription_mode.0.map(str::trim), from) {
         (None, _) if default == Subscription::New => StartRequest::New,
+        (Some(""), None) if default == Subscription::New => {
+            advise(
+                "subscriptionMode",
+                "is empty, so a new group gets all retained messages; write all or new",
+            );
+            StartRequest::All
+        }
         (None | Some(""), _) => StartRequest::All,
         (Some("timestamp" | "from"), Some(from)) => from,
         (Some(text), _) => keyword(text)

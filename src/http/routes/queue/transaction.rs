@@ -153,7 +153,7 @@ impl<'a> TransactionOperation<'a> {
     fn step(self, index: usize) -> Result<Step<'a>, ApiError> {
         match self.kind.as_ref().map(Text::as_str) {
             Some("push") => Ok(Step::Push(match self.items.flatten() {
-                Some(_) if self.payload.is_some() => {
+                Some(_) if self.payload.is_some_and(|payload| payload.get() != "null") => {
                     return Err(ApiError::bad_request(format!(
                         "operations[{index}]: a push has items or a payload of its own, not both"
                     )));

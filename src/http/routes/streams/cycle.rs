@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use super::{UNKNOWN_QUERY, check_length, id_text, partition_id, query_id, required};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routes::queue::ack::Acknowledgement;
+use crate::http::routes::queue::ack::check_status;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::ack::{AckSource as _, AckStatus};
 use crate::service::batch::{Item, PushBatch};
@@ -15,6 +16,7 @@ use crate::service::evidence::steps::{EvidenceStep, requests, result};
 #[cfg(test)]
 use crate::service::headers::Headers;
 use crate::service::headers::{self};
+use crate::service::ignored::advise;
 use crate::service::json::{Count, Items, Text, envelope, given, parse};
 use crate::service::names::uuid;
 use crate::service::push::{repeated, verdict};
@@ -232,6 +234,7 @@ impl CycleRequest<'_> {
 
     fn source_ack(&self, service: &Service) -> Result<Option<SourceAck>, Error> {
         let Some(Some(ack)) = &self.ack else { return Ok(None) };
+        check_status(ack.status.as_ref().and_then(Option::as_ref).map(Text::as_str));
         let plain = Acknowledgement { status: ack.status.clone(), ..Acknowledgement::default() };
         let status = plain.item(service, format_args!("ack: "))?.status;
         let progress = match (self.release_lease.flatten(), ack.count.flatten()) {
@@ -339,6 +342,13 @@ async fn cycle(request: &mut Request) -> Reply {
             status: if verdict.duplicate { "duplicate" } else { "queued" },
         })
     });
+    let count = body.ack.as_ref().and_then(|ack| ack.as_ref()?.count.flatten());
+    if count.is_some_and(|Count(count)| count < committed.completed as u64) {
+        advise(
+            "count",
+            "is less than the batch, but the cycle has completed all of it; to complete a part, set \"release_lease\" to false",
+        );
+    }
     let acked = CycleAckResult {
         success: true,
         count: committed.completed,

@@ -174,27 +174,14 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
 /// Tells a client what the broker has noticed about its group.
 #[inline]
 pub(crate) fn report_notices(pop: &PopRequest, response: &mut Response<ResponseBody>) {
-    if pop.has_notice(Notice::Repeats) {
-        warn_of_group(
-            pop,
-            "is new or has returned, and receives finished messages again; see `combctl status`",
-            response,
-        );
-    }
-    if pop.has_notice(Notice::Skips) {
-        warn_of_group(pop, "is new, and starts after unfinished messages; see `combctl status`", response);
-    }
-    if pop.has_notice(Notice::StartsLater) {
-        let what = "exists with a later start, so the start of this pop does not give it the earlier messages; if it still \
-                    needs them, use `combctl groups seek`";
-        warn_of_group(pop, what, response);
+    for notice in Notice::ALL.into_iter().filter(|notice| pop.has_notice(*notice)) {
+        report_notice(notice, &pop.group, response);
     }
 }
 
 #[cold]
-fn warn_of_group(pop: &PopRequest, what: &str, response: &mut Response<ResponseBody>) {
-    let warning = format!("the group \"{}\" {what}", pop.group.escape_default());
-    if let Ok(value) = HeaderValue::try_from(&warning) {
+pub(crate) fn report_notice(notice: Notice, group: &str, response: &mut Response<ResponseBody>) {
+    if let Ok(value) = HeaderValue::try_from(notice.about(group)) {
         response.headers_mut().append(WARNING, value);
     }
 }

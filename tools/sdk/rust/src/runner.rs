@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use reqwest::Method;
+use serde::de::IgnoredAny;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +19,7 @@ use crate::ledger::Ledger;
 use crate::message::{Ack, Action, Delivery, Operation, Status, time_between};
 use crate::pool::{self, Prepared};
 use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
+use crate::spread::register_path;
 use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
 use crate::suspension::suspension;
 use crate::telemetry::Span;
@@ -89,6 +91,12 @@ impl EffectRunner {
         let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
         ledger.detect(&session).await?;
         let terms = Arc::new(requirements.establish(&session, subscription, &ledger).await?);
+        if let Some(start) = requirements.start {
+            // The response warns if the group keeps another start. An older daemon lacks this route.
+            let path = register_path(&subscription.queue, &subscription.group)?;
+            let _ =
+                session.request::<IgnoredAny>(Method::POST, &path, serde_json::json!({"start": start})).await;
+        }
         if effect.lookup.is_some() {
             requirements.advise_on_grace(&terms, subscription, &ledger);
             check_permission(&session, &terms.owner).await?;

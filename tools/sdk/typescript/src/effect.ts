@@ -5,7 +5,7 @@ import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
 import { checkProviderKeys, establish } from "./contract.js";
 import { runInDoubt } from "./doubt.js";
-import { ConfigurationError, Failure, hasCode, NoEffect } from "./errors.js";
+import { ConfigurationError, Failure, hasCode, NoEffect, Rejected } from "./errors.js";
 import { type Json } from "./json.js";
 import { Ledger } from "./ledger.js";
 import { show, stackOf, textOf, typeOf } from "./log.js";
@@ -13,6 +13,7 @@ import { ackItem, attemptId, type Message, type Operation, ownerStep, type Step 
 import { type EffectOptions } from "./options.js";
 import { INVALID_RESULT, Reconciler } from "./reconciler.js";
 import { rethrowInterruption } from "./session.js";
+import { registerPath } from "./spread.js";
 import { type Batch, type Source, Subscription } from "./subscription.js";
 import { suspension } from "./suspension.js";
 import { type Terms } from "./terms.js";
@@ -46,6 +47,12 @@ export class Effect extends Subscription<EffectOptions> {
     const ledger = new Ledger(background, queue, options.group, !!options.confirmed, !!options.failed);
     await ledger.detect();
     const terms = await establish(background, ledger, options);
+    if (options.start) {
+      // The response warns if the group keeps another start. An older daemon lacks this route.
+      await background.request("POST", registerPath(queue, options.group), { start: options.start }).catch((error) => {
+        if (!(error instanceof Rejected)) throw error;
+      });
+    }
     const { owner } = terms.contract.indeterminate;
     const mayReconcile = await ledger.mayReconcile(owner);
     if (options.lookup && !mayReconcile) {

@@ -265,6 +265,7 @@ impl Schemas {
         });
         let mut schemas = self.requests.take_definitions(true);
         schemas.append(&mut self.responses.take_definitions(true));
+        hide_resets(&mut schemas);
         name_constants(&mut schemas);
         json!({
             "schemas": schemas,
@@ -285,6 +286,24 @@ fn name_constants(schemas: &mut Map<String, Value>) {
             schema["x-enum-varnames"] = names.collect();
         } else {
             taken.extend(values);
+        }
+    }
+}
+
+/// Null resets a setting of a queue, and some generated clients send it for every nullable field that the user left out.
+fn hide_resets(schemas: &mut Map<String, Value>) {
+    for name in ["ConfigureRequest", "QueueSettingsPatch"] {
+        let fields = schemas[name]["properties"].as_object_mut().unwrap();
+        for field in fields.values_mut().filter_map(Value::as_object_mut) {
+            forbid_null(field);
+            if let Some(Value::Array(mut choices)) = field.remove("anyOf") {
+                choices.retain(|choice| choice["type"] != "null");
+                choices.iter_mut().filter_map(Value::as_object_mut).for_each(forbid_null);
+                match choices.as_mut_slice() {
+                    [Value::Object(only)] => field.append(only),
+                    _ => drop(field.insert("anyOf".to_owned(), choices.into())),
+                }
+            }
         }
     }
 }

@@ -1,0 +1,51 @@
+//! Recognizes a status that was sent in place of a result id.
+
+/// What providers say if something has not happened, or not yet, in lower case and without separators.
+const STATUSES: &str = "0 declined denied rejected refused cancelled canceled voided expired invalid unpaid fail failed \
+    failure error notfound timeout unknown pending processing inprogress incomplete requiresaction requirespaymentmethod \
+    insufficientfunds carddeclined badrequest unauthorized forbidden paymentrequired internalservererror badgateway \
+    serviceunavailable objectobject";
+
+const HTTP_ERRORS: &str = "400 401 402 403 404 408 409 410 422 429 500 502 503 504";
+
+/// Whether a result id is probably a status. If so, it is short and in printable ASCII, without quotes.
+#[inline]
+pub(super) fn is_status(result: &str) -> bool {
+    // A usual id is one word with a digit.
+    let is_usual = result.len() > 3 && result.bytes().any(|it| it.is_ascii_digit()) && !result.contains(' ');
+    !is_usual && result.len() <= 40 && is_listed(result)
+}
+
+#[cold]
+fn is_listed(result: &str) -> bool {
+    let word: String =
+        result.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect();
+    let code =
+        ["http", "response", "status"].iter().find_map(|start| word.strip_prefix(start)).unwrap_or(&word);
+    let code = code.trim_end_matches(|it: char| it.is_ascii_alphabetic() && result.contains(' '));
+    result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
+        && (STATUSES.split(' ').any(|it| it == word) || HTTP_ERRORS.split(' ').any(|it| it == code))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statuses_are_told_from_ids() {
+        for status in [
+            "0",
+            "402",
+            "Declined",
+            "in_progress",
+            "402 Payment Required",
+            "<Response [402]>",
+            "[object Object]",
+        ] {
+            assert!(is_status(status), "{status}");
+        }
+        for id in ["", "7", "4020", "402abc", "ch_402", "order 402", "succeeded", "pending\n"] {
+            assert!(!is_status(id), "{id}");
+        }
+    }
+}
