@@ -41,15 +41,7 @@ async fn an_ack_without_group_and_lease_does_not_complete_what_only_another_grou
         let result = probe.api.post("/api/v1/ack", &ack).await.json()[0].take();
         assert_eq!([&result["success"], &result["noop"]], [true, is_resent], "{result}");
     }
-    assert!(
-        probe
-            .api
-            .get("/api/v1/problems")
-            .await
-            .json()
-            .to_string()
-            .contains("neither a consumerGroup nor a leaseId")
-    );
+    assert!(probe.api.get("/api/v1/problems").await.json().to_string().contains("send both fields"));
 }
 
 #[tokio::test]
@@ -118,7 +110,9 @@ async fn a_cycle_is_warned_about_an_unknown_status_and_about_a_count_that_it_exc
     lane.push(&["a", "b"]).await;
     let query = json!({"name": "total", "source_queue": "q", "config_hash": "1"});
     let id = probe.api.post("/streams/v1/queries", &query).await.json()["query_id"].take();
-    for (status, expected) in [("Completed", "counts as failed"), ("completed", "release_lease")] {
+    for (status, expected) in
+        [("Completed", "counts as failed"), ("dlq", "no dead letter"), ("completed", "release_lease")]
+    {
         let batch = lane.group("streams.total").pop(2).await;
         let ack = json!({"leaseId": batch.lease_id, "transactionId": "a", "count": 1, "status": status});
         let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack});
@@ -253,4 +247,16 @@ async fn a_delayed_push_is_warned_if_it_has_the_id_of_a_running_message_or_an_ol
     assert!(delayed("poll", &soon).await.contains("its own id"));
     assert!(delayed("other", "2020-01-01T00:00:00Z").await.contains("check its date"));
     assert!(delayed("local", soon.trim_end_matches('Z')).await.contains("read as UTC"));
+}
+
+#[tokio::test]
+async fn a_position_in_the_future_is_warned_and_so_is_its_correction() {
+    let (probe, lane) = fresh();
+    lane.push(&["backlog"]).await;
+    let later = (jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1)).to_string();
+    for (route, body) in [("register", json!({"start": later})), ("seek", json!({"timestamp": later}))] {
+        let route = format!("/api/v1/consumer-groups/{route}/queues/q/{route}");
+        assert!(probe.warnings("post", &route, &body).await.concat().contains("in the future"), "{route}");
+    }
+    assert!(pop(&probe, "consumerGroup=register&subscriptionMode=new").await.contains("later start"));
 }

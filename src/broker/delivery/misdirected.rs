@@ -18,7 +18,8 @@ const GROUPS_MAX: usize = 64;
 /// incomplete. Where a correct program can send such an ack, it only raises a problem.
 ///
 /// # Errors
-/// A named group holds the message, and the default group has never received it.
+/// A named group holds the message, and nothing shows that the default group has received it. If it has, its lease is
+/// over, and an ack that named that lease would be rejected too.
 #[cold]
 pub(super) fn check_nameless(
     cx: &Staging<'_>,
@@ -46,14 +47,21 @@ pub(super) fn check_nameless(
     match (holder, found) {
         (Some(_), _) if is_undelivered => return Err(AckRefusal::NoCursor),
         (Some((holder, _)), _) => {
-            let what = "receives a message again if it sent the ack that named neither a consumerGroup nor a leaseId, because \
-                        that ack went to the default group";
-            report(cx, Code::MessagesRepeated, holder, what);
+            let cause = format!(
+                "an ack without consumerGroup and leaseId went to the default group of queue {:?}, although the group {:?} \
+                 holds its message; send both fields of the pop",
+                queue.name, holder.name
+            );
+            let problem = Code::NameIgnored.because(cause).split_remedy().queue(&queue.name);
+            let message = problem.message();
+            if cx.meters.all.problems.note_first(problem) {
+                tracing::warn!(code = Code::NameIgnored.name(), "{message}");
+            }
         }
         (None, Found::In(offset))
             if is_undelivered && lookups.is_empty() && cursors.any(|(_, other)| other.next > offset) =>
         {
-            let what = "has passed messages that it never received, because an ack named neither a consumerGroup nor a leaseId";
+            let what = "has passed messages that it may never have received, because an ack named neither a consumerGroup nor a leaseId";
             default.into_iter().for_each(|default| report(cx, Code::MessagesSkipped, default, what));
         }
         (None, _) => {}

@@ -10,12 +10,20 @@ use crate::format::delta::StartPolicy;
 use crate::problems::Code;
 use crate::types::{GroupId, QUEUE_MODE_GROUP, WallTime};
 
+/// A start that is this far after the registration was given as a time in the future.
+const CLOCK_SKEW_US: u64 = 60_000_000;
+
 /// How the start of a group differs from the wanted one, whatever messages the queue has.
 fn difference(group: &Group, wanted: StartRequest) -> Option<Notice> {
     match (group.start, wanted) {
         (StartPolicy::From(_), StartRequest::All) => Some(Notice::StartsLater),
         (StartPolicy::From(start), StartRequest::From(time)) if time < start => Some(Notice::StartsLater),
         (StartPolicy::All, StartRequest::New | StartRequest::Arrived(_)) => Some(Notice::StartsEarlier),
+        (StartPolicy::From(start), StartRequest::New | StartRequest::Arrived(_))
+            if start.0 > group.created.0 + CLOCK_SKEW_US =>
+        {
+            Some(Notice::StartsLater)
+        }
         _ => None,
     }
 }
@@ -36,7 +44,13 @@ pub(super) fn effective_difference(cx: &Staging<'_>, group: &Group, wanted: Star
             .position(it, Consumer::Registered(group.id))
             .is_ok_and(|own| own.next < offsets_from(cx, it, group.created).0),
     };
-    difference(group, wanted).filter(|_| examined(cx, group.queue).any(differs_in))
+    let is_ahead =
+        matches!(group.start, StartPolicy::From(start) if start.0 > cx.wall_of(cx.now).0 + CLOCK_SKEW_US);
+    // An operator may have set a later start, which is no mistake of a client that asks for new messages.
+    let wants_older =
+        matches!(wanted, StartRequest::All | StartRequest::From(_)) || group.start == StartPolicy::All;
+    difference(group, wanted)
+        .filter(|_| is_ahead || (wants_older && examined(cx, group.queue).any(differs_in)))
 }
 
 impl Dispatcher {

@@ -193,7 +193,7 @@ pub enum AckRefusal {
     NoPartition(PartitionId),
     /// This group has no cursor there.
     #[error(
-        "unresolvable: this consumer group never popped this partition or this message; check that the ack names the group of the pop"
+        "unresolvable: this consumer group never popped this partition, or another group holds this message; check that the ack names the group of the pop"
     )]
     NoCursor,
     /// The lease id is not the live holder.

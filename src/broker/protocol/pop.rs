@@ -149,11 +149,11 @@ impl Notice {
             Notice::Skips => "is new, and starts after unfinished messages; see `combctl status`",
             Notice::StartsLater => {
                 "exists with a later start, so the requested start does not give it the earlier messages; if it still needs \
-                 them, use `combctl groups seek`"
+                 them, use `combctl groups seek` once"
             }
             Notice::StartsEarlier => {
-                "exists with the start \"all\", so the start \"new\" does not skip its older messages; to skip them, use \
-                 `combctl groups seek`"
+                "exists with the start \"all\", so the start \"new\" does not skip its older messages. After a move or a \
+                 seek they are its backlog; only if they are unwanted, use `combctl groups seek`"
             }
         };
         format!("the group \"{}\" {what}", group.escape_default())

@@ -352,6 +352,9 @@ async fn register(request: &mut Request) -> Reply {
             Some(GroupStart::At(instant(clip(text, TIME_BYTES_MAX)).ok_or_else(|| bad_time("start", text))?))
         }
     };
+    if let Some(GroupStart::At(time)) = start {
+        super::queue::subscription::check_future(&request.app, "start", time);
+    }
     let (start, notice) =
         request.app.register_group(RegisterGroup { queue, group: group.clone(), start }).await?;
     let start = start.map(|start| match start {

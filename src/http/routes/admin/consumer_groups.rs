@@ -341,6 +341,9 @@ async fn seek(request: &mut Request) -> Reply {
         (false, Some(text)) => Some(SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?)),
         (true, Some(_)) => return Err(no_target()),
     };
+    if let Some(SeekTo::Time(time)) = to {
+        crate::http::routes::queue::subscription::check_future(app, "timestamp", time);
+    }
     if skip {
         app.check_override(Some(&queue), Some(&group)).await?;
     }

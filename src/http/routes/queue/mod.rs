@@ -7,7 +7,7 @@ mod lease;
 pub(crate) mod pop;
 pub(crate) mod push;
 mod reads;
-mod subscription;
+pub(super) mod subscription;
 mod transaction;
 mod workers;
 

@@ -9,7 +9,7 @@ use crate::service::error::clip;
 use crate::service::ignored::advise;
 use crate::service::pop::StartRequest;
 use crate::service::time::instant;
-use crate::types::QUEUE_MODE_GROUP;
+use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
 /// Where the group starts if this pop registers it. Queue mode always starts at the oldest retained message.
 pub(super) fn start(
@@ -59,13 +59,18 @@ pub(super) fn start(
 /// Warns about a start in the future, which is usually a local time without its offset.
 #[inline]
 pub(super) fn check_time(service: &Service, start: StartRequest) {
+    if let StartRequest::From(time) = start {
+        check_future(service, "subscriptionFrom", time);
+    }
+}
+
+/// Warns about a position that skips messages because it is in the future.
+pub(in crate::http::routes) fn check_future(service: &Service, name: &str, time: WallTime) {
     const CLOCK_SKEW_US: u64 = 60_000_000;
-    if let StartRequest::From(time) = start
-        && service.wall_time().is_ok_and(|now| time.0 > now.0 + CLOCK_SKEW_US)
-    {
+    if service.wall_time().is_ok_and(|now| time.0 > now.0 + CLOCK_SKEW_US) {
         advise(
-            "subscriptionFrom",
-            "is in the future, so a new group skips all messages until then; write a local time with its UTC offset",
+            name,
+            "is in the future, so the group skips the messages before it; write a local time with its UTC offset",
         );
     }
 }

@@ -237,6 +237,12 @@ impl CycleRequest<'_> {
         check_status(ack.status.as_ref().and_then(Option::as_ref).map(Text::as_str));
         let plain = Acknowledgement { status: ack.status.clone(), ..Acknowledgement::default() };
         let status = plain.item(service, format_args!("ack: "))?.status;
+        if status == AckStatus::DeadLetter {
+            advise(
+                "status",
+                "is dlq, but a cycle makes no dead letter, so the batch is delivered again; use POST /api/v1/ack",
+            );
+        }
         let progress = match (self.release_lease.flatten(), ack.count.flatten()) {
             _ if status != AckStatus::Completed => Progress::Failed,
             (None | Some(true), _) => Progress::All,
