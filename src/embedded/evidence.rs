@@ -361,8 +361,8 @@ pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
     Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
 }
 
-/// Replays a dead letter to a queue and partition. Without a given scope, only its group gets it if it stays in its queue. Returns
-/// whether that has stored a message, or `None` if there is no such dead letter.
+/// Replays a dead letter to a queue and partition. Returns whether that has stored a message, or `None` if there is no such
+/// dead letter.
 ///
 /// # Errors
 /// The dead letter cannot be read or stored.
@@ -371,7 +371,7 @@ pub fn replay_letter(
     comb: &Comb,
     id: u128,
     (queue, partition): (&str, &str),
-    is_for_one_group: Option<bool>,
+    is_for_one_group: bool,
 ) -> Result<Option<bool>, Error> {
     use crate::service::dead_letters::{
         DeadLetterQuery, Destination, LetterFilter, ReplayScope, Replayed, prepare, replay_one,
@@ -380,11 +380,7 @@ pub fn replay_letter(
     let found =
         comb.executor.run(comb.service.dead_letters(DeadLetterQuery { filter, limit: 1, offset: 0 }))?;
     let Some(row) = found.rows.first() else { return Ok(None) };
-    let scope = if is_for_one_group.unwrap_or(*row.queue == *queue) {
-        ReplayScope::Group
-    } else {
-        ReplayScope::Queue
-    };
+    let scope = if is_for_one_group { ReplayScope::Group } else { ReplayScope::Queue };
     let destination =
         Destination { queue: Some(queue.to_owned()), partition: Some(partition.to_owned()), scope };
     let prepared = comb.executor.run(prepare(&comb.service, row, &destination))?;

@@ -11,12 +11,17 @@ pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// Maximum size of a value. With the longest key, the record still fits a checkpoint chunk.
 pub const VALUE_BYTES_MAX: usize = 1536 << 10;
 
-const KIND: u8 = 60;
+pub(super) const KIND: u8 = 60;
 const NAME: &str = "row";
 
 const REMOVED: u8 = 0;
 const SET: u8 = 1;
 const SET_WITH_DEADLINE: u8 = 2;
+
+/// Whether these fields of a row record are those of a stream query.
+pub(super) fn is_query(fields: &[u8]) -> bool {
+    matches!(fields, [space, _, _, _, key @ ..] if *space == Space::Streams as u8 && key.starts_with(super::stream::QUERIES))
+}
 
 /// The table that a row belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

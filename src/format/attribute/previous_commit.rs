@@ -20,7 +20,7 @@ use super::shards::StoredAssignment;
 use super::{Attribute, AttributeRecord, Owner};
 use crate::format::delta::{is_seek, kind};
 use crate::format::wire::FieldReader;
-use crate::format::{DecodeError, ledger};
+use crate::format::{DecodeError, ledger, row};
 
 /// Maximum size of the repeated records. A commit is closed at half of this, unless one request is larger.
 const RECORD_BYTES_MAX: usize = 2 << 20;
@@ -38,6 +38,7 @@ pub(crate) struct PreviousCommit {
 fn is_lasting(record_kind: u8, fields: &[u8]) -> bool {
     match record_kind {
         kind::CURSOR => is_seek(fields),
+        row::KIND => row::is_query(fields),
         kind::QUEUE | kind::QUEUE_DELETED | kind::GROUP | kind::GROUP_DELETED => true,
         kind::DEAD_LETTER | kind::DEAD_LETTER_REMOVED | kind::SUBSCRIBED | kind::UNSUBSCRIBED => true,
         ledger::kind::CONTRACT | ledger::kind::CONTRACT_DELETED | ContractOptions::KIND => true,

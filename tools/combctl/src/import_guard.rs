@@ -163,7 +163,7 @@ impl ImportGuard {
             })
     }
 
-    fn warn(&mut self, text: String) {
+    pub(crate) fn warn(&mut self, text: String) {
         if !self.warnings.contains(&text) {
             warn(&text);
             self.warnings.insert(text);

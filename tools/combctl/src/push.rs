@@ -258,7 +258,15 @@ impl<'a> Pusher<'a> {
         let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
         if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
             self.send()?;
-            let replayed = letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group)?;
+            let replayed =
+                letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group == Some(true))?;
+            if replayed == Some(true) && is_for_one_group.is_none() {
+                self.guard.warn(
+                    "replaying restored dead letters to every group, because an export does not say which were for one group; \
+                     `combctl replay` keeps that"
+                        .to_owned(),
+                );
+            }
             // Under a contract the item has its original id, under which the precheck does not find a replay.
             let is_there = replayed.is_none()
                 && item.transaction_id != line.transaction_id

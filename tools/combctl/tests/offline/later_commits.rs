@@ -234,7 +234,7 @@ async fn names_come_from_later_commits_and_a_lost_start_is_named() {
 }
 
 #[tokio::test]
-async fn the_state_of_a_lost_stream_query_is_named() {
+async fn the_state_of_a_stream_query_is_kept_with_a_copy_of_its_registration_and_named_without() {
     let (daemon, lane) = small("streamed");
     lane.push(&["a"]).await;
     let query = json!({"name": "total", "source_queue": lane.queue, "config_hash": "1"});
@@ -246,6 +246,16 @@ async fn the_state_of_a_lost_stream_query_is_named() {
         "ack": {"leaseId": message["leaseId"], "transactionId": "a"}});
     assert_eq!(lane.api.post("/streams/v1/cycle", &cycle).await.status, 200);
     daemon.terminate(Duration::from_secs(20));
+    let (damaged, (_home, recovered)) = (copy(&daemon.data()), target());
+    write(damaged.path(), &registered.1, registered.2, b"damage");
+    assert!(
+        ctl(damaged.path(), &["salvage", recovered.to_str().unwrap()])
+            .out
+            .contains("a copy of all its changes")
+    );
+    let tables = |data: &Path| ctl(data, &["--json", "inspect"]).json()["tables"].take();
+    assert_eq!(tables(&recovered), tables(&daemon.data()));
+
     damage_with_copy(&daemon.data(), &registered.1, registered.2);
     let (_home, saved) = target();
     let said = ctl(&daemon.data(), &["salvage", saved.to_str().unwrap()]);

@@ -659,6 +659,10 @@ async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
         };
         assert_eq!(copied.json()["stored"], u8::from(!is_offline));
         assert!(new.dead_letters().await.is_empty());
-        assert_eq!((popped(&new, "failing").await.len(), popped(&new, "other").await.len()), (1, 0));
+        assert_eq!(
+            (popped(&new, "failing").await.len(), popped(&new, "other").await.len()),
+            (1, is_import.into())
+        );
+        assert_eq!(copied.error.contains("to every group, because"), is_import, "{copied:?}");
     }
 }
