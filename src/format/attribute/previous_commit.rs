@@ -2,7 +2,7 @@
 //!
 //! A later cursor record replaces an earlier one, but nothing states the name of a group or a dead letter again. A commit that has
 //! such a *lasting* record is repeated whole. Of a commit that only creates partitions, or that is too large, only the definitions
-//! of queues, groups and partitions are repeated. Applying the record changes nothing, and only a salvage reads it.
+//! of queues, groups, partitions and dead letters are repeated. Applying the record changes nothing, and only a salvage reads it.
 
 use std::fmt;
 
@@ -18,12 +18,16 @@ use super::policy::QueuePolicy;
 use super::policy_definition::{OwnOptions, PolicyDefinition};
 use super::shards::StoredAssignment;
 use super::{Attribute, AttributeRecord, Owner};
-use crate::format::delta::{is_seek, kind};
+use crate::format::delta::{DeadLetterDef, Delta, is_seek, kind};
+use crate::format::record::Record;
 use crate::format::wire::FieldReader;
 use crate::format::{DecodeError, ledger, row};
 
 /// Maximum size of the repeated records. A commit is closed at half of this, unless one request is larger.
 const RECORD_BYTES_MAX: usize = 2 << 20;
+
+/// What is repeated of the reason of a dead letter in a larger commit.
+const REASON_BYTES: usize = 100;
 
 /// The capacity that the buffer keeps.
 const KEPT_BYTES: usize = 64 << 10;
@@ -62,6 +66,15 @@ fn is_definition(record_kind: u8) -> bool {
     )
 }
 
+/// Appends the record of a dead letter with only the start of its reason.
+#[cold]
+fn put_shortened(mut record: &[u8], out: &mut Vec<u8>) {
+    if let Ok(Record::Delta(Delta::DeadLetter(def))) = Record::decode(&mut record) {
+        let error = (0..=REASON_BYTES).rev().find_map(|end| def.error.get(..end)).unwrap_or_default();
+        Delta::DeadLetter(DeadLetterDef { error, ..def }).encode(out);
+    }
+}
+
 impl PreviousCommit {
     pub(crate) const SINCE_FORMAT: u16 = 6;
 
@@ -81,6 +94,9 @@ impl PreviousCommit {
                 Erasure::KIND => return,
                 _ if is_definition(record_kind) && records.len() < RECORD_BYTES_MAX => {
                     records.extend_from_slice(commit.get(own_bytes..end).unwrap_or_default());
+                }
+                kind::DEAD_LETTER if commit.len() > RECORD_BYTES_MAX && records.len() < RECORD_BYTES_MAX => {
+                    put_shortened(commit.get(own_bytes..end).unwrap_or_default(), &mut records);
                 }
                 _ => {}
             }
@@ -122,8 +138,7 @@ impl Attribute for PreviousCommit {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, PartitionDef};
-    use crate::format::record::Record;
+    use crate::format::delta::{Cause, CursorDelta, CursorState, PartitionDef};
     use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 
     fn encoded(delta: &Delta<'_>) -> Vec<u8> {

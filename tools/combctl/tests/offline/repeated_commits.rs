@@ -119,29 +119,35 @@ async fn a_group_without_any_copy_of_its_name_is_reported_and_can_become_the_def
 
 #[tokio::test]
 async fn dead_letters_of_a_damaged_commit_do_not_return_after_their_removal() {
-    for has_copy in [true, false] {
+    // The reasons of the last case are too large to be repeated whole.
+    for (letters, has_copy, is_whole) in [(60, true, true), (60, false, false), (300, true, false)] {
         let lane = Lane::on(Arc::new(Daemon::start(&[])), "large");
         let item = |number| json!({"queue": lane.queue, "partition": format!("p{number}"), "payload": 1});
-        lane.api.push_items((0..60).map(item).collect()).await;
-        let pop = format!("/api/v1/pop/queue/{}?partitions=60", lane.queue);
-        let mut acks = lane.api.get(&pop).await.json()["messages"].take();
-        for ack in acks.as_array_mut().unwrap() {
-            (ack["status"], ack["error"]) = ("dlq".into(), "x".repeat(8000).into());
+        lane.api.push_items((0..letters).map(item).collect()).await;
+        let (pop, mut acks) = (format!("/api/v1/pop/queue/{}?partitions=60", lane.queue), Vec::new());
+        while acks.len() < letters {
+            for message in lane.api.get(&pop).await.json()["messages"].as_array().unwrap() {
+                acks.push(json!({"type": "ack", "status": "dlq", "error": "x".repeat(8000), "leaseId": message["leaseId"],
+                    "transactionId": message["transactionId"], "partitionId": message["partitionId"]}));
+            }
         }
-        lane.api.post("/api/v1/ack/batch", &json!({"acknowledgments": acks})).await;
-        Cli::of(&lane).text("dlq purge Q --yes");
+        assert_eq!(
+            lane.api.post("/api/v1/transaction", &json!({"operations": acks})).await.json()["success"],
+            true
+        );
+        Cli::of(&lane).text(if has_copy { "dlq purge Q --partition p7 --yes" } else { "dlq purge Q --yes" });
         lane.api.daemon.terminate(Duration::from_secs(20));
         let (data, (_home, saved)) = (lane.api.daemon.data(), target());
         let lines = ctl(&data, &["--json", "dump"]).lines();
         let line = lines.iter().find(|line| line["kind"] == "deadLetter").unwrap();
         let (file, position) = (line["file"].as_str().unwrap(), line["position"].as_u64().unwrap());
-        if has_copy {
-            write(&data, file, position, &[0; 4096])
-        } else {
-            damage_with_copy(&data, file, position)
+        match has_copy {
+            true => write(&data, file, position, &[0; 4096]),
+            false => damage_with_copy(&data, file, position),
         }
         let report = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json();
-        assert_eq!(report["groupsBehind"], u8::from(!has_copy), "{report}");
-        assert_eq!(ctl(&saved, &["--json", "inspect"]).json()["queues"][0]["deadLetters"], 0, "{report}");
+        assert_eq!(report["groupsBehind"], u8::from(!is_whole), "{report}");
+        let left = if has_copy { letters - 1 } else { 0 };
+        assert_eq!(ctl(&saved, &["--json", "inspect"]).json()["queues"][0]["deadLetters"], left, "{report}");
     }
 }
