@@ -260,3 +260,19 @@ async fn a_position_in_the_future_is_warned_and_so_is_its_correction() {
     }
     assert!(pop(&probe, "consumerGroup=register&subscriptionMode=new").await.contains("later start"));
 }
+
+#[tokio::test]
+async fn a_start_that_is_corrected_to_a_later_one_is_warned() {
+    let (probe, lane) = fresh();
+    lane.push(&["older", "old"]).await;
+    let later = format!("subscriptionFrom={}", jiff::Timestamp::now() + jiff::SignedDuration::from_secs(1));
+    let cases =
+        [("subscriptionMode=all", later.as_str()), ("subscriptionFrom=2020-01-01", "subscriptionMode=new")];
+    for (group, (first, second)) in cases.into_iter().enumerate() {
+        assert_eq!(pop(&probe, &format!("consumerGroup={group}&batch=1&{first}")).await, "");
+        assert!(
+            pop(&probe, &format!("consumerGroup={group}&{second}")).await.contains("does not skip"),
+            "{second}"
+        );
+    }
+}

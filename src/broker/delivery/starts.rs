@@ -10,47 +10,40 @@ use crate::format::delta::StartPolicy;
 use crate::problems::Code;
 use crate::types::{GroupId, QUEUE_MODE_GROUP, WallTime};
 
-/// A start that is this far after the registration was given as a time in the future.
+/// A start that is further than this from the registration was given as a time, and not as `new`.
 const CLOCK_SKEW_US: u64 = 60_000_000;
 
-/// How the start of a group differs from the wanted one, whatever messages the queue has.
-fn difference(group: &Group, wanted: StartRequest) -> Option<Notice> {
-    match (group.start, wanted) {
-        (StartPolicy::From(_), StartRequest::All) => Some(Notice::StartsLater),
-        (StartPolicy::From(start), StartRequest::From(time)) if time < start => Some(Notice::StartsLater),
-        (StartPolicy::All, StartRequest::New | StartRequest::Arrived(_)) => Some(Notice::StartsEarlier),
-        (StartPolicy::From(start), StartRequest::New | StartRequest::Arrived(_))
-            if start.0 > group.created.0 + CLOCK_SKEW_US =>
-        {
-            Some(Notice::StartsLater)
-        }
-        _ => None,
-    }
+/// The time from which a group receives messages, and the wanted one, unless they agree.
+fn difference(group: &Group, wanted: StartRequest) -> Option<(WallTime, WallTime)> {
+    let start = if let StartPolicy::From(time) = group.start { time } else { WallTime(0) };
+    let (wanted, tolerance) = match wanted {
+        StartRequest::All => (WallTime(0), 0),
+        StartRequest::From(time) => (time, 0),
+        StartRequest::New | StartRequest::Arrived(_) => (group.created, CLOCK_SKEW_US),
+    };
+    (start.0.abs_diff(wanted.0) > tolerance).then_some((start, wanted))
 }
 
-/// The difference between a group's start and the wanted one, if it decides about retained messages. Those that the default
-/// group has finished do not count as left out, because a named group often continues its work.
-pub(super) fn effective_difference(cx: &Staging<'_>, group: &Group, wanted: StartRequest) -> Option<Notice> {
+/// How a group's start differs from the wanted one, if that decides about messages. Those that the default group has finished
+/// do not count as left out, because a named group often continues its work.
+pub(super) fn effective_difference(cx: &Staging<'_>, group: &Group, request: StartRequest) -> Option<Notice> {
+    let (start, wanted) = difference(group, request)?;
+    if start < wanted {
+        let has_older = |it: &Partition| {
+            let own = cx.state.position(it, Consumer::Registered(group.id));
+            own.is_ok_and(|own| own.next < offsets_from(cx, it, wanted).0)
+        };
+        return examined(cx, group.queue).any(has_older).then_some(Notice::StartsEarlier);
+    }
     let default = cx.state.queues.get(&group.queue)?.groups.get(QUEUE_MODE_GROUP);
-    let differs_in = |it: &Partition| match group.start {
-        StartPolicy::From(start) => {
-            let time = if let StartRequest::From(time) = wanted { time } else { WallTime(0) };
-            let finished =
-                default.and_then(|id| cx.state.resident_cursor((it.id, *id))).unwrap_or_default().next;
-            offsets_from(cx, it, start).0 > offsets_from(cx, it, time).1.max(it.start).max(finished)
-        }
-        StartPolicy::All => cx
-            .state
-            .position(it, Consumer::Registered(group.id))
-            .is_ok_and(|own| own.next < offsets_from(cx, it, group.created).0),
+    let leaves_out = |it: &Partition| {
+        let finished = default.and_then(|id| cx.state.resident_cursor((it.id, *id))).unwrap_or_default().next;
+        offsets_from(cx, it, start).0 > offsets_from(cx, it, wanted).1.max(it.start).max(finished)
     };
-    let is_ahead =
-        matches!(group.start, StartPolicy::From(start) if start.0 > cx.wall_of(cx.now).0 + CLOCK_SKEW_US);
+    let is_ahead = start.0 > cx.wall_of(cx.now).0 + CLOCK_SKEW_US;
     // An operator may have set a later start, which is no mistake of a client that asks for new messages.
-    let wants_older =
-        matches!(wanted, StartRequest::All | StartRequest::From(_)) || group.start == StartPolicy::All;
-    difference(group, wanted)
-        .filter(|_| is_ahead || (wants_older && examined(cx, group.queue).any(differs_in)))
+    let wants_older = matches!(request, StartRequest::All | StartRequest::From(_));
+    (is_ahead || (wants_older && examined(cx, group.queue).any(leaves_out))).then_some(Notice::StartsLater)
 }
 
 impl Dispatcher {

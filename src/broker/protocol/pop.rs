@@ -132,7 +132,7 @@ pub(crate) enum Notice {
     Skips = 2,
     /// The pop asks for an earlier start than its group has.
     StartsLater = 4,
-    /// The pop asks for new messages only, but its group has older ones left.
+    /// The pop asks for a later start than its group has, and the group has older messages left.
     StartsEarlier = 8,
 }
 
@@ -152,7 +152,7 @@ impl Notice {
                  them, use `combctl groups seek` once"
             }
             Notice::StartsEarlier => {
-                "exists with the start \"all\", so the start \"new\" does not skip its older messages. After a move or a \
+                "exists with an earlier start, so the requested start does not skip its older messages. After a move or a \
                  seek they are its backlog; only if they are unwanted, use `combctl groups seek`"
             }
         };
