@@ -70,10 +70,11 @@ async def test_a_start_that_the_group_does_not_take_over_is_logged(
     shop: Shop, consume: bool, first: str, second: str, warning: str
 ) -> None:
     await shop.push("a")
-    await shop.client.request("POST", f"/api/v1/consumer-groups/sender/queues/{QUEUE}/register", {"start": first})
+    queue = quote(QUEUE, safe="")
+    await shop.client.request("POST", f"/api/v1/consumer-groups/sender/queues/{queue}/register", {"start": first})
     if not consume:
         # The worker then does not store a contract, whose response would warn.
-        await shop.client.request("PUT", f"/api/v1/contracts/{QUEUE}/sender", {"attemptMaxSeconds": 600})
+        await shop.client.request("PUT", f"/api/v1/contracts/{queue}/sender", {"attemptMaxSeconds": 600})
     shop.worker(consume=consume, group="sender", start=second)
     await until(lambda: warning in shop.log())
 

@@ -13,7 +13,7 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
   const { comb, worker, log } = await shop(t);
   const { client } = worker;
   const visible = [{}, [], null, new Date(), new URL("http://shop/"), Buffer.from("a"), new (class Ping {})()];
-  await client.push("mail", [...visible, new Uint8Array(), Object.create(null)], { at: new Date(0) });
+  await client.push("mail", [...visible, new Uint8Array(), Object.create(null)], { at: new Date() });
   await client.ack((await client.pop("orders"))[0]!, "failed", { error: "down" });
   assert.equal(log(), "");
 
@@ -49,6 +49,7 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
     /fourth argument/,
     /data and queue are ignored/,
     /1970/,
+    /more than a day ago/,
     /still completes/,
     /third argument/,
     /Billing.confirm; if it should, name it confirmed/,
