@@ -227,7 +227,8 @@ async def test_without_a_period_an_effect_needs_no_lookup_or_further_request(
     # The list of operations is the reconciler's, and does not depend on the orders.
     requests = [each for each in proxy.requests if each[0] != "/api/v1/operations" and "/polls/" not in each[0]]
     others = [path.split("/")[3] for path, _ in requests if "/ack-and-pop/" not in path]
-    assert others == ["contracts"] * 2 + ["operations"] * 3
+    # The request between the contract and the orders compares the start, once for each worker.
+    assert others == ["contracts"] * 2 + ["consumer-groups"] + ["operations"] * 3
     assert None not in {position for _, position in requests} and requests[-1][1] != "none"
 
 

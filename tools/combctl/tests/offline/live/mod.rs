@@ -101,6 +101,9 @@ pub(crate) fn finish(command: &mut Command, status: i32) -> Said {
     let [out, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert_eq!(output.status.code(), Some(status), "{command:?}: {out}{error}");
     assert!(!format!("{out}{error}").contains(['\x1b', '\r', '\u{9b}', '\u{202e}']), "{out:?} {error:?}");
-    assert!(!error.contains("the daemon warns"), "{command:?} sends a name that is ignored: {error}");
+    // A new group that repeats messages is the caller's choice.
+    let is_mistake =
+        |line: &str| line.contains("the daemon warns") && !line.contains("receives finished messages again");
+    assert!(!error.lines().any(is_mistake), "{command:?} sends a name that is ignored: {error}");
     Said { status, out, error }
 }
