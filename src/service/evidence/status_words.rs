@@ -16,15 +16,18 @@ pub(super) fn is_status(result: &str) -> bool {
     !is_usual && result.len() <= 40 && is_listed(result)
 }
 
-#[cold]
 fn is_listed(result: &str) -> bool {
-    let word: String =
-        result.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect();
+    let mut word = result.to_ascii_lowercase();
+    word.retain(|it| it.is_ascii_alphanumeric());
+    // The search for a substring rules out most words far sooner than a comparison with each.
+    let is_in = |list: &str, word: &str| list.contains(word) && list.split(' ').any(|it| it == word);
     let code =
         ["http", "response", "status"].iter().find_map(|start| word.strip_prefix(start)).unwrap_or(&word);
-    let code = code.trim_end_matches(|it: char| it.is_ascii_alphabetic() && result.contains(' '));
-    result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
-        && (STATUSES.split(' ').any(|it| it == word) || HTTP_ERRORS.split(' ').any(|it| it == code))
+    let code =
+        if result.contains(' ') { code.trim_end_matches(|it: char| it.is_ascii_alphabetic()) } else { code };
+    !word.is_empty()
+        && (is_in(STATUSES, &word) || (code.len() == 3 && is_in(HTTP_ERRORS, code)))
+        && result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
 }
 
 #[cfg(test)]
