@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use crate::format::attribute::previous_commit::Repetition;
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::format::frame::chain_after;
 use crate::io::{BLOCK_BYTES, Fs, OpenMode};
@@ -65,8 +66,8 @@ pub struct Lane<File> {
     /// After a file could not be prepared, the boot time before which it is not requested again, in microseconds.
     pub again_at_us: u64,
     unsealed: VecDeque<Appender<File>>,
-    /// Of cursor files: the encoded `PreviousCommit` record for the next frame, or nothing.
-    pub(super) repetition: Vec<u8>,
+    /// Of cursor files: what the next commit repeats of the last one.
+    pub(super) repetition: Repetition,
 }
 
 impl<File> Lane<File> {
@@ -85,7 +86,7 @@ impl<File> Lane<File> {
             requested: None,
             again_at_us: 0,
             unsealed: unsealed.into(),
-            repetition: Vec::new(),
+            repetition: Repetition::default(),
         }
     }
 

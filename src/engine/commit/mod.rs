@@ -28,7 +28,8 @@
 //!
 //! Every frame records up to which commit the files were durable when it was built, which lets recovery tell a corrupt
 //! commit from a torn write. When no further commit follows, a frame without a body records this and the log time
-//! (`markers.rs`).
+//! (`markers.rs`). If the last commit has a record that no later one would state again, such as a rename, a commit with a
+//! copy of it comes first (`format::attribute::previous_commit`).
 //!
 //! # Positions
 //!
@@ -307,7 +308,7 @@ impl<R: Ring> Engine<R> {
             && self.slot_is_free()
             && self.make_cursor_file_room()
         {
-            self.submit_noop();
+            if self.owes_repetition() { self.submit_commit() } else { self.submit_noop() }
         }
         if self.segments.awaits_seal() || self.cursors.awaits_seal() {
             self.write_behind.hurry(self.pipeline.submitted());
@@ -352,15 +353,21 @@ impl<R: Ring> Engine<R> {
     }
 
     /// The size of the record with which the open commit will repeat the previous one. It is 0 if the record does not fit the
-    /// commit, or if the disk is full. A follower's commits already have it.
+    /// commit, or if it would enlarge the frame on a full disk. A follower's commits already have it.
     fn repetition_bytes(&self) -> usize {
-        let bytes = self.cursors.repetition.len();
+        let (bytes, own) = (self.cursors.repetition.record.len(), self.pipeline.open().deltas.len());
+        let frame = |records| frame_bytes(MessageRef::BYTES + records);
         let is_added = bytes > 0
             && self.repeats_commits
             && !self.follows()
-            && (self.pipeline.open().deltas.len() + bytes) as u64 <= self.record_bytes_max()
-            && self.cursor_file_shortage().is_none();
+            && (own + bytes) as u64 <= self.record_bytes_max()
+            && (frame(own + bytes) == frame(own) || self.cursor_file_shortage().is_none());
         if is_added { bytes } else { 0 }
+    }
+
+    /// Whether a commit that only repeats the last one must precede the no-op frame. In a cluster, other members have copies.
+    fn owes_repetition(&self) -> bool {
+        self.cursors.repetition.is_lasting && self.replication.is_none() && self.repetition_bytes() > 0
     }
 
     /// Begins the next segment if one is needed and the open commit has no runs in the active one.
@@ -396,10 +403,10 @@ impl<R: Ring> Engine<R> {
     /// Turns the open commit into a message frame, if it has runs, and a cursor frame, and queues their writes.
     fn submit_commit(&mut self) {
         if self.repetition_bytes() > 0 {
-            self.pipeline.open_mut().add_record().extend_from_slice(&self.cursors.repetition);
+            self.pipeline.open_mut().add_record().extend_from_slice(&self.cursors.repetition.record);
         }
         let (seq, mut commit) = self.pipeline.take_open();
-        PreviousCommit::encode_for(&commit.deltas, &mut self.cursors.repetition);
+        self.cursors.repetition.set(&commit.deltas);
         let bytes_before = self.checkpointing.bytes();
         self.advance_frame_time();
         let stamp = self.stamp();

@@ -35,7 +35,7 @@ use crate::engine::reasons::RecordFile;
 use crate::engine::tables::work::find_rebuildable;
 use crate::engine::{EngineSettings, superblock};
 use crate::format::DecodeError;
-use crate::format::attribute::previous_commit::PreviousCommit;
+use crate::format::attribute::previous_commit::Repetition;
 use crate::format::checkpoint::CheckpointInfo;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, SealBody};
@@ -221,8 +221,8 @@ struct Recovery<'a, M, F: Fs> {
     left: VecDeque<(FileNumber, Seq)>,
     /// Replayed segments whose rows `shed_rows` has evicted.
     shed: Vec<FileNumber>,
-    /// The `PreviousCommit` record that repeats the last replayed commit, or nothing.
-    repetition: Vec<u8>,
+    /// What the next commit repeats of the last replayed one.
+    repetition: Repetition,
     report: Report,
 }
 
@@ -273,7 +273,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             checks: MemoryChecks::new(guard),
             left: VecDeque::new(),
             shed: Vec::new(),
-            repetition: Vec::new(),
+            repetition: Repetition::default(),
             report: Report::default(),
         };
         recovery.machine.set_log(log);
@@ -726,7 +726,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             }
         }
         self.machine.forget_notes();
-        PreviousCommit::encode_for(encoded, &mut self.repetition);
+        self.repetition.set(encoded);
         self.last_seq = seq;
         self.end_catching_up();
         self.cursor_bytes += found.header.frame_bytes();

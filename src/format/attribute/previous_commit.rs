@@ -14,7 +14,7 @@ use super::erasure::{DeletedAt, Erasure};
 use super::excuse::StreamGate;
 use super::former_name::FormerName;
 use super::partitions::{FirstOffset, PartitionIdle, Predecessors, TombstonesUntil};
-use super::policy::QueuePolicy;
+use super::policy::{Audience, QueuePolicy};
 use super::policy_definition::{OwnOptions, PolicyDefinition};
 use super::shards::StoredAssignment;
 use super::{Attribute, AttributeRecord, Owner};
@@ -39,6 +39,15 @@ pub(crate) struct PreviousCommit {
     pub(crate) records: Vec<u8>,
 }
 
+/// The `PreviousCommit` record that the next commit should have.
+#[derive(Debug, Default)]
+pub(crate) struct Repetition {
+    /// The encoded record, or nothing.
+    pub(crate) record: Vec<u8>,
+    /// Whether the commit has a lasting record, whose copy is worth a commit of its own.
+    pub(crate) is_lasting: bool,
+}
+
 fn is_lasting(record_kind: u8, fields: &[u8]) -> bool {
     match record_kind {
         kind::CURSOR => is_seek(fields),
@@ -47,7 +56,7 @@ fn is_lasting(record_kind: u8, fields: &[u8]) -> bool {
         kind::DEAD_LETTER | kind::DEAD_LETTER_REMOVED | kind::SUBSCRIBED | kind::UNSUBSCRIBED => true,
         ledger::kind::CONTRACT | ledger::kind::CONTRACT_DELETED | ContractOptions::KIND => true,
         QueuePolicy::KIND | DispatchOptions::KIND | PartitionIdle::KIND | OwnOptions::KIND => true,
-        GroupControls::KIND | FormerName::KIND | StreamGate::KIND | DeletedAt::KIND => true,
+        GroupControls::KIND | FormerName::KIND | StreamGate::KIND | DeletedAt::KIND | Audience::KIND => true,
         PolicyDefinition::KIND | StoredAssignment::KIND | Declaration::KIND | SubscriptionIdle::KIND => true,
         _ => false,
     }
@@ -77,27 +86,29 @@ fn put_shortened(mut record: &[u8], out: &mut Vec<u8>) {
 
 impl PreviousCommit {
     pub(crate) const SINCE_FORMAT: u16 = 6;
+}
 
-    /// Replaces `out` with the encoded record that repeats these valid records, or with nothing if they need no repetition.
-    pub(crate) fn encode_for(commit: &[u8], out: &mut Vec<u8>) {
-        out.clear();
-        out.shrink_to(KEPT_BYTES);
+impl Repetition {
+    /// Makes this the repetition of a commit with these valid records.
+    pub(crate) fn set(&mut self, commit: &[u8]) {
+        self.record.clear();
+        self.record.shrink_to(KEPT_BYTES);
+        self.is_lasting = false;
         let (mut reader, mut records) = (FieldReader::new("record", commit), Vec::new());
         let (mut has_lasting, mut own_bytes) = (false, 0);
+        let may_be_shortened = commit.len() > RECORD_BYTES_MAX;
         while !reader.rest().is_empty() {
             let (Ok(record_kind), Ok(length)) = (reader.u8(), reader.varint_len()) else { return };
             let Ok(fields) = reader.bytes(length) else { return };
             let end = commit.len() - reader.rest().len();
+            let record = || commit.get(own_bytes..end).unwrap_or_default();
             match record_kind {
-                Self::KIND => break,
+                PreviousCommit::KIND => break,
                 // The next commit outlives the files that this erasure removes.
                 Erasure::KIND => return,
-                _ if is_definition(record_kind) && records.len() < RECORD_BYTES_MAX => {
-                    records.extend_from_slice(commit.get(own_bytes..end).unwrap_or_default());
-                }
-                kind::DEAD_LETTER if commit.len() > RECORD_BYTES_MAX && records.len() < RECORD_BYTES_MAX => {
-                    put_shortened(commit.get(own_bytes..end).unwrap_or_default(), &mut records);
-                }
+                _ if (has_lasting && !may_be_shortened) || records.len() >= RECORD_BYTES_MAX => {}
+                kind::DEAD_LETTER if may_be_shortened => put_shortened(record(), &mut records),
+                _ if is_definition(record_kind) => records.extend_from_slice(record()),
                 _ => {}
             }
             (has_lasting, own_bytes) = (has_lasting || is_lasting(record_kind, fields), end);
@@ -107,7 +118,8 @@ impl PreviousCommit {
             records = commit.get(..own_bytes).unwrap_or_default().to_vec();
         }
         if !records.is_empty() {
-            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, records }).encode(out);
+            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, records }).encode(&mut self.record);
+            self.is_lasting = has_lasting;
         }
     }
 }
@@ -152,9 +164,14 @@ mod tests {
         encoded(&Delta::Cursor(CursorDelta { partition, group, cause, state }))
     }
 
+    fn repetition(commit: &[u8]) -> Vec<u8> {
+        let mut repetition = Repetition { record: vec![0], is_lasting: true };
+        repetition.set(commit);
+        repetition.record
+    }
+
     fn repeated(records: &[&[u8]]) -> Option<(bool, Vec<u8>)> {
-        let mut out = vec![0];
-        PreviousCommit::encode_for(&records.concat(), &mut out);
+        let out = repetition(&records.concat());
         let Record::Attribute(record) = Record::decode(&mut out.as_slice()).ok()? else { return None };
         record.value::<PreviousCommit>().map(|it| (it.is_whole, it.records.clone()))
     }
@@ -163,8 +180,8 @@ mod tests {
     fn only_what_no_later_record_states_again_is_repeated() {
         let (ack, seek) = (cursor(Cause::Ack), cursor(Cause::Seek));
         let def = PartitionDef::empty(PartitionId(1), QueueId(1), "p", WallTime(1));
-        let (partition, mut nested, mut erasure) = (encoded(&Delta::Partition(def)), Vec::new(), Vec::new());
-        PreviousCommit::encode_for(&seek, &mut nested);
+        let (partition, nested, mut erasure) =
+            (encoded(&Delta::Partition(def)), repetition(&seek), Vec::new());
         AttributeRecord::set(Owner::Log, Erasure::default()).encode(&mut erasure);
         assert_eq!(repeated(&[&ack, &nested]), None);
         assert_eq!(repeated(&[&ack, &partition, &ack]), Some((false, partition.clone())));

@@ -98,6 +98,35 @@ async fn no_block_of_a_cursor_file_is_the_only_one_with_a_definition() {
 }
 
 #[tokio::test]
+async fn a_rename_that_no_request_follows_gets_its_copy_in_a_pause_and_at_a_stop() {
+    for is_stopped in [false, true] {
+        let flags = if is_stopped { &["--log-noop-idle-ms=60000"][..] } else { &[] };
+        let lane = Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, flags].concat())), "last");
+        let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
+        lane.push(&["done", "waiting"]).await;
+        lane.complete(&lane.pop(1).await).await;
+        Cli::of(&lane).text("groups rename G renamed --yes");
+        let rename = || {
+            let lines = ctl(&data, &["--json", "dump"]).lines();
+            let rename = lines.iter().rfind(|line| line["kind"] == "group").unwrap();
+            let is_followed = lines.iter().any(|line| line["seq"].as_u64() > rename["seq"].as_u64());
+            is_followed.then(|| rename.clone())
+        };
+        if is_stopped {
+            daemon.terminate(Duration::from_secs(20));
+        } else {
+            testkit::wait::until(async || rename().is_some()).await;
+            daemon.kill();
+        }
+        let (rename, (_home, saved)) = (rename().unwrap(), target());
+        write(&data, rename["file"].as_str().unwrap(), rename["position"].as_u64().unwrap(), &[0; 4096]);
+        let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
+        let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane).group("renamed");
+        assert_eq!(new.pop(9).await.ids(), ["waiting"], "{said:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_group_without_any_copy_of_its_name_is_reported_and_can_become_the_default_group_again() {
     let (daemon, lane) = small("nameless");
     let default = lane.group("__QUEUE_MODE__");
