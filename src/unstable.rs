@@ -10,12 +10,12 @@ pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::gap_replay::{GapRepairs, GapReplay, repeated_records};
 pub use crate::broker::state::inventory::{
-    QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, other_shards,
-    replays_to_one_group, timer_prefix,
+    QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, only_recipient,
+    other_shards, timer_prefix, unfinished_messages,
 };
 pub use crate::broker::state::lost_settings::suspend_expiry;
 pub use crate::broker::state::usage::Tally;
-pub use crate::embedded::{held_queues, register_group, replay_letter, retained};
+pub use crate::embedded::{held_queues, import_for_group, register_group, replay_letter, retained};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
 pub use crate::format::entry::repair::{bound_offset, entry_mask, invalid_entry};

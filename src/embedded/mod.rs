@@ -45,9 +45,9 @@ pub use self::kv::{Entry, Put};
 #[cfg(feature = "unstable")]
 pub use self::pop::register_group;
 pub use self::pop::{Extended, Message, Pop, Start};
-#[cfg(feature = "unstable")]
-pub use self::push::retained;
 pub use self::push::{Push, Pushed};
+#[cfg(feature = "unstable")]
+pub use self::push::{import_for_group, retained};
 pub use self::transaction::{Committed, Transaction};
 
 /// Stops storage and waits until it has released the directory.

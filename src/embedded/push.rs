@@ -113,11 +113,15 @@ impl Comb {
     /// # Errors
     /// An id is missing or malformed, or see [`Comb::push_batch`].
     pub fn import(&self, message: Push, message_id: &str) -> Result<Pushed, Error> {
+        self.import_for(message, message_id, None)
+    }
+
+    fn import_for(&self, message: Push, message_id: &str, group: Option<&str>) -> Result<Pushed, Error> {
         let id = uuid(message_id).map(MessageId).filter(|_| !message.transaction_id.is_empty());
         let id =
             id.ok_or_else(|| Error::bad_body("an import needs a transactionId, and a UUID as messageId"))?;
         let item = message.item(&self.service.config.limits, format_args!("message"))?;
-        let imported = self.executor.run(self.service.import(Item { id: Some(id), ..item }))?;
+        let imported = self.executor.run(self.service.import(Item { id: Some(id), ..item }, group))?;
         Ok(Pushed {
             message_id: id.text(),
             transaction_id: message.transaction_id,
@@ -126,6 +130,15 @@ impl Comb {
             payload_differs: false,
         })
     }
+}
+
+/// Like [`Comb::import`], for a message that only this consumer group receives.
+///
+/// # Errors
+/// As [`Comb::import`].
+#[cfg(feature = "unstable")]
+pub fn import_for_group(comb: &Comb, message: Push, message_id: &str, group: &str) -> Result<Pushed, Error> {
+    comb.import_for(message, message_id, Some(group))
 }
 
 pub(super) fn add_all<'a>(

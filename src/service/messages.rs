@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::{Error, Service};
+use crate::broker::delivery::audience::ReadRecipients;
+pub(crate) use crate::broker::delivery::audience::Recipients;
 pub(crate) use crate::broker::protocol::pop::PopTicket;
 pub(crate) use crate::broker::query::browse::message::Message;
 use crate::broker::query::browse::message::MessageWork;
@@ -54,6 +56,17 @@ impl Service {
     pub(crate) async fn fetch(&self, fetch: Fetch, is_inspection: bool) -> Result<Vec<Fetched>, Error> {
         self.within(Duration::from_micros(fetch.wait_us), self.handle()?.read_by_offset(fetch, is_inspection))
             .await
+    }
+
+    /// For each entry of a fetch, its messages that were replayed to one group.
+    pub(crate) async fn recipients(&self, found: &[Fetched]) -> Result<Vec<Recipients>, Error> {
+        let range = |entry: &Fetched| {
+            let ends = entry.pieces.first().zip(entry.pieces.last());
+            ends.map_or_else(Default::default, |(first, last)| {
+                (first.run.partition, first.first..last.last.next())
+            })
+        };
+        self.run(ReadRecipients(found.iter().map(range).collect())).await
     }
 
     pub(crate) async fn offsets_at(&self, queries: Vec<TimeQuery>) -> Result<Vec<TimeFound>, Error> {

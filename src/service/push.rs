@@ -6,6 +6,8 @@ use tokio::time::Instant;
 
 use super::batch::{Item, Place, PushBatch};
 use super::evidence::differing::{Repeated, differing};
+use super::evidence::lookup::REPLAY_PREFIX;
+use super::names::check_names;
 use super::{Error, Service};
 pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{ImportMessage, Imported};
@@ -93,10 +95,16 @@ impl Service {
     }
 
     /// Stores one exported message under its own message id, even if another message has its transaction id.
-    pub(crate) async fn import(&self, item: Item<'_>) -> Result<Imported, Error> {
+    pub(crate) async fn import(&self, item: Item<'_>, only_for: Option<&str>) -> Result<Imported, Error> {
+        check_names(item.queue, "", only_for.unwrap_or_default(), self.config.limits.name_bytes)?;
+        let is_replay = item.transaction_id.starts_with(REPLAY_PREFIX);
         let (handle, mut groups) = (self.handle()?, self.push_batch()?);
         groups.put(item, format_args!("message"))?;
         let task = groups.finish().0.pop().and_then(ImportMessage::new).expect("one item makes one group");
+        let task = match only_for {
+            Some(group) => task.only_for(group, is_replay),
+            None => task,
+        };
         self.timed(&self.meters().requests.push_us, pin!(handle.run(task))).await
     }
 

@@ -4,6 +4,8 @@
 //! `Audience` attribute marks it. For all other groups the message is *foreign*: their claims end before it, and their
 //! cursors skip it.
 
+use std::ops::Range;
+
 use super::Dispatcher;
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
@@ -68,7 +70,26 @@ pub(super) fn skip_foreign(cx: &mut Staging<'_>, (partition, group): CursorKey) 
 
 pub(crate) struct SkipForeign(CursorKey);
 
+/// The restricted messages among consecutive ones, each range with the name of its group.
+pub(crate) type Recipients = Vec<(Range<Offset>, String)>;
+
+/// Finds the restricted messages in some ranges of offsets.
+pub(crate) struct ReadRecipients(pub(crate) Vec<(PartitionId, Range<Offset>)>);
+
+fn recipients(cx: &Staging<'_>, partition: PartitionId, offsets: &Range<Offset>) -> Recipients {
+    let first =
+        cx.state.audience_at(partition, offsets.start).map_or(offsets.start, |(range, _)| range.start);
+    cx.state
+        .audiences(partition, first..offsets.end)
+        .map(|(range, group)| (range, group.to_owned()))
+        .collect()
+}
+
 tasks! {
+    impl Task for ReadRecipients => Vec<Recipients> {
+        |task, cx| Ok(task.0.iter().map(|(partition, offsets)| recipients(cx, *partition, offsets)).collect());
+        const READ_ONLY: bool = true;
+    }
     impl Task for SkipForeign => () {
         |task, cx, dispatcher: Dispatcher| {
             skip_foreign(cx, task.0).map_err(|_| Wait::Room)?;

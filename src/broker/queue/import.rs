@@ -2,14 +2,19 @@
 //!
 //! An imported message is a duplicate only if both its transaction id and its message id match a stored message, so an
 //! import can be retried. This module does that search, and then runs an ordinary push with deduplication turned off.
+//!
+//! A message that its source had replayed to one consumer group is restricted to that group in the same commit.
 
 use super::push::{PushWork, push};
+use crate::broker::delivery::audience::restrict_message;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
+use crate::broker::rules::create::partition_on_use;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::index::Ids;
 use crate::index::search::IdQuery;
 use crate::types::{IdHash, MessageId, Offset};
@@ -26,6 +31,8 @@ pub(crate) struct ImportMessage {
     /// The offset at which the search continues. It runs forward, so it also finds a concurrent import of this message.
     searched: Offset,
     push: PushWork,
+    /// The only consumer group that receives the message.
+    recipient: Option<String>,
 }
 
 /// The offset of an imported message, and whether an earlier import had stored it.
@@ -44,7 +51,15 @@ impl ImportMessage {
         let mut push = PushWork::new(vec![batch]);
         // Routing is off, so that a retry finds the message even after a change of `autoPartitions`.
         push.routes = None;
-        Some(ImportMessage { queue, partition, id, hash, searched: Offset(0), push })
+        Some(ImportMessage { queue, partition, id, hash, searched: Offset(0), push, recipient: None })
+    }
+
+    /// Restricts the message to one consumer group. The id of a replay names its dead letter, so with `is_replay`, any
+    /// message that has this id is a duplicate.
+    pub(crate) fn only_for(mut self, group: &str, is_replay: bool) -> ImportMessage {
+        let items = self.push.batches.iter_mut().flat_map(|batch| &mut batch.items);
+        items.for_each(|item| item.minted = !is_replay);
+        ImportMessage { recipient: Some(group.to_owned()), ..self }
     }
 
     /// Searches the deduplication window for this message, also in removed partitions of the same name.
@@ -88,9 +103,18 @@ tasks! {
             if let Some(offset) = task.stored_at(cx)? {
                 return Ok(Imported { offset, duplicate: true });
             }
+            if let Some(group) = &task.recipient {
+                cx.state.check_group_name(&task.queue, group)?;
+                // The restriction must fit beside the records with which the push creates its queue and partition.
+                cx.room(8 * DELTA_BYTES + 4 * (task.queue.len() + task.partition.len() + group.len()) as u64)?;
+            }
             let verdicts = push(cx, keeper, retention, &mut task.push)?;
             let verdict = verdicts.into_iter().flatten().next();
             let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
+            if let Some(group) = task.recipient.as_ref().filter(|_| !duplicate) {
+                let partition = partition_on_use(cx, &task.queue, &task.partition);
+                restrict_message(cx, partition, offset, group);
+            }
             Ok(Imported { offset, duplicate })
         };
 

@@ -3,7 +3,6 @@
 //! `backup`, `restore` and `salvage` copy all records. `export` and `replay` name each part that they do not copy. A
 //! test assigns every kind of record to a part or to the log as a whole, so a new kind cannot be left out unnoticed.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use super::policies::cursor_owner;
@@ -173,10 +172,17 @@ impl QueuePart {
     }
 }
 
-/// The offsets of a loaded partition whose messages were replayed to one group.
+/// The only group that receives a message, if it was replayed to one group.
 #[must_use]
-pub fn replays_to_one_group(state: &State, partition: PartitionId) -> Vec<Range<Offset>> {
-    state.audiences(partition, Offset(0)..Offset(u64::MAX)).map(|(range, _)| range).collect()
+pub fn only_recipient(state: &State, partition: PartitionId, offset: Offset) -> Option<&str> {
+    state.audience_at(partition, offset).map(|(_, group)| group)
+}
+
+/// The messages of a loaded partition from `next` on, without those that were replayed only to another group.
+#[must_use]
+pub fn unfinished_messages(state: &State, partition: PartitionId, group: &str, next: Offset) -> u64 {
+    let end = state.partitions.get(&partition).map_or(next, |it| it.next);
+    end.0.saturating_sub(next.0 + state.count_foreign(partition, group, next).0)
 }
 
 fn changed_options(state: &State, queue: &Queue) -> usize {

@@ -252,6 +252,9 @@ pub(crate) struct FetchedRecord {
     /// For a replayed dead letter: the transaction id that it was pushed with.
     #[cfg_attr(test, serde(rename = "originalTransactionId", skip_serializing_if = "Option::is_none"))]
     original_id: Option<String>,
+    /// With `inspect`: the only consumer group that receives it, if it was replayed to one group.
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
+    only_for_group: Option<String>,
     /// When it was stored.
     ts: ExactTimestamp,
 }

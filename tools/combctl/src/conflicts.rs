@@ -164,7 +164,7 @@ impl Conflicts {
                 Stored::Present | Stored::Unknown => item.is_ambiguous || verdict.payload_differs,
                 stored => stored != Stored::Same,
             };
-            if item.repeat_id.is_some() && !matches!(stored, Stored::Gone | Stored::Corrupt) {
+            if item.distinct_id().is_some() && !matches!(stored, Stored::Gone | Stored::Corrupt) {
                 // A repeated import: the message that an earlier line met is this later one of the same input.
                 self.found.entry(position).and_modify(|found| found.retain(|conflict| conflict.is_ambiguous));
             } else if is_missing {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
+use crate::import_guard::REPLAY_PREFIX;
 use crate::inside::{Inside, explain};
 use crate::live::deployment::spread;
 use crate::live::{Client, Route};
@@ -31,6 +32,8 @@ pub(crate) struct Item {
     pub(crate) headers: Headers,
     /// Set if an earlier message has the same transaction id. Such an item is sent alone, and keeps this message id.
     pub(crate) repeat_id: Option<String>,
+    /// The only group that receives it. Such an item has a `repeat_id` too.
+    pub(crate) only_for: Option<String>,
     /// An earlier line has the same transaction id and another payload, and neither says that they are two messages.
     pub(crate) is_ambiguous: bool,
     /// When its source stored it, if it is from an export.
@@ -54,6 +57,14 @@ impl Item {
             + self.transaction_id.len()
             + self.payload.len()
             + 64
+    }
+
+    /// The message id by which its copy is told from others with its transaction id. The id of a replay is unique by itself,
+    /// and a repeated replay has another message id.
+    pub(crate) fn distinct_id(&self) -> Option<&str> {
+        self.repeat_id
+            .as_deref()
+            .filter(|_| self.only_for.is_none() || !self.transaction_id.starts_with(REPLAY_PREFIX))
     }
 
     fn to_push(&self) -> Push {
@@ -231,11 +242,12 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
             format!("{{\"items\":[{}]}}", items.iter().map(Item::to_json).collect::<Vec<_>>().join(",")),
         ),
     };
-    let response =
-        client.send(&Method::POST, &Route::api(&[route]), body.into()).map_err(|error| match error {
-            Failure::Plain(text) => Rejection::Final(client.label(&text)),
-            _ => Rejection::Temporary(client.label(&error.to_string())),
-        })?;
+    let only_for = items.first().and_then(|item| item.only_for.as_deref());
+    let path = Route::api(&[route]).optional("onlyForGroup", &only_for);
+    let response = client.send(&Method::POST, &path, body.into()).map_err(|error| match error {
+        Failure::Plain(text) => Rejection::Final(client.label(&text)),
+        _ => Rejection::Temporary(client.label(&error.to_string())),
+    })?;
     let status = response.status().as_u16();
     let cause = || client.label(&format!("answered {status}: {}", String::from_utf8_lossy(response.body())));
     match status {
@@ -244,6 +256,10 @@ fn post(client: &Client, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
             .ok_or_else(|| {
                 Rejection::Final("the response does not confirm every message of the request".into())
             }),
+        400 | 404 if only_for.is_some() && (status == 404 || cause().contains("onlyForGroup")) => Err(Rejection::Final(
+            "this daemon cannot keep a replayed message from the other groups; upgrade it, or import a line without \
+             onlyForGroup if every group may get the message".into(),
+        )),
         404 if route == "import" => Err(Rejection::Final(
             "this daemon cannot store two messages with one transaction id; upgrade it".into(),
         )),
@@ -277,6 +293,9 @@ fn verdicts(response: &[u8], is_for_timers: bool) -> Option<Vec<Verdict>> {
 
 fn write(inside: &Inside, items: &[Item]) -> Result<Vec<Verdict>, Rejection> {
     let result = inside.write(items.len(), |comb| match items {
+        [item @ Item { repeat_id: Some(id), only_for: Some(group), .. }] => {
+            comb::unstable::import_for_group(comb, item.to_push(), id, group).map(|pushed| vec![pushed])
+        }
         [item @ Item { repeat_id: Some(id), .. }] => {
             comb.import(item.to_push(), id).map(|pushed| vec![pushed])
         }

@@ -23,6 +23,8 @@ pub(crate) struct Line<'a> {
     pub(crate) message_id: Option<String>,
     #[serde(default)]
     pub(crate) repeats_id: bool,
+    /// The message is a dead letter that was replayed to this group alone.
+    pub(crate) only_for_group: Option<String>,
     pub(crate) created_at: Option<String>,
     #[serde(default, rename = "producerSub")]
     _producer_sub: Option<String>,

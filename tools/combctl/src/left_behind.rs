@@ -26,10 +26,7 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
         QueuePart::Limits => ("group limits", ""),
         QueuePart::FormerNames => ("former group names", ""),
         QueuePart::DeadLetters => ("dead letters", " (a copied cursor has passed their messages)"),
-        QueuePart::Audiences => (
-            "replays to one group",
-            " (every group gets those messages, unless the target has their dead letters)",
-        ),
+        QueuePart::Audiences => ("replays to one group", ""),
         QueuePart::Contracts => (
             "contracts",
             " (and the evidence, so the target repeats finished effects unless you run `combctl contracts declare-restore` there first)",
@@ -47,7 +44,7 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
 pub(crate) fn report(state: &State, selection: &Selection, replayed_groups: Option<u64>) {
     let queue = &selection.queue;
     let count = |part| match (part, replayed_groups) {
-        (QueuePart::Messages, _) | (QueuePart::Timers, Some(_)) => Some(0),
+        (QueuePart::Messages | QueuePart::Audiences, _) | (QueuePart::Timers, Some(_)) => Some(0),
         (QueuePart::Timers, None) => Some(pending_timers::selected(state, selection).count() as u64),
         (QueuePart::Groups, Some(copied)) => part.count(state, queue).map(|all| all.saturating_sub(copied)),
         _ => part.count(state, queue),

@@ -353,6 +353,7 @@ Examples:
     /// A line has `queue`, `partition`, `offset`, `transactionId`, `messageId`, `createdAt`, `producerSub`, any
     /// `headers`, and `payload`, which is unchanged except for line breaks. A message that reuses a transaction id
     /// has `"repeatsId":true`, except with `--order log`; finding these takes 10 to 40 bytes of memory per message.
+    /// A dead letter that was replayed to one group has `onlyForGroup`, which `import` obeys.
     /// With `--url` it is no snapshot, and the daemon decrypts. It stops with status 2 at a message that it cannot
     /// decrypt. In partition order, offloaded messages are first copied to TMPDIR. Resume with the same selection,
     /// and with times instead of ages; that omits later messages of finished partitions, with status 1, and fails if

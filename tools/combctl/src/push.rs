@@ -9,7 +9,7 @@
 //! Must not: know how a message is stored.
 
 use std::cmp::Ordering;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -35,9 +35,9 @@ use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::left_behind;
-use crate::letter_replays::{self, GroupReplays};
+use crate::letter_replays;
 use crate::live::deployment::spread::{Counts, Stored};
-use crate::live::{Client, Connection, lost_interval};
+use crate::live::{Client, Connection, has_group, lost_interval};
 use crate::ndjson::Lines;
 use crate::originals::read_ahead;
 use crate::output::{Output, warn};
@@ -122,6 +122,10 @@ struct Pusher<'a> {
     precheck: Precheck,
     /// The source has `autoPartitions`, so its messages in the default partition are older than that option, and ordered.
     keeps_default_order: bool,
+    /// The target gets the groups of the source, also under another queue name.
+    copies_groups: bool,
+    /// The queues and groups that got a message for themselves alone.
+    recipients: BTreeSet<(String, String)>,
     /// The transaction ids of the source's timers, and whether one of its messages has that id too.
     timer_ids: HashMap<String, bool>,
 }
@@ -176,6 +180,8 @@ impl<'a> Pusher<'a> {
             conflicts: Conflicts::default(),
             precheck,
             keeps_default_order: false,
+            copies_groups: false,
+            recipients: BTreeSet::new(),
             timer_ids: HashMap::new(),
         })
     }
@@ -197,10 +203,27 @@ impl<'a> Pusher<'a> {
         Ok(payload)
     }
 
+    /// The only group that is to receive a line in `queue`. Another queue may be read by other groups, which then all get it.
+    fn recipient(&mut self, line: &Line<'_>, queue: &str) -> Option<String> {
+        let group = line.only_for_group.clone().filter(|group| !group.is_empty())?;
+        let key = (queue.to_owned(), group.clone());
+        let is_reader = || self.destination.client().is_some_and(|client| has_group(client, queue, &group));
+        if *queue == line.queue || self.copies_groups || self.recipients.contains(&key) || is_reader() {
+            self.recipients.insert(key);
+            return Some(group);
+        }
+        self.guard.warn(format!(
+            "messages that were replayed only to the group {group:?} go to every group of queue {queue:?}, which that group is \
+             not known to read"
+        ));
+        None
+    }
+
     /// `is_repeat`: a different message had its transaction id.
     fn item(&mut self, line: &Line<'_>, is_repeat: bool, place: String) -> Result<Item, Failure> {
         let (queue, unit) = (self.target.into.as_ref().unwrap_or(&line.queue), self.unit);
-        let keeps_id = line.repeats_id || (is_repeat && line.names_its_source());
+        let only_for = self.recipient(line, queue);
+        let keeps_id = line.repeats_id || only_for.is_some() || (is_repeat && line.names_its_source());
         let (headers, payload) =
             self.payload(line, queue).map_err(|error| Failure::Plain(format!("{unit} {place}: {error}")))?;
         Ok(Item {
@@ -210,6 +233,7 @@ impl<'a> Pusher<'a> {
             payload,
             headers,
             repeat_id: keeps_id.then(|| line.identity()),
+            only_for,
             is_ambiguous: is_repeat && !keeps_id,
             created: line.created_at.as_deref().and_then(parse_time),
             source_id: line.message_id.clone(),
@@ -223,7 +247,7 @@ impl<'a> Pusher<'a> {
     fn add(
         &mut self,
         line: &Line<'_>,
-        (is_repeat, is_for_one_group): (bool, Option<bool>),
+        is_repeat: bool,
         place: String,
         resume: String,
     ) -> Result<(), Failure> {
@@ -258,15 +282,7 @@ impl<'a> Pusher<'a> {
         let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
         if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
             self.send()?;
-            let replayed =
-                letter_replays::replay(&self.destination, letter, &mut item, is_for_one_group == Some(true))?;
-            if replayed == Some(true) && is_for_one_group.is_none() {
-                self.guard.warn(
-                    "replaying restored dead letters to every group, because an export does not say which were for one group; \
-                     `combctl replay` keeps that"
-                        .to_owned(),
-                );
-            }
+            let replayed = letter_replays::replay(&self.destination, letter, &mut item)?;
             // Under a contract the item has its original id, under which the precheck does not find a replay.
             let is_there = replayed.is_none()
                 && item.transaction_id != line.transaction_id
@@ -503,7 +519,7 @@ impl<'a> Pusher<'a> {
                         Failure::Plain(format!("cannot keep the later lines in TMPDIR: {error}"))
                     })
                 })?;
-                self.add(&line, (is_repeat, None), number.to_string(), number.to_string())?;
+                self.add(&line, is_repeat, number.to_string(), number.to_string())?;
             }
         }
         self.send()
@@ -579,6 +595,14 @@ pub(crate) fn import(
     }
     if let Some(client) = pusher.destination.client() {
         crate::live::warn_if_no_group(client, pusher.precheck.copied_queues());
+        for (queue, group) in
+            pusher.recipients.iter().filter(|(queue, group)| !has_group(client, queue, group))
+        {
+            warn(&format!(
+                "some messages of queue {queue:?} were replayed only to the group {group:?}, which is not known to read it; no \
+                 other group gets them, and that one needs subscriptionMode=all in its first pop"
+            ));
+        }
     }
     Ok(pusher.end(output)? && is_finished)
 }
@@ -629,6 +653,7 @@ pub(crate) fn replay(
         pusher.guard.check_provider_keys(&directory.state, &selection.queue)?;
     }
     let source = directory.state.queue_named(&selection.queue);
+    pusher.copies_groups = selection.is_whole_queue();
     pusher.keeps_default_order =
         source.is_some_and(|it| comb::unstable::has_auto_partitions(&directory.state, it));
     if let Some(path) = progress_file {
@@ -666,10 +691,6 @@ pub(crate) fn replay(
     // A timer creates its queue only when it fires.
     let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
         && directory.state.queue_named(&selection.queue).is_none();
-    let group_replays = match pusher.precheck.is_restored && !has_only_timers {
-        true => GroupReplays::read(&mut directory.state, &selection)?,
-        false => GroupReplays::default(),
-    };
     let pushed = match has_only_timers {
         true => Ok(0),
         false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
@@ -678,8 +699,7 @@ pub(crate) fn replay(
             pusher.timer_ids.get_mut(&line.transaction_id).into_iter().for_each(|has_twin| *has_twin = true);
             let Exported { partition, offset, seen, .. } = *message;
             let resume = After { partition: partition.to_owned(), offset, seen: Some(seen) };
-            let flags = (line.repeats_id, Some(group_replays.contains(partition, offset)));
-            pusher.add(&line, flags, format!("{partition}:{offset}"), resume.to_string())
+            pusher.add(&line, line.repeats_id, format!("{partition}:{offset}"), resume.to_string())
         }),
     };
     let due = |state: &State| {

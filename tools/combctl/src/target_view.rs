@@ -178,9 +178,9 @@ impl TargetView {
             let has_other_id = id.zip(item.source_id.as_deref()).is_some_and(|(id, own)| id != own);
             // A line has whole milliseconds.
             let is_original = stored.0 / 1000 == created.0 / 1000 && !has_other_id;
-            let is_twin = stored.0 + SAME_TIME_US > created.0
-                && item.repeat_id.as_deref().is_none_or(|own| id == Some(own));
-            let is_earlier = item.repeat_id.is_none() && stored.0 / 1000 < existed.0 / 1000;
+            let is_twin =
+                stored.0 + SAME_TIME_US > created.0 && item.distinct_id().is_none_or(|own| id == Some(own));
+            let is_earlier = item.distinct_id().is_none() && stored.0 / 1000 < existed.0 / 1000;
             is_twin.then_some(Twin { stored, is_earlier, is_original })
         };
         match self {

@@ -3,6 +3,7 @@
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_status};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
@@ -22,6 +23,8 @@ pub(super) fn routes() -> Vec<Route> {
             .id("importMessage")
             .summary("Store a message that reuses an id")
             .details("The message is a duplicate only if both its transaction id and its message id match.")
+            .query::<ImportQuery>()
+            .example_query("onlyForGroup=billing")
             .body::<ImportRequest>()
             .responds::<Vec<PushResult>>(StatusCode::CREATED, "The message is durable.")
             .example_body(IMPORT_EXAMPLE)
@@ -31,6 +34,13 @@ pub(super) fn routes() -> Vec<Route> {
 
 const IMPORT_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
     "headers":{"tenant":"acme"},"messageId":"0193aaaa-0000-7000-8000-000000000002"}"#;
+
+// A daemon that does not know a query parameter rejects it, whereas it would ignore a field of the body.
+parameters!(ImportQuery<'a> {
+    /// The only consumer group that receives the message, as after a replay to that group. A transaction id that starts
+    /// with `dlq:` is then deduplicated as in a push.
+    "onlyForGroup" only_for: Option<&'a str>,
+});
 
 envelope!(
     /// An exported message.
@@ -52,6 +62,8 @@ envelope!(
 
 /// Responds 201 with a one-element array, like a push.
 async fn import(request: &mut Request) -> Reply {
+    let only_for =
+        ImportQuery::read(&request.query()?)?.only_for.filter(|it| !it.is_empty()).map(str::to_owned);
     let received = request.json_body().await?;
     let app = &*request.app;
     let limits = &app.config.limits;
@@ -68,7 +80,7 @@ async fn import(request: &mut Request) -> Reply {
         headers: headers::sent(body.headers),
         payload: body.payload.ok_or_else(|| required("payload"))?.get(),
     };
-    let imported = app.import(item).await?;
+    let imported = app.import(item, only_for.as_deref()).await?;
     let verdict =
         PushVerdict { id, offset: imported.offset, duplicate: imported.duplicate, contracted: None };
     Ok(json_status(StatusCode::CREATED, &[PushResult::single(item.queue, item.transaction_id, verdict)]))

@@ -24,7 +24,7 @@ use crate::service::json::{
 };
 use crate::service::messages::{
     Bounds, ChangedEntry, ChangedPartition, ChangedQuery, Fetch, FetchEntry, Fetched, PopTicket, ReadFault,
-    TimeQuery,
+    Recipients, TimeQuery,
 };
 use crate::service::names::{Reference, check_names, partition_reference};
 use crate::service::pop::before_client_gives_up;
@@ -179,7 +179,7 @@ envelope!(
 );
 
 parameters!(FetchQuery {
-    /// The client stores no offsets, so the queue goes on removing its idle partitions.
+    /// The client stores no offsets, so the queue goes on removing its idle partitions. The records then have `onlyForGroup`.
     "inspect" inspect: bool,
 });
 
@@ -232,13 +232,15 @@ async fn fetch(request: &mut Request) -> Reply {
     let found =
         if wait.is_zero() { call.await? } else { before_client_gives_up(wait, Duration::MAX, call).await? };
     let pieces = || found.iter().flat_map(|found| &found.pieces);
+    let recipients =
+        if inspect && pieces().next().is_some() { app.recipients(&found).await? } else { Vec::new() };
     let heads =
         entries.iter().map(|entry| 4 * ENTRY_BYTES + text_bytes(&entry.queue) + text_bytes(&entry.partition));
     let bytes =
         read::bytes(pieces()) + (read::messages(pieces()) + 1) * RECORD_BYTES + heads.sum::<usize>() as u64;
     let permit = app.room(read::memory_bytes(app.keys(), pieces()) + bytes).await?;
     let loaded = read::load(pieces().cloned().collect()).await?;
-    let body = fetched(app, &entries, &found, loaded, bytes as usize);
+    let body = fetched(app, &entries, (&found, &recipients), loaded, bytes as usize);
     Ok(page::respond(body, permit))
 }
 
@@ -278,7 +280,7 @@ fn fault_word(fault: ReadFault) -> &'static str {
 fn fetched(
     app: &App,
     entries: &[FetchEntry],
-    found: &[Fetched],
+    (found, recipients): (&[Fetched], &[Recipients]),
     loaded: Vec<Loaded>,
     bytes: usize,
 ) -> Vec<u8> {
@@ -301,7 +303,13 @@ fn fetched(
             }
             let stored = exact_time(piece.run.created);
             let mut put = |offset, entry: &read::Message<'_>| {
-                page::reserve_entry(&mut out, entry, entry.producer.map_or(0, text_bytes));
+                let group = recipients.get(index).and_then(|ranges| {
+                    let (range, group) =
+                        ranges.get(ranges.partition_point(|(range, _)| range.end.0 <= offset))?;
+                    (range.start.0 <= offset).then_some(group.as_str())
+                });
+                let names = entry.producer.into_iter().chain(group).map(text_bytes).sum();
+                page::reserve_entry(&mut out, entry, names);
                 if !std::mem::take(&mut first) {
                     out.push(b',');
                 }
@@ -316,6 +324,10 @@ fn fetched(
                 out.extend_from_slice(b",\"payload\":");
                 put_payload(&mut out, entry.payload);
                 put_headers(&mut out, entry);
+                if let Some(group) = group {
+                    out.extend_from_slice(b",\"onlyForGroup\":");
+                    put_text(&mut out, group);
+                }
                 out.extend_from_slice(b",\"ts\":");
                 put_text(&mut out, &stored);
                 out.push(b'}');

@@ -221,6 +221,7 @@ impl Message<'_> {
         let entry = self.entry;
         let (headers, payload) = headers::split(entry.payload);
         let head = Head {
+            only_for_group: None,
             headers: &headers,
             queue: self.queue,
             partition: self.partition,
@@ -246,6 +247,9 @@ impl Message<'_> {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Head<'a> {
+    /// The first field, where `mark_recipient` puts it too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) only_for_group: Option<&'a str>,
     pub(crate) created_at: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) message_id: Option<&'a str>,
@@ -276,6 +280,11 @@ impl Head<'_> {
 /// Sets `repeatsId` in a line. The pattern cannot occur in an earlier field, where quotes are escaped.
 fn mark_repeat(line: &mut String) {
     *line = line.replacen(r#","transactionId":"#, r#","repeatsId":true,"transactionId":"#, 1);
+}
+
+/// Sets `onlyForGroup` in a line.
+fn mark_recipient(line: &mut String, group: &str) {
+    line.insert_str(1, &format!("\"onlyForGroup\":{},", json!(group)));
 }
 
 /// Prints exported lines. A file or pipe gets payloads byte for byte, and a terminal gets them escaped.

@@ -13,7 +13,7 @@ use comb::encryption::Keyring;
 use comb::engine::Layout;
 use comb::format::file_header::FileKind;
 use comb::types::{FileNumber, Offset, WallTime};
-use comb::unstable::RemoteSegments;
+use comb::unstable::{RemoteSegments, only_recipient};
 
 use super::earlier::EarlierIds;
 use super::order::{Finder, LogOrder, PartitionOrder, Pieces};
@@ -146,6 +146,9 @@ fn read_all(
                             && earlier.is_repeat(&mut messages, state, &stretch, ids)?
                         {
                             super::mark_repeat(&mut line);
+                        }
+                        if let Some(group) = only_recipient(state, stretch.partition, offset) {
+                            super::mark_recipient(&mut line, group);
                         }
                         seen = seen.max(stretch.last_pushed);
                         each(&Exported { partition, offset, seen, line: &line })?;

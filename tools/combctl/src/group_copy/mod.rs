@@ -18,7 +18,7 @@ use std::sync::Arc;
 use comb::broker::state::State;
 use comb::format::delta::StartPolicy;
 use comb::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
-use comb::unstable::{groups_of, has_retries, other_shards};
+use comb::unstable::{groups_of, has_retries, other_shards, unfinished_messages};
 use serde_json::{Value, json};
 
 use self::cursors::Task;
@@ -251,7 +251,7 @@ impl<'a> GroupCopy<'a> {
             for group in &mut self.groups {
                 let next = cursor(&mut messages, state, id, group)?;
                 group.finished += next.0.saturating_sub(start.0);
-                group.unfinished += end.0.saturating_sub(next.0);
+                group.unfinished += unfinished_messages(state, id, &group.name, next);
                 group.retrying +=
                     u64::from(next < end && group.id.is_some_and(|it| has_retries(state, id, it)));
             }

@@ -116,10 +116,11 @@ impl GroupCopy<'_> {
         let (mut messages, state) = (directory.messages(), &mut directory.state);
         let mut walk = self.selection.walk(state)?;
         while let Some(id) = walk.next(state)? {
-            let Some((name, end)) = state.partitions.get(&id).map(|it| (it.name.to_string(), it.next)) else {
+            let Some(name) = state.partitions.get(&id).map(|it| it.name.to_string()) else {
                 continue;
             };
-            let unfinished = end.0.saturating_sub(cursor(&mut messages, state, id, group)?.0);
+            let next = cursor(&mut messages, state, id, group)?;
+            let unfinished = comb::unstable::unfinished_messages(state, id, &group.name, next);
             if pending.get(&*name).copied().or(is_complete.then_some(0)).is_some_and(|it| it < unfinished) {
                 return Ok(Some(name));
             }

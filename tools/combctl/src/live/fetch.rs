@@ -40,6 +40,7 @@ pub(crate) struct Record {
     /// Daemons up to version 0.2.0 do not send it.
     pub(super) message_id: Option<String>,
     original_transaction_id: Option<String>,
+    only_for_group: Option<String>,
     producer_sub: Option<String>,
     pub(crate) ts: String,
     #[serde(default)]
@@ -50,6 +51,7 @@ pub(crate) struct Record {
 impl Record {
     pub(super) fn head<'a>(&'a self, queue: &'a str, partition: &'a str) -> Head<'a> {
         Head {
+            only_for_group: self.only_for_group.as_deref(),
             queue,
             partition,
             offset: self.offset,

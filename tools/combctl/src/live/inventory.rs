@@ -32,6 +32,11 @@ pub(crate) fn warn_if_no_group<'a>(client: &Client, queues: impl Iterator<Item =
     }
 }
 
+/// Whether a group is registered for a queue, and the token may see that.
+pub(crate) fn has_group(client: &Client, queue: &str, group: &str) -> bool {
+    groups::matching(client, Some(queue), Some(group)).is_ok_and(|groups| !groups.is_empty())
+}
+
 pub(super) fn is_paused(row: &Value) -> bool {
     row["paused"] == true
 }
@@ -53,9 +58,9 @@ fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Res
     };
     let controls = || Route::api(&["group-controls"]).with("queue", queue);
     let count = match part {
-        QueuePart::Messages => 0,
+        QueuePart::Messages | QueuePart::Audiences => 0,
         // No route counts these for one queue.
-        QueuePart::Audiences | QueuePart::Traces | QueuePart::FormerCounts | QueuePart::RemovedIds => {
+        QueuePart::Traces | QueuePart::FormerCounts | QueuePart::RemovedIds => {
             return Ok(None);
         }
         QueuePart::Timers => {

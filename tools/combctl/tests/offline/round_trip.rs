@@ -148,7 +148,6 @@ async fn observe(lane: &Lane) -> BTreeMap<&'static str, Value> {
 /// Whether a report of what was not copied has this part.
 fn names(report: &str, part: QueuePart) -> bool {
     let start = match part {
-        QueuePart::Audiences => "to one group",
         QueuePart::RemovedIds => "removed message",
         QueuePart::Policies => "team polic",
         QueuePart::FormerCounts => "of autoPartitions",
@@ -239,9 +238,9 @@ async fn round_trip(seed: u64) {
             differed.extend((seen[noun] != expected[noun]).then_some(part));
         }
     }
-    // Each probe can tell that its part is missing.
+    // Each probe can tell that its part is missing, except for the parts that every way copies.
     let blind: Vec<_> = QueuePart::ALL.into_iter().filter(|part| !differed.contains(part)).collect();
-    assert_eq!(blind, [QueuePart::Messages]);
+    assert_eq!(blind, [QueuePart::Messages, QueuePart::Audiences]);
     assert!(expected["message"].as_array().unwrap().len() >= 12);
 }
 

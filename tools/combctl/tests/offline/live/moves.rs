@@ -15,18 +15,18 @@ use super::Cli;
 use crate::ctl::{Said, ctl};
 use crate::setups::{lane_on, target};
 
-fn fresh() -> (Lane, Cli) {
+pub(super) fn fresh() -> (Lane, Cli) {
     let lane = Lane { queue: "q".to_owned(), ..Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "unused") };
     let cli = Cli::of(&lane);
     (lane, cli)
 }
 
-fn replay(source: &Lane, target: &Cli, flags: &str, status: i32) -> Said {
+pub(super) fn replay(source: &Lane, target: &Cli, flags: &str, status: i32) -> Said {
     target.feed(&format!("--data {} replay q{flags}", source.api.daemon.data().display()), "", status)
 }
 
 /// The ids that a pop with the default start gets.
-async fn popped(lane: &Lane, group: &str) -> Vec<String> {
+pub(super) async fn popped(lane: &Lane, group: &str) -> Vec<String> {
     let path = format!("/api/v1/pop/queue/{}?consumerGroup={group}&batch=100&partitions=9", lane.queue);
     let response = lane.api.get(&path).await;
     if response.status == 204 {
@@ -634,35 +634,4 @@ async fn a_replay_skips_what_a_restored_daemon_has_stored_again_before_its_windo
     let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
     new.push(&["resent"]).await;
     assert_eq!(replay(&source, &Cli::of(&new), " --json", 0).json(), json!({"stored": 2, "duplicates": 1}));
-}
-
-#[tokio::test]
-async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
-    for (is_offline, is_import) in [(false, false), (true, false), (false, true)] {
-        let ((source, from), (_home, restored)) = (fresh(), target());
-        from.text("queues configure q dedupWindowSeconds=0");
-        let (failing, other) = (source.group("failing"), source.group("other"));
-        source.push(&["a"]).await;
-        other.complete(&other.pop(1).await).await;
-        assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
-        let data = source.api.daemon.data();
-        assert_eq!(ctl(&data, &["restore", restored.to_str().unwrap()]).status, 0);
-        from.text("dlq replay q --group failing --yes");
-        if is_offline {
-            let said = ctl(&data, &["replay", "q", "--to-data", restored.to_str().unwrap()]);
-            assert!(said.out.contains("stored: 1,"), "{said:?}");
-        }
-        let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
-        let copied = match is_import {
-            true => Cli::of(&new).feed("import - --json", from.text("export q"), 0),
-            false => replay(&source, &Cli::of(&new), " --json", 0),
-        };
-        assert_eq!(copied.json()["stored"], u8::from(!is_offline));
-        assert!(new.dead_letters().await.is_empty());
-        assert_eq!(
-            (popped(&new, "failing").await.len(), popped(&new, "other").await.len()),
-            (1, is_import.into())
-        );
-        assert_eq!(copied.error.contains("to every group, because"), is_import, "{copied:?}");
-    }
 }

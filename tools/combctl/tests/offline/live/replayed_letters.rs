@@ -1,0 +1,114 @@
+//! The copy of a replayed dead letter is stored once, and reaches only the groups that it reached in its source.
+
+use serde_json::json;
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use super::Cli;
+use super::moves::{fresh, popped, replay};
+use crate::ctl::ctl;
+use crate::setups::{lane_on, target};
+
+/// Pushes a message that `other` completes, and whose dead letter is replayed only to `failing`.
+async fn fail_and_replay(source: &Lane) {
+    let (failing, other) = (source.group("failing"), source.group("other"));
+    source.push(&["a"]).await;
+    other.complete(&other.pop(1).await).await;
+    assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
+    Cli::of(source).text("dlq replay q --group failing --yes");
+    source.push(&["b"]).await;
+}
+
+/// The ids that a group gets from the start, with `dlq` for that of a replay.
+async fn received(lane: &Lane, group: &str) -> Vec<String> {
+    let (lane, mut ids) = (lane.group(group), Vec::new());
+    loop {
+        let batch = lane.pop(9).await;
+        if batch.messages.is_empty() {
+            return ids;
+        }
+        ids.extend(batch.ids().iter().map(|id| id.split(':').next().unwrap().to_owned()));
+        lane.complete(&batch).await;
+    }
+}
+
+#[tokio::test]
+async fn every_export_and_import_keeps_a_replay_from_the_other_groups() {
+    let (source, from) = fresh();
+    fail_and_replay(&source).await;
+    let (data, lines) = (source.api.daemon.data(), from.text("export q"));
+    assert_eq!(lines.matches(r#""onlyForGroup":"failing""#).count(), 1, "{lines}");
+    for flags in [&[][..], &["--order", "log"], &["--partition", &source.partition]] {
+        assert_eq!(ctl(&data, &[&["export", "q"], flags].concat()).out, lines, "{flags:?}");
+    }
+    let ((copy, cli), (_home, path)) = (fresh(), target());
+    let said = cli.feed("import -", &lines, 0);
+    assert!(said.error.contains("only to the group \"failing\", which is not known to read it"), "{said:?}");
+    assert_eq!(cli.feed("import - --json", &lines, 0).json(), json!({"stored": 0, "duplicates": 3}));
+    cli.feed(&format!("import - --to-data {}", path.display()), &lines, 0);
+    copy.api.daemon.kill_and_restart_in_place();
+    for copy in [lane_on(Daemon::start_on(&path, SMALL_FILES), &source), copy] {
+        assert_eq!(received(&copy, "other").await, ["a", "b"]);
+        assert_eq!(received(&copy, "failing").await, ["a", "dlq", "b"]);
+    }
+}
+
+#[tokio::test]
+async fn a_move_keeps_a_replay_from_the_other_groups() {
+    let ((source, _), (moved, cli)) = (fresh(), fresh());
+    fail_and_replay(&source).await;
+    replay(&source, &cli, "", 0);
+    assert_eq!(received(&moved, "other").await, ["b"]);
+    assert_eq!(received(&moved, "failing").await, ["dlq", "b"]);
+}
+
+#[tokio::test]
+async fn a_replay_reaches_every_group_of_another_queue_that_its_group_does_not_read() {
+    let (source, cli) = fresh();
+    fail_and_replay(&source).await;
+    let (lines, queue) =
+        (cli.text("export q"), |name: &str| Lane { queue: name.to_owned(), ..source.clone() });
+    assert!(cli.feed("import - --into unread", &lines, 0).error.contains("go to every group"));
+    assert_eq!(received(&queue("unread"), "other").await, ["a", "dlq", "b"]);
+    popped(&queue("read"), "failing").await;
+    cli.feed("import - --into read", &lines, 0);
+    assert_eq!(received(&queue("read"), "other").await, ["a", "b"]);
+}
+
+#[tokio::test]
+async fn a_replay_whose_dead_letter_is_lost_too_reaches_only_its_group() {
+    let ((source, _), (_home, restored)) = (fresh(), target());
+    source.partition("earlier").push(&["kept"]).await;
+    assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+    fail_and_replay(&source).await;
+    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+    Cli::of(&new).feed("import -", Cli::of(&source).text("export q"), 0);
+    assert_eq!(received(&new, "other").await, ["a", "b"]);
+}
+
+#[tokio::test]
+async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
+    for (is_offline, is_import) in [(false, false), (true, false), (false, true)] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        from.text("queues configure q dedupWindowSeconds=0");
+        let (failing, other) = (source.group("failing"), source.group("other"));
+        source.push(&["a"]).await;
+        other.complete(&other.pop(1).await).await;
+        assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
+        let data = source.api.daemon.data();
+        assert_eq!(ctl(&data, &["restore", restored.to_str().unwrap()]).status, 0);
+        from.text("dlq replay q --group failing --yes");
+        if is_offline {
+            let said = ctl(&data, &["replay", "q", "--to-data", restored.to_str().unwrap()]);
+            assert!(said.out.contains("stored: 1,"), "{said:?}");
+        }
+        let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+        let copied = match is_import {
+            true => Cli::of(&new).feed("import - --json", from.text("export q"), 0),
+            false => replay(&source, &Cli::of(&new), " --json", 0),
+        };
+        assert_eq!(copied.json()["stored"], u8::from(!is_offline));
+        assert!(new.dead_letters().await.is_empty());
+        assert_eq!((popped(&new, "failing").await.len(), popped(&new, "other").await.len()), (1, 0));
+    }
+}
