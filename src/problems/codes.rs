@@ -267,7 +267,7 @@ codes! {
         "a request in the last five minutes had a field or query parameter that is ignored, and is probably a mistake"
         "correct the client; the Comb-Warning header of the response names the right spelling";
     MessagesRepeated "messages_repeated" Warning "a-group-repeats-or-skips-messages"
-        "in the last hour, a consumer group that is new or has returned received messages that the group it replaces had finished"
+        "in the last hour, a consumer group that is new or has returned received messages that the group it replaces had finished, or a push had the id of a timer that will repeat it"
         "if that is not intended, stop it with `combctl groups pause`, and skip the messages with `combctl groups seek`";
     MessagesSkipped "messages_skipped" Warning "a-group-repeats-or-skips-messages"
         "in the last hour, a consumer group started after unfinished messages of the group that it may replace, or after unread ones that retention will now remove"

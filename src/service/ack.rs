@@ -12,6 +12,7 @@ use super::evidence::late;
 use super::names::check_names;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, BrokerError};
@@ -50,6 +51,16 @@ pub(crate) struct AckAndPop<'a, A> {
     pub(crate) counts_per_message: bool,
 }
 
+pub(super) fn warn_if_misdirected(misdirection: &Misdirection) {
+    if misdirection.is_noted() {
+        super::ignored::advise(
+            "consumerGroup",
+            "and \"leaseId\" are missing, so an ack went to the default group, although another group has received its message; \
+             send both fields of the pop, and see `combctl status`",
+        );
+    }
+}
+
 impl Service {
     /// Acknowledges messages of one consumer group, and returns one verdict for each.
     pub(crate) async fn ack(&self, group: &str, acks: &[impl AckSource]) -> Result<Vec<AckVerdict>, Error> {
@@ -57,8 +68,10 @@ impl Service {
         if acks.is_empty() {
             return Ok(Vec::new());
         }
-        let verdicts =
-            self.timed(&self.meters().requests.ack_us, pin!(handle.acknowledge(call, &delays))).await?;
+        let misdirection = Misdirection::watch(call.items.iter().map(|item| (group, item)));
+        let acknowledging = pin!(handle.acknowledge(call, &delays, misdirection.as_ref()));
+        let verdicts = self.timed(&self.meters().requests.ack_us, acknowledging).await?;
+        misdirection.iter().for_each(warn_if_misdirected);
         self.finish_ack(group, acks, &verdicts).await?;
         Ok(verdicts)
     }

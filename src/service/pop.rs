@@ -35,7 +35,7 @@ use crate::types::{LeaseId, QUEUE_MODE_GROUP};
 pub(crate) use super::headers::Replayed;
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
 pub(crate) use crate::broker::protocol::pop::{
-    Autopilot, Hints, Notice, Piece, PopReply, PopTarget, StartRequest,
+    Autopilot, CLOCK_SKEW_US, Hints, Notice, Piece, PopReply, PopTarget, StartRequest,
 };
 
 /// The parameters of a pop before validation. `None` selects the default.

@@ -22,6 +22,7 @@ use super::json::{Count, Text, envelope, from_text, given};
 use super::names::check_names;
 use super::{Error, Service};
 use crate::auth::QueueScope;
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::CursorPosition;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{Reference, RequestError, RollbackReason, TransactionAck};
@@ -125,13 +126,16 @@ impl<'a> TransactionBatch<'a> {
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
+        let misdirection = Misdirection::watch(transaction.acks.iter().map(|ack| (&*ack.group, &ack.item)));
+        let watched = misdirection.clone();
         let mut outcome: Outcome = if riders.count() == 0 && !riders.is_split {
-            Box::pin(async move { Ok(Ok((handle.transact(transaction, steps, &delays).await?, None))) })
+            Box::pin(async move {
+                Ok(Ok((handle.transact(transaction, steps, &delays, watched.as_ref()).await?, None)))
+            })
         } else {
             handle.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
-            Box::pin(
-                async move { handle.run(RiderTransaction::new(transaction, steps, &delays, riders)).await },
-            )
+            let task = RiderTransaction::new(transaction, steps, &delays, riders).watched(watched.as_ref());
+            Box::pin(async move { handle.run(task).await })
         };
         let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
             Err(error) if error.is_timeout() => {
@@ -141,6 +145,7 @@ impl<'a> TransactionBatch<'a> {
             }
             reply => reply?,
         };
+        misdirection.iter().for_each(super::ack::warn_if_misdirected);
         if !matches!(reply, Ok((TransactionReply::Committed { .. }, _)))
             && let Some((committed, push_ids)) =
                 service.timed_out.take_committed(scope, identity().as_ref()).await

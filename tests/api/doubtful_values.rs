@@ -65,11 +65,88 @@ async fn an_ack_without_group_and_lease_is_reported_if_the_default_group_passes_
     default.complete(&default.pop(1).await).await;
     lane.push(&["second"]).await;
     let taken = lane.pop_with(&[("autoAck", "true")]).await;
-    probe
-        .api
-        .post("/api/v1/ack", &json!({"transactionId": "second", "partitionId": taken.partition_id}))
-        .await;
+    let ack = json!({"transactionId": "second", "partitionId": taken.partition_id});
+    assert!(probe.warnings("post", "/api/v1/ack", &ack).await.concat().contains("went to the default group"));
     assert_eq!(expect(&probe.api, "messages_skipped").await["group"], "__QUEUE_MODE__");
+}
+
+#[tokio::test]
+async fn every_route_warns_of_an_ack_without_group_and_lease_only_if_another_group_holds_its_message() {
+    let (probe, lane) = fresh();
+    let kv = json!([{"op": "put", "ns": "n", "key": "k", "value": 1, "forever": true}]);
+    for (index, is_held) in (0..4).flat_map(|index| [(index, false), (index, true)]) {
+        let lane = lane.partition(&format!("{index}-{is_held}"));
+        lane.push(&["a"]).await;
+        if is_held {
+            lane.pop(1).await;
+        }
+        let partition = lane.group("__QUEUE_MODE__").pop(1).await.partition_id;
+        let ack = json!({"type": "ack", "transactionId": "a", "partitionId": partition});
+        let (route, body) = &[
+            ("ack", ack.clone()),
+            ("ack/batch", json!({"acknowledgments": [ack]})),
+            ("transaction", json!({"operations": [ack]})),
+            ("transaction", json!({"operations": [ack], "kv": kv})),
+        ][index];
+        let (warnings, said) = probe.send("post", &format!("/api/v1/{route}"), body).await;
+        assert!(said.contains(r#""success":true"#), "{said}");
+        assert_eq!(warnings.concat().contains("went to the default group"), is_held, "{route} {warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_start_is_not_warned_about_after_a_seek() {
+    let (probe, lane) = fresh();
+    lane.push(&["backlog"]).await;
+    let register = "/api/v1/consumer-groups/g/queues/q/register";
+    probe.send("post", register, &json!({"start": "new"})).await;
+    assert_eq!(probe.warnings("post", register, &json!({"start": "all"})).await.len(), 1);
+    let seek = json!({"timestamp": "2020-01-01T00:00:00Z"});
+    assert_eq!(probe.api.post("/api/v1/consumer-groups/g/queues/q/seek", &seek).await.status, 200);
+    assert_eq!(probe.warnings("post", register, &json!({"start": "all"})).await.len(), 0);
+}
+
+#[tokio::test]
+async fn a_cycle_is_warned_if_it_completes_more_than_the_message_that_it_names() {
+    let (probe, lane) = fresh();
+    let query = json!({"name": "total", "source_queue": "q", "config_hash": "1"});
+    let id = probe.api.post("/streams/v1/queries", &query).await.json()["query_id"].take();
+    let cases =
+        [("a", None, true), ("b", None, true), ("c", None, false), ("", None, false), ("a", Some(3), false)];
+    for (index, (named, count, is_warned)) in cases.into_iter().enumerate() {
+        let lane = lane.partition(&index.to_string()).group("streams.total");
+        lane.push(&["a", "b", "c"]).await;
+        let batch = lane.pop(3).await;
+        let ack = json!({"leaseId": batch.lease_id, "transactionId": named, "count": count});
+        let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack});
+        let (warnings, said) = probe.send("post", "/streams/v1/cycle", &cycle).await;
+        assert!(said.contains(r#""count":3"#), "{said}");
+        assert_eq!(warnings.concat().contains("is not the last message"), is_warned, "{named} {warnings:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_timer_that_will_repeat_a_plain_push_is_reported() {
+    for (options, partition) in [(json!({}), "p"), (json!({"autoPartitions": "each"}), "Default")] {
+        let (probe, lane) = fresh();
+        let lane = lane.partition(partition);
+        lane.configure(options).await;
+        lane.configure(json!({"dedupWindowSeconds": 600})).await;
+        let schedule = async |id: &str, seconds: u64| {
+            let timer = json!({"op": "schedule", "queue": "q", "partition": partition, "timerKey": format!("key-{id}"),
+                "txn": id, "delayMs": seconds * 1000, "payload": "MQ=="});
+            probe.warnings("post", "/api/v1/timers", &json!({"operations": [timer]})).await.concat()
+        };
+        assert_eq!([schedule("within", 300).await, schedule("beyond", 3600).await], ["", ""]);
+        lane.push(&["beyond"]).await;
+        lane.push(&["within", "first"]).await;
+        let problem = expect(&probe.api, "messages_repeated").await.to_string();
+        assert!(problem.contains("key-beyond") && problem.contains("cancel the timer"), "{problem}");
+        assert!(schedule("first", 3600).await.contains("both are delivered"));
+        // After a delivery, the timer is the next occurrence.
+        pop(&probe, "batch=9&partitions=9").await;
+        assert_eq!(schedule("first", 3600).await, "");
+    }
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::misdirected::check_nameless;
+use super::misdirected::{Misdirection, check_nameless};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -94,6 +94,7 @@ pub(in crate::broker) struct AckSet {
     fails_several: bool,
     /// Whether the worker asks for a retry budget per message, whatever the queue's `retryScope`.
     counts_per_message: bool,
+    pub(super) misdirection: Option<Misdirection>,
 }
 
 impl AckSet {
@@ -105,6 +106,7 @@ impl AckSet {
             retry_after_ms: None,
             fails_several: false,
             counts_per_message: false,
+            misdirection: None,
         }
     }
 
@@ -535,10 +537,12 @@ pub(in crate::broker) fn plan_ack<'a>(
     if names_nothing
         && lookups.is_empty()
         && let Some((call, item)) = calls.last().zip(items.last())
-        && let Err(refusal) =
-            check_nameless(cx, (queue, partition), &before, (call, item.found), &mut lookups)
     {
-        return AckOutcome::Refused(refusal);
+        match check_nameless(cx, (queue, partition), &before, (call, item.found), &mut lookups) {
+            Err(refusal) => return AckOutcome::Refused(refusal),
+            Ok(true) => set.misdirection.iter().for_each(Misdirection::note),
+            Ok(false) => {}
+        }
     }
     if !lookups.is_empty() {
         return AckOutcome::Load(Wait::Index(lookups));

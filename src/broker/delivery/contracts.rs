@@ -10,6 +10,7 @@ use crate::broker::evidence::lost_interval::waiting;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::evidence::{EvidenceKeeper, catalog};
 use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
+use crate::broker::protocol::pop::{Notice, StartRequest};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, RequestError};
 use crate::broker::rules::create::{options_on_use, queue_on_use};
@@ -245,6 +246,8 @@ pub(crate) struct Consequences {
     /// The number of retained messages that a newly contracted group begins with.
     pub(crate) history: u64,
     pub(crate) changes_provider_keys: bool,
+    /// How the group's start differs from the contract's.
+    pub(crate) start: Option<Notice>,
 }
 
 impl Task for PutContract {
@@ -265,7 +268,9 @@ impl Task for PutContract {
         let outcome = dispatcher.put_contract(cx, keeper, (queue, group), contract, additions, *start)??;
         Ok(outcome.map(|view| {
             let history = if is_first { history_of(cx.state, view.ids.1) } else { 0 };
-            (*view, Consequences { history, changes_provider_keys })
+            let wanted = if *start == ContractStart::All { StartRequest::All } else { StartRequest::New };
+            let start = dispatcher.start_notice(cx, view.ids.1, wanted);
+            (*view, Consequences { history, changes_provider_keys, start })
         }))
     }
 }

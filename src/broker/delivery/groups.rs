@@ -268,7 +268,7 @@ impl Dispatcher {
                 }
                 if work.partitions.is_none() {
                     self.changes.note_return(cx, group);
-                    self.controls.note_other_start(cx, group);
+                    self.controls.note_seek(cx, group);
                 }
                 // The walk is ascending, so that the partitions enter the ready list in the order of their ids.
                 let walk = work

@@ -1,7 +1,6 @@
 //! Registers a consumer group without a pop, so that a client can give it the same start position on several shards.
 
 use super::Dispatcher;
-use super::starts::effective_difference;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::pop::{Notice, StartRequest};
 use crate::broker::protocol::step::Interrupt;
@@ -52,7 +51,7 @@ impl RegisterGroup {
             (Some(stored), Some(start @ (GroupStart::All | GroupStart::New))) => {
                 let wanted =
                     if matches!(start, GroupStart::All) { StartRequest::All } else { StartRequest::New };
-                return Ok((Some(stored.start), effective_difference(cx, stored, wanted)));
+                return Ok((Some(stored.start), dispatcher.start_notice(cx, stored.id, wanted)));
             }
             _ => return Ok((stored.map(|group| group.start), None)),
         };

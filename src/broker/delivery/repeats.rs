@@ -31,6 +31,9 @@ use crate::types::{GroupId, LogTime, Offset, PartitionId, QUEUE_MODE_GROUP, Queu
 /// The check examines at most this many of a queue's newest partitions, and as many of its oldest.
 const EXAMINED_MAX: usize = 512;
 
+/// Maximum number of a queue's groups that a check for a mistake examines.
+pub(in crate::broker) const GROUPS_MAX: usize = 64;
+
 /// Maximum deleted groups, and maximum rollbacks.
 const REMEMBERED_MAX: usize = 1024;
 

@@ -2,16 +2,13 @@
 
 use super::Dispatcher;
 use super::repeats::{examined, offsets_from, report};
-use crate::broker::protocol::pop::{Notice, Pop, StartRequest};
+use crate::broker::protocol::pop::{CLOCK_SKEW_US, Notice, Pop, StartRequest};
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::{Group, Partition};
 use crate::format::delta::StartPolicy;
 use crate::problems::Code;
 use crate::types::{GroupId, QUEUE_MODE_GROUP, WallTime};
-
-/// A start that is further than this from the registration was given as a time, and not as `new`.
-const CLOCK_SKEW_US: u64 = 60_000_000;
 
 /// The time from which a group receives messages, and the wanted one, unless they agree.
 fn difference(group: &Group, wanted: StartRequest) -> Option<(WallTime, WallTime)> {
@@ -26,7 +23,7 @@ fn difference(group: &Group, wanted: StartRequest) -> Option<(WallTime, WallTime
 
 /// How a group's start differs from the wanted one, if that decides about messages. Those that the default group has finished
 /// do not count as left out, because a named group often continues its work.
-pub(super) fn effective_difference(cx: &Staging<'_>, group: &Group, request: StartRequest) -> Option<Notice> {
+fn effective_difference(cx: &Staging<'_>, group: &Group, request: StartRequest) -> Option<Notice> {
     let (start, wanted) = difference(group, request)?;
     if start < wanted {
         let has_older = |it: &Partition| {
@@ -47,6 +44,12 @@ pub(super) fn effective_difference(cx: &Staging<'_>, group: &Group, request: Sta
 }
 
 impl Dispatcher {
+    /// What to tell a client that wants this start. After a seek, the operator has chosen the group's position.
+    pub(super) fn start_notice(&self, cx: &Staging<'_>, id: GroupId, wanted: StartRequest) -> Option<Notice> {
+        let group = cx.state.groups.get(&id).filter(|_| !self.controls.was_sought(id))?;
+        effective_difference(cx, group, wanted)
+    }
+
     /// Warns the first pop, and each worker, that names another start than its group has. It is a problem only if the group has
     /// popped without that wish, because an operator may have chosen its start. A contract has its own start, which the
     /// worker libraries compare when they register.
@@ -65,7 +68,7 @@ impl Dispatcher {
             && let is_first = self.controls.note_other_start(cx, id)
             && (is_first || is_starting)
             && cx.state.ledger.contract(id).is_none()
-            && let Some(notice) = effective_difference(cx, group, pop.start)
+            && let Some(notice) = self.start_notice(cx, id, pop.start)
         {
             pop.presence.notify(notice);
             if is_first && has_popped && notice == Notice::StartsLater {

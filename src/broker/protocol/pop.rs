@@ -47,6 +47,9 @@ pub enum StartRequest {
     From(WallTime),
 }
 
+/// Start times that are further apart than this do not differ only by the clocks of a client and the daemon.
+pub(crate) const CLOCK_SKEW_US: u64 = 60_000_000;
+
 /// Names a pop or a fetch from its arrival to its answer, so that it can be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PopTicket(pub u64);

@@ -30,6 +30,7 @@ use crate::broker::delivery::ack::{
     self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
 };
 use crate::broker::delivery::metering::count_acked;
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::follow_unit;
 use crate::broker::evidence::holes::{close_holes, step_bytes};
@@ -123,6 +124,11 @@ impl TransactionWork {
         let steps = std::mem::take(&mut self.steps);
         let routes = std::mem::take(&mut self.routes);
         *self = Self { steps, routes, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
+    }
+
+    pub(in crate::broker) fn watched(mut self, misdirection: Option<&Misdirection>) -> Self {
+        misdirection.inspect(|it| it.share(&mut self.ack_groups));
+        self
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -300,6 +306,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     for (batch, plan) in transaction.pushes.iter().zip(&pushes) {
         let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
         delayed::settle(cx, &batch.queue, overtaken);
+        delayed::note_ids(cx, batch, &plan.verdicts);
     }
     let pushes = routes.restore(pushes.into_iter().map(|plan| plan.verdicts).collect());
     Ok(Ok((TransactionReply::Committed { acks: ack_verdicts, pushes, steps }, Some(output))))

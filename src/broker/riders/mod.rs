@@ -1,6 +1,7 @@
 //! A transaction with key-value operations, timers and positions.
 
 use crate::broker::delivery::Dispatcher;
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
@@ -64,6 +65,10 @@ impl RiderTransaction {
             work: TransactionWork::new(transaction).with_steps(steps).with_delays(retry_after_ms),
             riders,
         }
+    }
+
+    pub(crate) fn watched(self, misdirection: Option<&Misdirection>) -> RiderTransaction {
+        RiderTransaction { work: self.work.watched(misdirection), ..self }
     }
 }
 

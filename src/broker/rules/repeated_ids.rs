@@ -1,8 +1,16 @@
 //! Under a contract, a repeated transaction id counts as a duplicate only if its data is the same.
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::broker::staging::Staging;
 use crate::format::entry::Entry;
 use crate::format::headers::split_headers;
+use crate::types::IdHash;
+
+/// A hash of what deduplication compares: queue, partition and transaction id.
+pub(in crate::broker) fn message_identity(queue: &str, partition: &str, id: IdHash) -> u64 {
+    [queue, partition].iter().fold(id.0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
+}
 
 /// Whether any consumer group of the queue has a contract.
 pub(in crate::broker) fn has_contract(cx: &Staging<'_>, queue: &str) -> bool {

@@ -109,6 +109,7 @@ pub(super) struct Shared {
     defaults: QueueDefaults,
     backlogs: Backlogs,
     overtaken_timers: Vec<Row>,
+    pushed_beside_timers: Vec<(String, Vec<u64>)>,
     policies: Policies,
     repeated_ids: RepeatedIds,
     pub(super) inflated: InflatedRuns,
@@ -130,6 +131,7 @@ impl Shared {
             defaults: QueueDefaults::default(),
             backlogs: Backlogs::default(),
             overtaken_timers: Vec::new(),
+            pushed_beside_timers: Vec::new(),
             policies: Policies::default(),
             repeated_ids: RepeatedIds::default(),
             inflated: InflatedRuns::default(),
@@ -159,6 +161,9 @@ pub(crate) struct Staging<'a> {
     pub(super) backlogs: &'a mut Backlogs,
     /// Delayed pushes that plain pushes have removed or replaced in the table, but not yet in the firing order.
     pub(super) overtaken_timers: &'a mut Vec<Row>,
+    /// Each queue with timers that pushes have gone to, and the `message_identity` of their messages. `Timers` empties it
+    /// in every full step.
+    pub(super) pushed_beside_timers: &'a mut Vec<(String, Vec<u64>)>,
     pub(super) policies: &'a mut Policies,
     /// Index lookups to run in the background.
     pub(super) wanted: &'a mut Vec<Lookup>,
@@ -202,6 +207,7 @@ impl<'a> Staging<'a> {
             defaults,
             backlogs,
             overtaken_timers,
+            pushed_beside_timers,
             policies,
             repeated_ids,
             inflated,
@@ -220,6 +226,7 @@ impl<'a> Staging<'a> {
             defaults,
             backlogs,
             overtaken_timers,
+            pushed_beside_timers,
             policies,
             wanted,
             finds,

@@ -1,5 +1,7 @@
 //! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
 
+use std::ops::Range;
+
 use super::gate::GateChange;
 use super::queries::Stream;
 use super::races::Races;
@@ -10,7 +12,7 @@ use crate::broker::delivery::lease::expire_soon;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::step::Interrupt;
+use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{
     AckItem, AckStatus, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction, TransactionAck,
     TransactionReply,
@@ -28,6 +30,7 @@ use crate::format::attribute::excuse::Gate;
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::row::Space;
 use crate::format::stream::StateId;
+use crate::index::search::IdQuery;
 use crate::sorted::SortedMap;
 use crate::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
 
@@ -50,6 +53,8 @@ pub(crate) struct SourceAck {
     /// The transaction id of the last processed message.
     pub(crate) last: IdHash,
     pub(crate) progress: Progress,
+    /// Only `last` says how far the runner has got, because it has sent no count.
+    pub(crate) relies_on_last: bool,
 }
 
 /// What a cycle does to one key.
@@ -71,6 +76,8 @@ pub(crate) struct Committed {
     pub(crate) steps: Vec<StepVerdict>,
     pub(crate) completed: usize,
     pub(crate) is_released: bool,
+    /// The ack has completed messages after the one that it relies on.
+    pub(crate) passes_last: bool,
 }
 
 /// Why nothing of a cycle was committed.
@@ -111,6 +118,7 @@ struct Resolved {
     ended_claim: Option<CursorKey>,
     /// The group whose messages it completes, and whether it leaves others leased.
     progress: Option<(GroupId, bool)>,
+    passes_last: bool,
 }
 
 impl SourceAck {
@@ -163,10 +171,30 @@ impl SourceAck {
                 }
             }
         };
+        let passes_last = self.relies_on_last
+            && self.progress == Progress::All
+            && leased > 1
+            && self.names_earlier(cx, partition, Offset(first)..Offset(first + leased))?;
         // Naming every message makes a contract reject the cycle if any of them lacks evidence.
         let acks = (first..first + count).map(Some).map(ack).collect();
         let progress = (self.progress != Progress::Failed).then_some((consumer, count < leased));
-        Ok(Ok(Resolved { acks, progress, ..Resolved::default() }))
+        Ok(Ok(Resolved { acks, progress, passes_last, ..Resolved::default() }))
+    }
+
+    /// Whether `last` is the id of a message of this batch, but not of its final one.
+    fn names_earlier(
+        &self,
+        cx: &Staging<'_>,
+        partition: PartitionId,
+        batch: Range<Offset>,
+    ) -> Result<bool, Wait> {
+        let (end, mut lookups) = (batch.end, Vec::new());
+        let query = IdQuery { offsets: batch, ..IdQuery::newest(partition, self.last) };
+        let hits = cx.query_ids(&query, |hits| hits.iter().any(|hit| hit.offset.next() == end), &mut lookups);
+        if !lookups.is_empty() {
+            return Err(Wait::Index(lookups));
+        }
+        Ok(hits.iter().map(|hit| hit.offset.next()).max().is_some_and(|next| next < end))
     }
 }
 
@@ -219,7 +247,7 @@ impl Task for Cycle {
             Some(ack) => ack.resolve(cx, keeper, partition, group)?,
             None => Ok(Resolved::default()),
         };
-        let Resolved { acks, is_lease_lost, ended_claim, progress } = match resolved {
+        let Resolved { acks, is_lease_lost, ended_claim, progress, passes_last } = match resolved {
             Ok(resolved) => resolved,
             Err(rejection) => return Ok(Err(rejection)),
         };
@@ -263,7 +291,7 @@ impl Task for Cycle {
             TransactionReply::RolledBack { reason, error } => Err(Rejection::RolledBack(reason, error)),
             TransactionReply::Committed { acks, pushes, steps } => {
                 let is_released = ended_claim.is_some() || acks.iter().any(|verdict| verdict.lease_released);
-                Ok(Committed { queue, pushes, steps, completed, is_released })
+                Ok(Committed { queue, pushes, steps, completed, is_released, passes_last })
             }
         }))
     }

@@ -106,7 +106,12 @@ impl Runner {
     fn cycle(&mut self, ack: Option<(&PopReply, Progress)>, key: &str, value: Option<&str>) -> bool {
         let ack = ack.and_then(|(reply, progress)| {
             let piece = reply.claims.first()?.pieces.first()?;
-            Some(SourceAck { lease: reply.lease, last: entry_at(piece, piece.first).hash, progress })
+            Some(SourceAck {
+                lease: reply.lease,
+                last: entry_at(piece, piece.first).hash,
+                progress,
+                relies_on_last: false,
+            })
         });
         let change = Change { value: value.map(str::to_owned), expect: None, needs_row: value.is_none() };
         let (changes, partition) =

@@ -244,6 +244,13 @@ impl Agenda {
         self.by_identity.range(near).nth(1).is_some()
     }
 
+    /// A timer with this `identity` that is due after `time_us`.
+    pub(super) fn due_after(&self, queue: &str, identity: u64, time_us: u64) -> Option<&Row> {
+        let later = (identity, time_us, u64::MAX)..=(identity, u64::MAX, u64::MAX);
+        let (_, due_us, version) = self.by_identity.range(later).next()?;
+        self.queues.get(queue)?.rows.get(&(*due_us, *version))
+    }
+
     pub(super) fn insert(&mut self, row: &Row) {
         let Some(timer) = timer_of(row) else { return };
         if !self.queues.contains_key(timer.queue) {

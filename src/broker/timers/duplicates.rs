@@ -1,22 +1,24 @@
-//! Finds out, when a timer is scheduled, whether deduplication would drop its message.
+//! Finds out whether deduplication would drop the message of a timer, or would let it repeat a pushed one.
 
 use hashbrown::{HashMap, HashSet};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::agenda::Agenda;
 use super::schedule::{Schedule, TimerOp};
 use super::timer_of;
+use crate::broker::delivery::repeats::GROUPS_MAX;
 use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::create::options_on_use;
-use crate::broker::rules::repeated_ids::{data_differs, has_contract};
+use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::rows::Row;
+use crate::format::delta::CursorState;
 use crate::format::entry::{self, Entry};
 use crate::format::row::Space;
 use crate::format::timer::{Timer, row_key};
 use crate::index::{IdHit, Lookup};
+use crate::problems::Code;
 use crate::types::{IdHash, Offset, PartitionId};
 
 /// What else has a timer's transaction id, in its partition and within the deduplication window.
@@ -24,16 +26,39 @@ use crate::types::{IdHash, Offset, PartitionId};
 pub(crate) enum Collision {
     Message,
     Timer,
+    /// A message that no group has received yet. It leaves the window before the timer fires, so both are delivered.
+    Outlasted,
 }
 
 pub(super) fn id_of(timer: &Timer<'_>) -> IdHash {
     entry::peek(timer.entry).expect("decoding checked the entry's length").0
 }
 
-/// A hash of what deduplication compares: queue, partition and transaction id.
 pub(super) fn identity(timer: &Timer<'_>) -> u64 {
-    let names = [timer.queue, timer.partition];
-    names.iter().fold(id_of(timer).0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
+    message_identity(timer.queue, timer.partition, id_of(timer))
+}
+
+/// Reports the timers with a key that will store the message of a plain push again, because they fire after its window.
+pub(super) fn report_outlasting(cx: &mut Staging<'_>, agenda: &Agenda) {
+    for (queue, identities) in std::mem::take(cx.pushed_beside_timers) {
+        let window_us = window_seconds(cx, &queue) * 1_000_000;
+        let after_us = cx.stamps.steady.timer_us().saturating_add(window_us);
+        let later =
+            identities.into_iter().filter_map(|identity| agenda.due_after(&queue, identity, after_us));
+        let Some(timer) = later.filter_map(timer_of).find(|timer| window_us > 0 && !timer.repeats_id) else {
+            continue;
+        };
+        let cause = format!(
+            "in queue {queue:?}, a push has the txn of the timer {:?}, which fires after the deduplication window and so \
+             delivers it again; if only one is wanted, cancel the timer, and otherwise give each its own txn",
+            timer.key
+        );
+        let problem = Code::MessagesRepeated.because(cause).split_remedy().queue(&queue);
+        let message = problem.message();
+        if cx.meters.all.problems.note_harm(problem) {
+            tracing::warn!(code = Code::MessagesRepeated.name(), "{message}");
+        }
+    }
 }
 
 fn window_seconds(cx: &Staging<'_>, queue: &str) -> u64 {
@@ -59,11 +84,20 @@ pub(super) fn stored_copy(
     })
 }
 
+/// The cursors of the queue's first groups in a partition.
+fn cursors<'a>(
+    cx: &'a Staging<'_>,
+    queue: &str,
+    partition: PartitionId,
+) -> impl Iterator<Item = CursorState> + use<'a> {
+    let state = &*cx.state;
+    let groups = state.queue_named(queue).into_iter().flat_map(|it| it.groups.values()).take(GROUPS_MAX);
+    groups.filter_map(move |group| state.resident_cursor((partition, *group)))
+}
+
 /// Whether one of the queue's first groups holds this message under a live lease.
 pub(super) fn is_leased(cx: &Staging<'_>, queue: &str, partition: PartitionId, offset: Offset) -> bool {
-    const GROUPS_MAX: usize = 64;
-    let groups = cx.state.queue_named(queue).into_iter().flat_map(|it| it.groups.values()).take(GROUPS_MAX);
-    groups.filter_map(|group| cx.state.resident_cursor((partition, *group))).any(|cursor| {
+    cursors(cx, queue, partition).any(|cursor| {
         live_lease(&cursor, cx.now).is_some_and(|lease| (cursor.next..=lease.end).contains(&offset))
     })
 }
@@ -122,6 +156,13 @@ pub(super) fn collision(
     let timer = timer_of(row).filter(|timer| !timer.repeats_id)?;
     if stored_copy(cx, message, delay_us, &mut Vec::new()).is_some() {
         return Some(Collision::Message);
+    }
+    // If the message has been received, the timer is probably meant as its next occurrence.
+    if let Some((partition, hit)) = stored_copy(cx, message, 0, &mut Vec::new())
+        && !is_leased(cx, timer.queue, partition, hit.offset)
+        && cursors(cx, timer.queue, partition).all(|cursor| cursor.next <= hit.offset)
+    {
+        return Some(Collision::Outlasted);
     }
     let window_us = window_seconds(cx, timer.queue) * 1_000_000;
     (window_us > 0 && agenda.has_twin(&timer, window_us)).then_some(Collision::Timer)

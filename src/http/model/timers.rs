@@ -59,7 +59,8 @@ fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
     let (TimerOutcome::Scheduled(_, collision) | TimerOutcome::Rescheduled(_, collision)) = outcome else {
         return None;
     };
-    collision.map(|collision| match collision {
+    Some(match (*collision)? {
+        Collision::Outlasted => return None,
         Collision::Message => {
             "the partition already has a message with this txn, so the timer will store nothing; schedule it again \
              with a new txn"
@@ -76,6 +77,15 @@ impl<'a> TimerResult<'a> {
         sent: &'a TimerOperation<'_>,
         outcome: &TimerOutcome,
     ) -> Result<TimerResult<'a>, Error> {
+        if let TimerOutcome::Scheduled(_, Some(Collision::Outlasted))
+        | TimerOutcome::Rescheduled(_, Some(Collision::Outlasted)) = outcome
+        {
+            crate::service::ignored::advise(
+                "txn",
+                "is the id of a waiting message, and the timer fires after the deduplication window, so both are delivered; if \
+                 only one is wanted, cancel the timer, and otherwise give each its own txn",
+            );
+        }
         let (status, stored) = match outcome {
             TimerOutcome::Scheduled(row, _) => ("scheduled", Some(decode(row)?)),
             TimerOutcome::Rescheduled(row, _) => ("rescheduled", Some(decode(row)?)),

@@ -2,9 +2,7 @@
 
 use super::contract;
 use super::model::{ContractGap, VersionedContract};
-use crate::broker::delivery::contracts::ContractStart;
 use crate::broker::delivery::contracts::{Consequences, PutContract};
-use crate::broker::delivery::registration::{GroupStart, RegisterGroup};
 use crate::broker::evidence::catalog::{AdditionsOf, Versions};
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
@@ -29,7 +27,7 @@ impl Service {
         let start = named_start.unwrap_or_default();
         self.check_contract_change(&queue, &group, (&contract, &additions)).await?;
         let task = PutContract { queue, group, contract, additions, start };
-        let (view, Consequences { history, changes_provider_keys }) =
+        let (view, Consequences { history, changes_provider_keys, start: notice }) =
             self.run(task).await?.map_err(refused)?;
         let warning = (history > 0).then(|| {
             format!(
@@ -55,13 +53,7 @@ impl Service {
             tracing::warn!(queue = ?view.queue, group = ?view.group, "{text}");
             warnings.push(text);
         }
-        if named_start.is_some() {
-            let start = Some(if start == ContractStart::All { GroupStart::All } else { GroupStart::New });
-            let task = RegisterGroup { queue: view.queue.to_string(), group: view.group.to_string(), start };
-            // The group exists, so this only reads. The contract is stored, whatever becomes of it.
-            warnings
-                .extend(self.run(task).await.ok().and_then(|(_, notice)| Some(notice?.about(&view.group))));
-        }
+        warnings.extend(notice.filter(|_| named_start.is_some()).map(|it| it.about(&view.group)));
         warnings.extend(self.warning_after_restore(&view, start).await);
         Ok((view, warnings))
     }

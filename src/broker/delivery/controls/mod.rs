@@ -54,8 +54,10 @@ struct GroupActivity {
     /// The cause and time of the last claim that the controls denied.
     last_denial: Option<(Denial, LogTime)>,
     throttle: Option<Box<Throttle>>,
-    /// Whether a pop has named another start than the group has, or a seek has made its start irrelevant.
+    /// Whether a pop has named another start than the group has.
     has_other_start: bool,
+    /// Whether a seek has made its start irrelevant. A restart forgets this.
+    was_sought: bool,
 }
 
 impl GroupActivity {
@@ -138,7 +140,15 @@ impl Controls {
         previous
     }
 
-    /// Records a seek, or a pop that names another start than its group has, and returns whether it is the first.
+    pub(super) fn note_seek(&mut self, cx: &Staging<'_>, group: GroupId) {
+        self.activity(cx, group).was_sought = true;
+    }
+
+    pub(super) fn was_sought(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|activity| activity.was_sought)
+    }
+
+    /// Records a pop that names another start than its group has, and returns whether it is the first.
     pub(super) fn note_other_start(&mut self, cx: &Staging<'_>, group: GroupId) -> bool {
         !std::mem::replace(&mut self.activity(cx, group).has_other_start, true)
     }

@@ -5,11 +5,13 @@
 //!
 //! Under a contract, the same id with other data is a conflict, which must not disappear as a duplicate. Such a delayed
 //! push is exempted from deduplication instead. It is then stored when it is due, and the ledger marks it as conflicting.
+//!
+//! A timer with a key stays, because programs rely on it to fire. `Timers` reports it if it will repeat the pushed message.
 
 use super::routing::auto_partitions;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::auto_partitions::destination;
-use crate::broker::rules::repeated_ids::{data_differs, has_contract};
+use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity};
 use crate::broker::staging::Staging;
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::entry::peek_transaction_text;
@@ -107,6 +109,35 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
             }
         };
         cx.overtaken_timers.push(row);
+    }
+}
+
+/// Passes the ids of a batch's new messages to `Timers`, if its queue has timers.
+#[inline]
+pub(in crate::broker::queue) fn note_ids(cx: &mut Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) {
+    if !cx.state.rows(Space::Timers).is_empty() {
+        collect_ids(cx, batch, verdicts);
+    }
+}
+
+fn collect_ids(cx: &mut Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) {
+    let new = batch.items.iter().zip(verdicts).filter(|(item, verdict)| !item.minted && !verdict.duplicate);
+    if new.clone().next().is_none()
+        || cx.state.rows(Space::Timers).scan(&row_key(&batch.queue, ""), None).next().is_none()
+    {
+        return;
+    }
+    // A timer that names `Default` is routed by its id, like this push.
+    let is_routed = batch.partition != DEFAULT_PARTITION
+        && batch.partition.starts_with(DEFAULT_PARTITION)
+        && auto_partitions(cx, &batch.queue) > 0;
+    let names =
+        [Some(batch.partition.as_str()), is_routed.then_some(DEFAULT_PARTITION)].into_iter().flatten();
+    let identities = names
+        .flat_map(|name| new.clone().map(move |(item, _)| message_identity(&batch.queue, name, item.hash)));
+    match cx.pushed_beside_timers.last_mut().filter(|(queue, _)| *queue == batch.queue) {
+        Some((_, earlier)) => earlier.extend(identities),
+        None => cx.pushed_beside_timers.push((batch.queue.clone(), identities.collect())),
     }
 }
 

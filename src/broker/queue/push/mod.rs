@@ -159,5 +159,6 @@ fn store_batch(
     let append = AdmittedAppend::new(cx, proofs, slice::from_ref(batch), slice::from_ref(plan), records)?;
     stage_append(cx, append);
     delayed::settle(cx, &batch.queue, overtaken);
+    delayed::note_ids(cx, batch, &plan.verdicts);
     Ok(())
 }

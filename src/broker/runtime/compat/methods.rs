@@ -55,13 +55,13 @@ methods! {
     /// durable only after `admit`.
     fn pop(pop: Pop) -> Delivery = claim(pop);
     /// Acknowledges messages.
-    fn ack(call: AckCall) -> Vec<AckVerdict> = acknowledge(call, &[]);
+    fn ack(call: AckCall) -> Vec<AckVerdict> = acknowledge(call, &[], None);
     /// Like [`Handle::ack`]. `retry_after_ms` holds the redelivery delay of each item, or is empty.
-    fn ack_with_delays(call: AckCall, retry_after_ms: &[Option<u32>]) -> Vec<AckVerdict> = acknowledge(call, retry_after_ms);
+    fn ack_with_delays(call: AckCall, retry_after_ms: &[Option<u32>]) -> Vec<AckVerdict> = acknowledge(call, retry_after_ms, None);
     /// Extends a lease.
     fn extend(lease: Reference<LeaseId>, seconds: u32) -> ExtendReply = run(ExtendLease(lease, seconds));
     /// Runs a transaction.
-    fn transaction(transaction: Transaction) -> TransactionReply = transact(transaction, Vec::new(), &[]);
+    fn transaction(transaction: Transaction) -> TransactionReply = transact(transaction, Vec::new(), &[], None);
     /// Creates or changes a queue.
     fn configure(configure: Configure) -> ConfigureReply
         = run(ConfigureQueue(configure, PolicyPatch::default())), |(reply, _)| reply;

@@ -24,6 +24,7 @@ use super::task_queue::{QueuedTask, TaskSenders, enqueue, no_storage};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError, Transaction, TransactionReply,
@@ -267,9 +268,12 @@ impl Handle {
         &self,
         mut call: AckCall,
         delays: &[Option<u32>],
+        misdirection: Option<&Misdirection>,
     ) -> Result<Vec<AckVerdict>, RequestError> {
         let leases = self.deliveries().locate_leases(call.items.iter_mut());
-        let verdicts = self.run(AckWork::new(call).with_delays(delays)).await?;
+        let mut work = AckWork::new(call).with_delays(delays);
+        misdirection.inspect(|it| it.share(&mut work.sets));
+        let verdicts = self.run(work).await?;
         if verdicts.iter().any(|verdict| verdict.lease_released) {
             self.deliveries().forget_leases(&leases);
         }
@@ -281,9 +285,12 @@ impl Handle {
         mut transaction: Transaction,
         steps: Vec<AnyStep>,
         delays: &[Option<u32>],
+        misdirection: Option<&Misdirection>,
     ) -> impl TaskFuture<TransactionReply> {
         self.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
-        self.run(TransactionWork::new(transaction).with_steps(steps).with_delays(delays))
+        self.run(
+            TransactionWork::new(transaction).with_steps(steps).with_delays(delays).watched(misdirection),
+        )
     }
 
     pub(crate) async fn replay_letter(

@@ -7,6 +7,7 @@ use crate::config::Subscription;
 use crate::service::Service;
 use crate::service::error::clip;
 use crate::service::ignored::advise;
+use crate::service::pop::CLOCK_SKEW_US;
 use crate::service::pop::StartRequest;
 use crate::service::time::instant;
 use crate::types::{QUEUE_MODE_GROUP, WallTime};
@@ -66,7 +67,6 @@ pub(super) fn check_time(service: &Service, start: StartRequest) {
 
 /// Warns about a position that skips messages because it is in the future.
 pub(in crate::http::routes) fn check_future(service: &Service, name: &str, time: WallTime) {
-    const CLOCK_SKEW_US: u64 = 60_000_000;
     if service.wall_time().is_ok_and(|now| time.0 > now.0 + CLOCK_SKEW_US) {
         advise(
             name,

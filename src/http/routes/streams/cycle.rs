@@ -260,6 +260,7 @@ impl CycleRequest<'_> {
             lease: given(&ack.lease).and_then(uuid).map(LeaseId),
             last: service.id_hash(given(&ack.transaction_id).unwrap_or_default())?,
             progress,
+            relies_on_last: ack.count.flatten().is_none() && given(&ack.transaction_id).is_some(),
         }))
     }
 }
@@ -353,6 +354,13 @@ async fn cycle(request: &mut Request) -> Reply {
         advise(
             "count",
             "is less than the batch, but the cycle has completed all of it; to complete a part, set \"release_lease\" to false",
+        );
+    }
+    if committed.passes_last {
+        advise(
+            "transactionId",
+            "is not the last message of the batch, but the cycle has completed all of it; to complete a part, send \"count\" and \
+             set \"release_lease\" to false, and otherwise name the last message",
         );
     }
     let acked = CycleAckResult {
