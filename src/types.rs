@@ -139,6 +139,26 @@ wide!(
     /// A dead letter's id, a UUIDv7.
     DeadLetterId
 );
+
+/// The id of a dead letter is a message id that ends with the id of its group (ADR 88). Its time and 30 random bits keep it unique.
+impl DeadLetterId {
+    const GROUP_BITS: u128 = 0xffff_ffff;
+
+    pub(crate) fn of_failure(minted: MessageId, group: GroupId) -> DeadLetterId {
+        DeadLetterId((minted.0 & !Self::GROUP_BITS) | (u128::from(group.0) & Self::GROUP_BITS))
+    }
+
+    /// These bits are random in an id from before version 0.4.0.
+    pub(crate) fn group(self) -> GroupId {
+        GroupId((self.0 & Self::GROUP_BITS) as u64)
+    }
+
+    pub(crate) fn failure_time(self) -> WallTime {
+        let id = (self.0 >> 64) as u64;
+        // The id starts with milliseconds, the UUID version and twelve bits of a millisecond.
+        WallTime((id >> 16) * 1000 + (id & 0xfff) * 1000 / 4096)
+    }
+}
 wide!(
     /// A trace's id, a UUIDv7.
     TraceId

@@ -71,12 +71,6 @@ fn letter_of(transaction_id: &str) -> Option<DeadLetterId> {
     Some(DeadLetterId(uuid::Uuid::try_parse(transaction_id.strip_prefix(REPLAY_PREFIX)?).ok()?.as_u128()))
 }
 
-fn failure_time(letter: DeadLetterId) -> WallTime {
-    let id = (letter.0 >> 64) as u64;
-    // The id starts with milliseconds, the UUID version and twelve bits of a millisecond.
-    WallTime((id >> 16) * 1000 + (id & 0xfff) * 1000 / 4096)
-}
-
 struct Candidate {
     at: Position,
     letter: DeadLetterId,
@@ -325,7 +319,7 @@ impl Tracker<'_> {
                     let candidate = |letter| Candidate {
                         at,
                         letter,
-                        failed: failure_time(letter),
+                        failed: letter.failure_time(),
                         identity: Identity::of(entry),
                     };
                     replays.extend(letter_of(&entry.transaction_id).map(candidate));

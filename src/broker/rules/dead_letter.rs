@@ -17,12 +17,9 @@ pub(in crate::broker) fn client_reason(reason: &str) -> &str {
     reason.split_once(UNKNOWN_STATUS_NOTE).map_or(reason, |(own, _)| own)
 }
 
-/// The part of a dead letter's id that holds the id of its group (ADR 88). Its time and 30 random bits keep it unique.
-const GROUP_BITS: u128 = 0xffff_ffff;
-
 /// The group in which a dead letter failed. Before 0.4.0 these bits were random, and almost never below `next_group`.
 pub(in crate::broker) fn group_of_letter(id: DeadLetterId, next_group: GroupId) -> Option<GroupId> {
-    Some(GroupId((id.0 & GROUP_BITS) as u64)).filter(|group| *group < next_group)
+    Some(id.group()).filter(|group| *group < next_group)
 }
 
 /// Stages a dead letter and the copy of its message. The caller moves the cursor.
@@ -38,7 +35,7 @@ pub(in crate::broker) fn stage_dead_letter(
     let copy_partition = dead_letter_partition(cx, key);
     let copy_offset = cx.stage_run(copy_partition, Packing::NONE, &[&copy.entry], &[(copy.hash, copy.id)]);
     let failed = cx.stamp();
-    let id = DeadLetterId((cx.ids.message_id().0 & !GROUP_BITS) | (u128::from(group.0) & GROUP_BITS));
+    let id = DeadLetterId::of_failure(cx.ids.message_id(), group);
     cx.stage(&Delta::DeadLetter(DeadLetterDef {
         id,
         partition,

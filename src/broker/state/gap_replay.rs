@@ -264,15 +264,14 @@ impl<'a> GapReplay<'a> {
         id >= self.first.2 && !self.partitions.contains(&id)
     }
 
-    /// Counts the removal of a dead letter that a lost commit has created. Its id begins with the millisecond of its failure,
-    /// and ends with the id of its group (ADR 88).
+    /// Counts the removal of a dead letter that a lost commit has created.
     fn note_removal(&mut self, id: DeadLetterId) {
         let (gap_start, defined) = &self.letters;
-        if (id.0 >> 80) as u64 >= gap_start.0 / 1000
+        if id.failure_time().0 / 1000 >= gap_start.0 / 1000
             && !defined.contains(&id)
             && self.state.letter_with_id(id).is_none()
         {
-            self.lost_letters.entry(GroupId((id.0 as u32).into())).or_default().1 += 1;
+            self.lost_letters.entry(id.group()).or_default().1 += 1;
         }
     }
 
