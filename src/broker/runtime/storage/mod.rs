@@ -202,6 +202,8 @@ impl<R: Ring> Storage<R> {
         }
         if self.closing {
             self.core.journal.submit();
+            // The engine can add a commit while it closes, which the archiver must see.
+            self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
             self.timeout = Some(CLOSING_WAIT);
             return self.core.journal.close().then_some(Ended::Cleanly);
         }

@@ -12,7 +12,7 @@ use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::{Said, ctl};
 use crate::live::Cli;
-use crate::setups::target;
+use crate::setups::{last_change, target};
 
 async fn encrypted(keys: &KeyFile) -> Lane {
     let lane = Lane::on(
@@ -118,7 +118,7 @@ async fn salvage_writes_no_plaintext() {
     contracted.push(&["plain"]).await;
     // The records of this commit and of all later ones are lost.
     contracted.configure(json!({"encryptionEnabled": true})).await;
-    let cut = ctl(&data, &["--json", "dump"]).lines().pop().unwrap();
+    let cut = last_change(&data);
     push(&lane, "later").await;
     push(&contracted, "later").await;
     daemon.terminate(Duration::from_secs(20));

@@ -14,7 +14,7 @@ use crate::ctl::{copy, ctl};
 use crate::live::Cli;
 use crate::lost_work::{charge, unowned};
 use crate::repeated_commits::damage_with_copy;
-use crate::setups::{lane_on, small, target, write};
+use crate::setups::{lane_on, last_change, small, target, write};
 
 const ROUNDS: usize = 6;
 
@@ -44,10 +44,10 @@ async fn history() -> Lane {
     lane
 }
 
-/// The seq, file and position of every frame.
+/// The seq, file and position of every frame that has more than a copy.
 fn frames(data: &Path) -> BTreeSet<(u64, String, u64)> {
     let frame = |line: &Value| {
-        let position = line["position"].as_u64()?;
+        let position = line["position"].as_u64().filter(|_| line["kind"] != "previousCommit")?;
         Some((line["seq"].as_u64()?, line["file"].as_str()?.to_owned(), position - position % 4096))
     };
     ctl(data, &["--json", "dump"]).lines().iter().filter_map(frame).collect()
@@ -123,7 +123,7 @@ async fn a_cursor_stays_before_an_operation_whose_outcome_is_lost() {
         desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
         assert!(desk.ack_proven(&job, &format!("charge-{order}")).await.success);
         if order == 1 {
-            confirmation = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+            confirmation = last_change(&daemon.data());
         }
     }
     desk.partition("other").push("order-3", json!(3)).await;

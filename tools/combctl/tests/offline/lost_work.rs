@@ -9,7 +9,7 @@ use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::ctl;
 use crate::live::Cli;
-use crate::setups::{lane_on, small, target, write};
+use crate::setups::{lane_on, last_change, small, target, write};
 
 pub(crate) async fn charge(desk: &Desk) {
     let job = desk.reserve().await;
@@ -61,7 +61,7 @@ async fn restore_and_salvage_keep_later_evidence_and_doubt_the_rest() {
     let desk = Desk::on(daemon.clone(), "rewound", json!({})).await;
     desk.push("order-1", json!(1)).await;
     lane.configure(json!({})).await;
-    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    let cut = last_change(&daemon.data());
     charge(&desk).await;
     desk.partition("later").push("order-2", json!(2)).await;
     daemon.terminate(Duration::from_secs(20));
@@ -125,7 +125,7 @@ async fn a_replayed_dead_letter_keeps_its_operation_in_a_salvage_and_an_import()
     let job = desk.reserve().await;
     assert!(desk.ack_with(&job, "dlq", json!({"error": "declined"})).await.success);
     lane.configure(json!({})).await;
-    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    let cut = last_change(&daemon.data());
     desk.taken(job.id(), "reopen", &json!({"by": "on-call", "reason": "a new card"})).await;
     Cli::of(&desk.lane).text("dlq replay Q --group G --yes");
     charge(&desk).await;
@@ -176,7 +176,7 @@ async fn held_work_shows_its_key_although_its_contract_version_is_lost() {
     let desk = Desk::on(daemon.clone(), "deployed", json!({})).await;
     desk.push("order-1", json!(1)).await;
     lane.configure(json!({})).await;
-    let seq = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap()["seq"].to_string();
+    let seq = last_change(&daemon.data())["seq"].to_string();
     assert_eq!(desk.put_contract(&contract(json!({"attemptMaxSeconds": 9}))).await.json()["version"], 2);
     desk.take(&desk.reserve().await, "attempt", json!({"attemptId": "1"})).await;
     daemon.kill();
@@ -302,12 +302,14 @@ async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last
     let (daemon, lane) = small("delayed");
     lane.push(&["first"]).await;
     lane.configure(json!({"leaseTime": 7})).await;
-    let cut = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap();
+    let cut = last_change(&daemon.data());
     let operation = |op: &str, id: &str| json!([{"op": op, "queue": "later", "txn": id, "data": 1, "delayMs": 3_600_000}]);
     for operations in [operation("push", "kept"), operation("push", "gone"), operation("withdraw", "gone")] {
         assert_eq!(lane.api.post("/api/v1/timers", &operations).await.status, 200);
     }
     Cli::of(&lane).text("queues delete Q --yes");
+    // A commit that creates a queue would be followed by its copy.
+    lane.api.push_items(json!([{"queue": "large", "payload": 1}])).await;
     let push = json!({"type": "push", "items": [{"queue": "large", "payload": "x".repeat(20_000)}]});
     let last = json!({"operations": [push], "timers": operation("push", "last")});
     assert_eq!(lane.api.post("/api/v1/transaction", &last).await.json()["success"], true);
@@ -332,7 +334,7 @@ async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last
     assert_eq!(report["lostTimers"][0]["timerKey"], "push:last:Default", "{report}");
     let new = lane_on(Daemon::start_on(&copy, SMALL_FILES), &lane);
     assert_eq!(new.api.get("/api/v1/timers/later").await.json()["rows"][0]["txn"], "kept");
-    assert!(Cli::of(&new).rows("queues list").is_empty());
+    assert_eq!(Cli::of(&new).rows("queues list").len(), 1);
 }
 
 /// Makes a backup, lets `interval` run, and starts another daemon on the backup. The first is stopped.
@@ -394,7 +396,7 @@ async fn a_parked_operation_that_finished_in_the_lost_interval_is_delivered_for_
     desk.ack(&job, "failed").await;
     wait::until(async || desk.operation(job.id()).await["inLane"] == true).await;
     lane.configure(json!({})).await;
-    let seq = ctl(&daemon.data(), &["--json", "dump"]).lines().pop().unwrap()["seq"].to_string();
+    let seq = last_change(&daemon.data())["seq"].to_string();
     desk.taken(job.id(), "found", &json!({"resultId": "charge-1", "reconciler": "on-call"})).await;
     assert_eq!(desk.taken(job.id(), "commit", &json!({})).await["state"], "acknowledged");
     daemon.kill();

@@ -12,7 +12,7 @@ use testkit::cluster::Cluster;
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
-use crate::ctl::Said;
+use crate::ctl::{Said, ctl};
 
 /// Within the payload of the second message of the first frame that `fill_until` makes.
 pub(crate) const SECOND_PAYLOAD: u64 = 4096 + 128 + 48 + 1500;
@@ -65,6 +65,12 @@ pub(crate) async fn consumed(name: &str) -> (Arc<Daemon>, Lane) {
 pub(crate) fn last_group_in(dump: &Said, file: &str) -> u64 {
     let lines = dump.lines();
     lines.iter().rfind(|line| line["file"] == file).unwrap()["seq"].as_u64().unwrap()
+}
+
+/// The last line that `dump` prints of a request. An idle daemon may have added a commit with a copy of it.
+pub(crate) fn last_change(data: &Path) -> serde_json::Value {
+    let lines = ctl(data, &["--json", "dump"]).lines();
+    lines.into_iter().rfind(|line| line["kind"] != "previousCommit").unwrap()
 }
 
 /// Pushes until there is a checkpoint.

@@ -131,7 +131,14 @@ impl Archive {
     fn assert_holds(&self, data: &Path, lane: &Lane) {
         let (_home, restored) = self.restore(&[]);
         let (expected, actual) = (inspect(data), inspect(&restored));
-        assert_eq!(actual["log"]["lastSeq"], expected["log"]["lastSeq"]);
+        let [archived, last] = [&actual, &expected].map(|it| it["log"]["lastSeq"].as_u64().unwrap());
+        // Until a clean stop, a commit that only repeats its predecessor waits for the next upload.
+        let is_deferred = || {
+            let lines = ctl(data, &["--json", "dump"]).lines();
+            let mut own = lines.iter().filter(|line| line["seq"] == last);
+            expected["superblock"]["cleanSeq"] != last && own.all(|line| line["kind"] == "previousCommit")
+        };
+        assert!(archived == last || (archived + 1 == last && is_deferred()), "{archived} of {last}");
         assert_eq!((&actual["queues"], &actual["groups"]), (&expected["queues"], &expected["groups"]));
         let messages = |data| ctl(data, &["export", &lane.queue]).out;
         assert!(messages(&restored) == messages(data), "the messages differ");
