@@ -4,7 +4,8 @@
 //! because they are absolute. The others show what the lost commit must have done:
 //! - An unknown queue, group or partition was created there. Unless a later record names it, it gets the name `salvaged-ID`.
 //! - A name that is in use was given up there.
-//! - Missing offsets were appended there. They become placeholders, which read as corrupt messages.
+//! - Missing offsets were appended there, if a later run follows them or a record names them. They become placeholders, which
+//!   read as corrupt messages. Otherwise a new message would get such an offset, and that record would apply to it.
 //! - An unknown partition whose messages are operations is an archive of the ledger.
 //! - A copy in a dead-letter partition that no record names lost its dead letter there. It gets a new one, unless
 //!   later commits have removed as many unknown dead letters of its group as there are such copies.
@@ -24,6 +25,8 @@ use crate::engine::machine::Machine as _;
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::encryption::KeyChange;
 use crate::format::attribute::id_times::IdTimes;
+use crate::format::attribute::lost_interval::RestoredTimers;
+use crate::format::attribute::policy::Audience;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::attribute::{AttributeRecord, Owner};
 use crate::format::delta::{
@@ -166,6 +169,11 @@ impl<'a> GapReplay<'a> {
             match attribute.key.owner {
                 Owner::Queue(queue) => self.need_queue(queue),
                 Owner::Group(group) => self.need_named_group(group),
+                Owner::Partition(partition) => {
+                    let restricted = attribute.value::<Audience>().map(|it| it.end);
+                    let end = restricted.or(attribute.value::<RestoredTimers>().map(|it| it.0));
+                    end.into_iter().for_each(|end| self.note_reach(partition, end));
+                }
                 _ => {}
             }
         }
@@ -219,6 +227,7 @@ impl<'a> GapReplay<'a> {
             Delta::DeadLetter(def) => {
                 self.need_both(def.partition, def.group);
                 self.need_internal(def.copy_partition, def.group, false);
+                self.note_reach(def.partition, def.offset.next());
                 self.note_reach(def.copy_partition, def.copy_offset.next());
                 self.copies.insert((def.copy_partition, def.copy_offset));
                 self.letters.1.insert(def.id);
@@ -243,6 +252,10 @@ impl<'a> GapReplay<'a> {
                 for operation in delta.operations() {
                     self.need_queue(operation.queue);
                     self.need_group(operation.group, operation.queue);
+                    operation
+                        .deliveries
+                        .iter()
+                        .for_each(|it| self.note_reach(it.partition, it.offset.next()));
                     let cited = self.cited.entry(operation.group).or_default();
                     *cited = operation.version.max(*cited);
                     operation.lane.inspect(|lane| self.need_internal(*lane, operation.group, true));

@@ -47,7 +47,6 @@ impl Gap {
             renamed,
             restarted,
             outdated_contracts,
-            orphans,
             unencrypted,
             has_streams,
             renamed_partitions,
@@ -95,13 +94,6 @@ impl Gap {
             format!(
                 "{what} has lost its contract or a change of it, and is paused, because its lookups could miss effects and repeat them; \
                  repeat that change, and then run `combctl groups resume`"
-            )
-        }));
-        lines.extend((!orphans.is_empty()).then(|| {
-            format!(
-                "partitions whose queue is unknown: {}. Their messages are in the file, under the queue salvaged-0; import \
-                 them with --into QUEUE",
-                orphans.len()
             )
         }));
         lines.extend(unencrypted.iter().map(|queue| {

@@ -19,11 +19,10 @@ impl Rest<'_> {
     /// What the lost commits mean for the restored state, in lines.
     fn notes(&self) -> String {
         let mut text = self.gap.as_ref().map(Gap::text).unwrap_or_default();
-        if self.unidentified > 0 {
+        for queue in &self.nameless {
             text += &format!(
-                "messages whose queue and partition are unknown: {}. They are in the file, under the queue salvaged-0; import \
-                 them with --into QUEUE\n",
-                self.unidentified
+                "the file has messages whose queue is unknown, under the queue {queue}; import those lines with --into QUEUE, or no \
+                 worker gets them\n"
             );
         }
         if !self.unexpiring.is_empty() {

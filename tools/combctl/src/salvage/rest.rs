@@ -1,6 +1,6 @@
 //! Reads what the restored state lacks: it saves the readable messages, and lists the rest as lost.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -61,8 +61,8 @@ pub(super) struct Rest<'a> {
     pub(super) lacks_commits: bool,
     /// How many of the saved messages are replays of dead letters.
     pub(super) replays: u64,
-    /// How many of the saved messages have lost their queue and partition with the header of their run.
-    pub(super) unidentified: u64,
+    /// The made-up queues of the saved messages whose own queue is unknown.
+    pub(super) nameless: BTreeSet<String>,
     /// How many queues and partitions were deleted after the restored state.
     pub(super) deletions: u64,
     queues: HashMap<QueueId, String>,
@@ -101,7 +101,7 @@ impl<'a> Rest<'a> {
             unexpiring: Vec::new(),
             lacks_commits: false,
             replays: 0,
-            unidentified: 0,
+            nameless: BTreeSet::new(),
             deletions: 0,
             queues,
             partitions,
@@ -244,6 +244,7 @@ impl<'a> Rest<'a> {
             return Ok(()); // copies that the broker keeps for itself
         }
         let had_contract = self.contracted_queues.contains(queue);
+        let is_named = self.queues.contains_key(queue);
         let queue = &self.queues.get(queue).cloned().unwrap_or_else(|| format!("salvaged-{queue}"));
         let (mut text, mut count) = (String::new(), 0);
         read(&mut |offset, entry| {
@@ -261,6 +262,7 @@ impl<'a> Rest<'a> {
         let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
         if count > 0 {
             spool.append(&text, count)?;
+            self.nameless.extend((!is_named).then(|| queue.clone()));
         }
         Ok(())
     }
@@ -366,7 +368,6 @@ impl<'a> Rest<'a> {
             }
         }
         for (run, entries) in repair.unidentified() {
-            self.unidentified += u64::from(run.count);
             self.save(restored, &run, |each| {
                 drop(run.messages(entries, run.base, Offset(run.end().0 - 1), each))
             })?;

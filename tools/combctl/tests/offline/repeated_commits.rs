@@ -180,3 +180,34 @@ async fn dead_letters_of_a_damaged_commit_do_not_return_after_their_removal() {
         assert_eq!(ctl(&saved, &["--json", "inspect"]).json()["queues"][0]["deadLetters"], left, "{report}");
     }
 }
+
+#[tokio::test]
+async fn a_new_message_does_not_get_the_offset_of_a_lost_replay_to_another_group() {
+    let lane = Lane::on(Arc::new(Daemon::start(&[])), "replayed");
+    let lanes: Vec<_> = (0..40).map(|number| lane.partition(&format!("p{number}"))).collect();
+    for lane in &lanes {
+        let item = json!({"queue": lane.queue, "partition": lane.partition, "transactionId": "a", "payload": "x".repeat(600)});
+        lane.api.push_items(json!([item])).await;
+        assert!(lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await[0].success);
+    }
+    Cli::of(&lane).text("dlq replay Q --scope group --yes");
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    let (data, (_home, saved)) = (lane.api.daemon.data(), target());
+    let lines = ctl(&data, &["--json", "dump"]).lines();
+    let first =
+        lines.iter().find(|line| line["kind"] == "message" && line.to_string().contains("dlq:")).unwrap();
+    write(
+        &data,
+        first["file"].as_str().unwrap(),
+        first["position"].as_u64().unwrap() / 4096 * 4096,
+        &[0; 4096],
+    );
+    assert_eq!(ctl(&data, &["salvage", saved.to_str().unwrap()]).status, 1);
+    let new = lane_on(Daemon::start_on(&saved, &[]), &lane).group("other");
+    for lane in &lanes {
+        let lane = new.partition(&lane.partition);
+        lane.push(&["new"]).await;
+        lane.complete(&lane.pop(1).await).await;
+        assert_eq!(lane.pop(1).await.ids(), ["new"], "{}", lane.partition);
+    }
+}
