@@ -34,6 +34,8 @@ pub(crate) struct Conflicts {
     withheld: u64,
     /// The messages that were not sent because the target may have their copy. They were named too.
     unclear: u64,
+    /// The replays that were not sent because the target has dealt with their dead letter in another way. They were named too.
+    replays: u64,
 }
 
 struct Conflict {
@@ -141,6 +143,17 @@ impl Conflicts {
             ));
         }
         self.unclear += 1;
+    }
+
+    /// Notes the replay of a dead letter that the target has replayed differently or removed. `what` says which.
+    pub(crate) fn note_replay(&mut self, unit: &str, item: &Item, what: &str) {
+        if self.replays < NAMED_MAX as u64 {
+            warn(&format!(
+                "{unit} {} is not stored: it is the replay of a dead letter that the target has {what}",
+                item.place
+            ));
+        }
+        self.replays += 1;
     }
 
     /// Examines the duplicates of one request to a shard of the target.
@@ -282,6 +295,18 @@ impl Conflicts {
                 self.unclear
             ));
         }
-        (count + gone) as u64 + self.timers + self.rejected_timers + self.withheld + self.unclear
+        if self.replays > 0 {
+            warn(&format!(
+                "replays of dead letters that are not stored: {}. If a group still needs one, import its line with another \
+                 transactionId, and with that group as \"onlyForGroup\"",
+                self.replays
+            ));
+        }
+        (count + gone) as u64
+            + self.timers
+            + self.rejected_timers
+            + self.withheld
+            + self.unclear
+            + self.replays
     }
 }

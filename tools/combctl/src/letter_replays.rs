@@ -1,7 +1,8 @@
 //! Repeats the lost replays of dead letters in a restored daemon.
 //!
 //! The message of a replay has the id `dlq:` and the id of its dead letter. If a restore has brought that dead letter back, a copy
-//! of the message would leave it listed, and its next replay would store the message twice.
+//! of the message would leave it listed, and its next replay would store the message twice. An operator may also have
+//! replayed it again since the restore, and in another way than before.
 
 use hyper::Method;
 use serde_json::json;
@@ -11,19 +12,56 @@ use crate::failure::Failure;
 use crate::import_guard::REPLAY_PREFIX;
 use crate::inside::explain;
 use crate::live::Route;
+use crate::precheck::Precheck;
+use crate::target_view::time_in;
 
 /// The id of the dead letter whose replay has this transaction id.
 pub(crate) fn letter_of(transaction_id: &str) -> Option<uuid::Uuid> {
     transaction_id.strip_prefix(REPLAY_PREFIX)?.parse().ok()
 }
 
-/// Replays a dead letter in place of storing `item`. Returns whether that has stored a message, or `None` if the target has no
-/// such dead letter.
-pub(crate) fn replay(
-    destination: &Destination,
-    letter: uuid::Uuid,
+/// What has become of the copy of a replay.
+pub(crate) enum Repeated {
+    Stored,
+    AlreadyThere,
+    /// The target has done this to the dead letter.
+    Differently(&'static str),
+    /// The target has neither the dead letter nor its replay, and the time of its data is unknown.
+    Unknown,
+    /// The target has never had the dead letter.
+    New,
+}
+
+/// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id.
+pub(crate) fn repeat(
+    (destination, precheck): (&Destination, &mut Precheck),
+    (letter, transaction_id): (uuid::Uuid, &str),
     item: &mut Item,
-) -> Result<Option<bool>, Failure> {
+) -> Result<Repeated, Failure> {
+    let replayed = replay(destination, letter, item)?;
+    if replayed == Some(true) {
+        return Ok(Repeated::Stored);
+    }
+    let had_letter = |since| time_in(&letter.to_string()) <= Some(since) && item.created > Some(since);
+    Ok(match (precheck.is_restricted(item, transaction_id), precheck.lost_since) {
+        (Some(true), _) if item.only_for.is_none() => {
+            Repeated::Differently("replayed to one group instead of all")
+        }
+        (Some(false), _) if item.only_for.is_some() => {
+            Repeated::Differently("replayed to all groups instead of one")
+        }
+        (Some(_), _) => Repeated::AlreadyThere,
+        (None, _) if replayed.is_some() => Repeated::AlreadyThere,
+        (None, Some(since)) if had_letter(since) => {
+            Repeated::Differently("replayed to another place or removed, or keeps from this token")
+        }
+        (None, Some(_)) => Repeated::New,
+        (None, None) => Repeated::Unknown,
+    })
+}
+
+/// Returns whether the replay has stored a message, or `None` if the target has no such dead letter.
+fn replay(destination: &Destination, letter: uuid::Uuid, item: &mut Item) -> Result<Option<bool>, Failure> {
     let shard = destination.route(item);
     let Item { queue, partition, only_for, .. } = &*item;
     let is_for_one_group = only_for.is_some();

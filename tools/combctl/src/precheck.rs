@@ -83,6 +83,8 @@ pub(crate) struct Precheck {
     pub(crate) is_restored: bool,
     /// The time of the restore, if it is known. Timers, schedules and producers may have stored any lost message again after it.
     pub(crate) restored_at: Option<WallTime>,
+    /// The time of the restored data, if it is known.
+    pub(crate) lost_since: Option<WallTime>,
 }
 
 impl Precheck {
@@ -96,6 +98,7 @@ impl Precheck {
             has_failed: false,
             is_restored: false,
             restored_at: None,
+            lost_since: None,
         }
     }
 
@@ -251,10 +254,10 @@ impl Precheck {
         decision
     }
 
-    /// Whether the partition of an item has a message with this transaction id.
-    pub(crate) fn has_id(&mut self, item: &Item, transaction_id: &str) -> bool {
-        let times = patiently(|| self.view.times_of((&item.queue, &item.partition), transaction_id));
-        times.inspect_err(|failure| self.note_failure(failure)).is_ok_and(|times| !times.is_empty())
+    /// Whether only one group receives the replay with this transaction id, if the partition of an item has it.
+    pub(crate) fn is_restricted(&mut self, item: &Item, transaction_id: &str) -> Option<bool> {
+        let found = patiently(|| self.view.is_restricted((&item.queue, &item.partition), transaction_id));
+        found.inspect_err(|failure| self.note_failure(failure)).ok()?
     }
 
     /// Whether an earlier run has copied a timer, and it has fired.

@@ -35,7 +35,7 @@ use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::left_behind;
-use crate::letter_replays;
+use crate::letter_replays::{self, Repeated};
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection, has_group, lost_interval};
 use crate::ndjson::Lines;
@@ -156,8 +156,8 @@ impl<'a> Pusher<'a> {
             destination.client().map(|client| target.stored.counts(client)).transpose()?.unwrap_or_default();
         let (guard, mut precheck) = (ImportGuard::new(&destination), Precheck::new(view));
         precheck.is_restored = guard.holds_imports();
-        precheck.restored_at =
-            destination.client().filter(|_| precheck.is_restored).and_then(lost_interval::began_at);
+        (precheck.lost_since, precheck.restored_at) =
+            destination.client().filter(|_| precheck.is_restored).and_then(lost_interval::times).unzip();
         Ok(Pusher {
             target,
             guard,
@@ -267,6 +267,25 @@ impl<'a> Pusher<'a> {
         if keeps_id || is_repeat || self.bytes + item.bytes() > self.request_bytes {
             self.send()?;
         }
+        let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
+        if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
+            self.send()?;
+            let target = (&self.destination, &mut self.precheck);
+            match letter_replays::repeat(target, (letter, &line.transaction_id), &mut item)? {
+                Repeated::Stored => return self.skip(item.resume, true).map(|()| self.duplicates -= 1),
+                Repeated::AlreadyThere => return self.skip(item.resume, true),
+                Repeated::Differently(what) => {
+                    self.conflicts.note_replay(self.unit, &item, what);
+                    return self.skip(item.resume, false);
+                }
+                Repeated::Unknown => self.guard.warn(
+                    "the target lacks the dead letters of some replays; if they were replayed there to another queue or partition, \
+                     their messages are now stored twice"
+                        .to_owned(),
+                ),
+                Repeated::New => {}
+            }
+        }
         match self.precheck.decide(&item, self.items.is_empty()) {
             Decision::Send => {}
             Decision::AlreadyCopied => return self.skip(item.resume, true),
@@ -277,20 +296,6 @@ impl<'a> Pusher<'a> {
             Decision::EndsTimer(key) => {
                 self.conflicts.note_withheld(self.unit, &item, &key);
                 return self.skip(item.resume, false);
-            }
-        }
-        let is_lost_here = self.precheck.is_restored && item.queue == line.queue;
-        if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
-            self.send()?;
-            let replayed = letter_replays::replay(&self.destination, letter, &mut item)?;
-            // Under a contract the item has its original id, under which the precheck does not find a replay.
-            let is_there = replayed.is_none()
-                && item.transaction_id != line.transaction_id
-                && self.precheck.has_id(&item, &line.transaction_id);
-            if let Some(is_new) = replayed.or(is_there.then_some(false)) {
-                self.skip(item.resume, true)?;
-                self.duplicates -= u64::from(is_new);
-                return Ok(());
             }
         }
         self.bytes += item.bytes();

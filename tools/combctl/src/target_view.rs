@@ -8,7 +8,7 @@ use comb::index::IdHit;
 use comb::index::runs::Run;
 use comb::types::{DEFAULT_PARTITION, PartitionId, WallTime};
 use comb::unstable::tables::load_named;
-use comb::unstable::{has_auto_partitions, timer_prefix};
+use comb::unstable::{has_auto_partitions, only_recipient, timer_prefix};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -63,7 +63,7 @@ pub(crate) struct Twin {
 }
 
 /// The time in a UUIDv7. For a timer's message, that is when the timer was set.
-fn time_in(id: &str) -> Option<WallTime> {
+pub(crate) fn time_in(id: &str) -> Option<WallTime> {
     let (seconds, nanos) = uuid::Uuid::parse_str(id).ok()?.get_timestamp()?.to_unix();
     Some(WallTime(seconds * 1_000_000 + u64::from(nanos) / 1000))
 }
@@ -234,6 +234,26 @@ impl TargetView {
                 Ok(found.iter().map(|(_, _, run)| run.created).collect())
             }
             TargetView::Empty => Ok(Vec::new()),
+        }
+    }
+
+    /// Whether only one group receives the message with this transaction id, if the partition has one.
+    pub(crate) fn is_restricted(
+        &mut self,
+        (queue, partition): (&str, &str),
+        transaction_id: &str,
+    ) -> Result<Option<bool>, Failure> {
+        match self {
+            TargetView::Running(client) => {
+                let shard =
+                    client.map().map_or(0, |map| map.owner_of_message(queue, partition, transaction_id));
+                fetch::is_restricted(&client.shard(shard), (queue, partition), transaction_id)
+            }
+            TargetView::Offline(view) => {
+                let found = stored_with_id(view, (queue, partition), transaction_id)?;
+                Ok(found.last().map(|(id, hit, _)| only_recipient(&view.0.state, *id, hit.offset).is_some()))
+            }
+            TargetView::Empty => Ok(None),
         }
     }
 

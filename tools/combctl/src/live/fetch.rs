@@ -138,6 +138,17 @@ pub(crate) fn with_id(
     Ok(client.get::<Found>(&route.optional("partition", &partition))?.messages)
 }
 
+/// Whether only one group receives the message with this transaction id, if the partition has one.
+pub(crate) fn is_restricted(
+    client: &Client,
+    (queue, partition): (&str, &str),
+    transaction_id: &str,
+) -> Result<Option<bool>, Failure> {
+    let Some(found) = with_id(client, queue, Some(partition), transaction_id)?.pop() else { return Ok(None) };
+    let record = one_each(client, &[(queue, partition, found.offset)])?.pop().flatten();
+    Ok(record.map(|it| it.only_for_group.is_some()))
+}
+
 /// The payload of the message with this transaction id and offset, if it is in an automatic partition.
 pub(crate) fn routed_payload(
     client: &Client,

@@ -43,9 +43,11 @@ pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failur
     Ok(was_restored.then_some(queues))
 }
 
-/// When the daemon began to run on restored data, if it can say so.
-pub(crate) fn began_at(client: &Client) -> Option<WallTime> {
-    parse_time(client.get::<Value>(&route()).ok()?.pointer("/lookupPeriod/beganAt")?.as_str()?)
+/// The time of the restored data, and when the daemon began to run on it, if it can say so.
+pub(crate) fn times(client: &Client) -> Option<(WallTime, WallTime)> {
+    let report = client.get::<Value>(&route()).ok()?;
+    let time = |name: &str| parse_time(report.get("lookupPeriod")?.get(name)?.as_str()?);
+    time("lostSince").zip(time("beganAt"))
 }
 
 /// A sentence about a lookup period, or nothing for null.

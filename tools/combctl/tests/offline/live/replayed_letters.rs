@@ -112,3 +112,26 @@ async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
         assert_eq!((popped(&new, "failing").await.len(), popped(&new, "other").await.len()), (1, 0));
     }
 }
+
+#[tokio::test]
+async fn a_lost_replay_that_an_operator_has_repeated_differently_is_named() {
+    let (group, queue) = ("--scope group", "--scope queue");
+    for (lost, repeated, named) in [
+        (group, group, ""),
+        (queue, group, "one group instead of all"),
+        (group, queue, "all groups instead of one"),
+        (group, "--scope group --into-partition other", "another place"),
+    ] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        let failing = source.group("failing");
+        source.push(&["a"]).await;
+        assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
+        assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+        from.text(&format!("dlq replay q {lost} --yes"));
+        let cli = Cli::of(&lane_on(Daemon::start_on(&restored, SMALL_FILES), &source));
+        cli.text(&format!("dlq replay q {repeated} --yes"));
+        let said = cli.feed("import -", from.text("export q"), (!named.is_empty()).into());
+        assert!(said.error.contains(named), "{said:?}");
+        assert_eq!(cli.text("export q").matches("dlq:").count(), 1, "{repeated}");
+    }
+}
