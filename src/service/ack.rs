@@ -12,7 +12,7 @@ use super::evidence::late;
 use super::names::check_names;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
-use crate::broker::delivery::misdirected::Misdirection;
+use crate::broker::delivery::misdirected::{Doubt, Misdirection};
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, BrokerError};
@@ -52,11 +52,18 @@ pub(crate) struct AckAndPop<'a, A> {
 }
 
 pub(super) fn warn_if_misdirected(misdirection: &Misdirection) {
-    if misdirection.is_noted() {
+    if misdirection.has(Doubt::Group) {
         super::ignored::advise(
             "consumerGroup",
             "and \"leaseId\" are missing, so an ack went to the default group, although another group has received its message; \
              send both fields of the pop, and see `combctl status`",
+        );
+    }
+    if misdirection.has(Doubt::Delivery) {
+        super::ignored::advise(
+            "leaseId",
+            "is missing, so an ack has completed messages that its group had not received or that had failed; send it and the \
+             \"consumerGroup\" of the pop, and use `combctl groups seek` if the group needs those messages",
         );
     }
 }
@@ -68,7 +75,7 @@ impl Service {
         if acks.is_empty() {
             return Ok(Vec::new());
         }
-        let misdirection = Misdirection::watch(call.items.iter().map(|item| (group, item)));
+        let misdirection = Misdirection::watch(call.items.iter());
         let acknowledging = pin!(handle.acknowledge(call, &delays, misdirection.as_ref()));
         let verdicts = self.timed(&self.meters().requests.ack_us, acknowledging).await?;
         misdirection.iter().for_each(warn_if_misdirected);

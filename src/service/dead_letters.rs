@@ -12,6 +12,7 @@ use super::names::check_names;
 use super::{Error, Service, headers, read};
 use crate::broker::delivery::controls::status::{GroupName, GroupStatus, ReadStatuses};
 use crate::broker::protocol::{PushGroup, PushItem};
+use crate::broker::query::catalog::ListGroups;
 use crate::broker::query::dead_letters::by_error::{CountByError, ErrorCounts};
 use crate::broker::query::dead_letters::list::{DeadLetterPage, ListWork};
 use crate::broker::queue::dead_letters::bulk::{LocateLetters, ReplayLetters};
@@ -129,6 +130,24 @@ pub(crate) async fn warn_of_absent_group(
     let warning = format!(
         "the group {group:?} does not read queue {queue:?}, so no worker gets its replayed messages until one pops as that \
          group. If another group has replaced it, replay further dead letters with the scope queue"
+    );
+    tracing::warn!("{warning}");
+    Some(warning)
+}
+
+/// Logs and returns a warning if a conflating group receives replayed messages. `only` has the groups that get them, unless
+/// all do.
+pub(crate) async fn warn_of_conflation(
+    service: &Service,
+    queue: &str,
+    only: &SortedSet<GroupName>,
+) -> Option<String> {
+    let groups = service.run(ListGroups(queue.to_owned())).await.ok()?;
+    let receives = |name: &str| only.is_empty() || only.iter().any(|(_, it)| **it == *name);
+    let (group, _) = groups.iter().find(|(name, conflates)| *conflates && receives(name))?;
+    let warning = format!(
+        "the group {group:?} of queue {queue:?} conflates, so it takes a replayed message for the newest of its partition, and \
+         skips the unread ones. If a partition has a newer value, push that again"
     );
     tracing::warn!("{warning}");
     Some(warning)

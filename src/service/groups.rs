@@ -14,6 +14,7 @@ pub(crate) use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX
 pub(crate) use crate::broker::delivery::unreadable::SeekOffset;
 use crate::broker::protocol::GroupReply;
 pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
+use crate::broker::query::catalog::ListGroups;
 pub(crate) use crate::format::attribute::former_name::FormerName;
 use crate::sorted::SortedMap;
 use crate::types::WallTime;
@@ -21,6 +22,21 @@ use crate::types::WallTime;
 impl Service {
     pub(crate) async fn change_group(&self, change: GroupChange) -> Result<GroupReply, Error> {
         self.run(GroupWork::new(change)).await
+    }
+
+    /// Whether a name is new in a queue, but looks like the misspelling of one of its groups. Numbered groups do not count.
+    pub(crate) async fn is_misspelled_group(&self, queue: &str, name: &str) -> Result<bool, Error> {
+        let groups = self.run(ListGroups(queue.to_owned())).await?;
+        let letters = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
+        let wanted = letters(name);
+        let is_near = |other: String| {
+            other != wanted
+                && other.len().abs_diff(wanted.len()) <= 1
+                && wanted.len() < 64
+                && strsim::osa_distance(&other.to_lowercase(), &wanted.to_lowercase())
+                    <= usize::from(other.len() > 4)
+        };
+        Ok(groups.iter().all(|(it, _)| **it != *name) && groups.iter().any(|(it, _)| is_near(letters(it))))
     }
 
     pub(crate) async fn seek_offset(&self, seek: SeekOffset) -> Result<GroupReply, Error> {

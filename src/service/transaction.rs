@@ -126,7 +126,7 @@ impl<'a> TransactionBatch<'a> {
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
-        let misdirection = Misdirection::watch(transaction.acks.iter().map(|ack| (&*ack.group, &ack.item)));
+        let misdirection = Misdirection::watch(transaction.acks.iter().map(|ack| &ack.item));
         let watched = misdirection.clone();
         let mut outcome: Outcome = if riders.count() == 0 && !riders.is_split {
             Box::pin(async move {

@@ -66,8 +66,103 @@ async fn an_ack_without_group_and_lease_is_reported_if_the_default_group_passes_
     lane.push(&["second"]).await;
     let taken = lane.pop_with(&[("autoAck", "true")]).await;
     let ack = json!({"transactionId": "second", "partitionId": taken.partition_id});
-    assert!(probe.warnings("post", "/api/v1/ack", &ack).await.concat().contains("went to the default group"));
+    assert!(probe.warnings("post", "/api/v1/ack", &ack).await.concat().contains("had not received"));
     assert_eq!(expect(&probe.api, "messages_skipped").await["group"], "__QUEUE_MODE__");
+}
+
+#[tokio::test]
+async fn an_ack_without_a_lease_is_warned_if_it_passes_what_no_delivery_covers() {
+    let (probe, lane) = fresh();
+    lane.configure(json!({"dedupWindowSeconds": 0})).await;
+    for case in ["live", "expired", "unread", "sought", "resent", "failed"] {
+        let lane = lane.partition(case);
+        lane.push(&["a", "b"]).await;
+        let batch = if case == "expired" { lane.pop_and_let_expire(2).await } else { lane.pop(2).await };
+        let ack = async |id: &str| {
+            let mut ack =
+                json!({"consumerGroup": "g", "transactionId": id, "partitionId": batch.partition_id});
+            let (route, body) = match case {
+                "unread" => {
+                    ack["type"] = "ack".into();
+                    ("/api/v1/transaction", json!({"operations": [ack]}))
+                }
+                _ => ("/api/v1/ack", ack),
+            };
+            probe.warnings("post", route, &body).await.concat()
+        };
+        let mut named = "b";
+        match case {
+            "live" | "expired" => {
+                assert_eq!([ack("a").await, ack("b").await, ack("b").await], ["", "", ""], "{case}");
+                expect_none(&probe.api, "messages_skipped").await;
+                continue;
+            }
+            "sought" => {
+                let route = "/api/v1/consumer-groups/g/queues/q/partitions/sought/seek";
+                probe.api.ask(route, &json!({"offset": 0})).await;
+            }
+            "failed" => drop(lane.settle(&batch, &[("a", "failed")]).await),
+            _ => {
+                lane.complete(&batch).await;
+                named = if case == "resent" { "b" } else { "d" };
+                lane.push(&["c"]).await;
+                lane.push(&[named]).await;
+            }
+        }
+        assert!(ack(named).await.contains("had not received"), "{case}");
+        assert_eq!(expect(&probe.api, "messages_skipped").await["group"], "g");
+    }
+}
+
+#[tokio::test]
+async fn a_seek_ends_a_start_in_the_future_for_new_partitions_too() {
+    let (probe, lane) = fresh();
+    lane.push(&["backlog"]).await;
+    let later = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
+    for (group, seek) in
+        [("end", json!({"toEnd": true})), ("time", json!({"timestamp": "2020-01-01T00:00:00Z"}))]
+    {
+        pop(&probe, &format!("consumerGroup={group}&subscriptionFrom={later}")).await;
+        probe.api.ask(&format!("/api/v1/consumer-groups/{group}/queues/q/seek"), &seek).await;
+        let lane = lane.partition(group).group(group);
+        lane.push(&["new"]).await;
+        assert_eq!(lane.pop(1).await.ids(), ["new"], "{group}");
+    }
+}
+
+#[tokio::test]
+async fn a_seek_is_warned_if_it_creates_the_misspelling_of_a_group() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    for (group, is_warned) in [
+        ("billing", false),
+        ("billing", false),
+        ("billing2", false),
+        ("mail", false),
+        ("biling", true),
+        ("Mail", true),
+    ] {
+        let route = format!("/api/v1/consumer-groups/{group}/queues/q/seek");
+        let warnings = probe.warnings("post", &route, &json!({"toEnd": true})).await.concat();
+        assert_eq!(warnings.contains("resembles another group"), is_warned, "{group}");
+    }
+}
+
+#[tokio::test]
+async fn a_replay_is_warned_if_a_conflating_group_receives_it() {
+    let (probe, lane) = fresh();
+    pop(&probe, "consumerGroup=prices&conflation=true").await;
+    for (scope, is_single) in [("group", false), ("queue", false), ("queue", true)] {
+        let id = format!("{scope}-{is_single}");
+        let lane = lane.partition(&id);
+        lane.push(&[&id]).await;
+        lane.settle(&lane.pop(1).await, &[(&id, "dlq")]).await;
+        let letter = probe.api.get("/api/v1/dlq?queue=q").await.json()["messages"][0]["id"].take();
+        let single = format!("/api/v1/dlq/{}/replay", letter.as_str().unwrap());
+        let route = if is_single { &single } else { "/api/v1/dlq/replay?queue=q" };
+        let (_, said) = probe.send("post", route, &json!({"scope": scope})).await;
+        assert_eq!(said.contains("conflates"), scope == "queue", "{said}");
+    }
 }
 
 #[tokio::test]
@@ -111,18 +206,27 @@ async fn a_cycle_is_warned_if_it_completes_more_than_the_message_that_it_names()
     let (probe, lane) = fresh();
     let query = json!({"name": "total", "source_queue": "q", "config_hash": "1"});
     let id = probe.api.post("/streams/v1/queries", &query).await.json()["query_id"].take();
-    let cases =
-        [("a", None, true), ("b", None, true), ("c", None, false), ("", None, false), ("a", Some(3), false)];
-    for (index, (named, count, is_warned)) in cases.into_iter().enumerate() {
+    let whole = [
+        ("a", None, true),
+        ("unknown", None, true),
+        ("c", None, false),
+        ("", None, false),
+        ("a", Some(3), false),
+    ];
+    let partial = [("b", Some(3), true), ("c", Some(3), false)];
+    for (index, (named, count, is_warned)) in whole.into_iter().chain(partial).enumerate() {
         let lane = lane.partition(&index.to_string()).group("streams.total");
         lane.push(&["a", "b", "c"]).await;
         let batch = lane.pop(3).await;
         let ack = json!({"leaseId": batch.lease_id, "transactionId": named, "count": count});
-        let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack});
+        let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack, "release_lease": index < whole.len()});
         let (warnings, said) = probe.send("post", "/streams/v1/cycle", &cycle).await;
         assert!(said.contains(r#""count":3"#), "{said}");
         assert_eq!(warnings.concat().contains("is not the last message"), is_warned, "{named} {warnings:?}");
     }
+    let partition = lane.group("other").partition("0").pop(1).await.partition_id;
+    let cycle = json!({"query_id": id, "partition_id": partition, "push_items": [{"payload": 1}]});
+    assert!(probe.warnings("post", "/streams/v1/cycle", &cycle).await.concat().contains("is not stored"));
 }
 
 #[tokio::test]
@@ -146,6 +250,14 @@ async fn a_timer_that_will_repeat_a_plain_push_is_reported() {
         // After a delivery, the timer is the next occurrence.
         pop(&probe, "batch=9&partitions=9").await;
         assert_eq!(schedule("first", 3600).await, "");
+        let delay = async |id: &str| {
+            let push = json!({"op": "push", "queue": "q", "partition": partition, "txn": id, "delayMs": 60_000, "data": 1});
+            probe.warnings("post", "/api/v1/timers", &json!({"operations": [push]})).await.concat()
+        };
+        assert_eq!([delay("x").await, schedule("y", 3600).await], ["", ""]);
+        for warning in [schedule("x", 3600).await, delay("y").await] {
+            assert!(warning.contains("both are delivered"), "{warning}");
+        }
     }
 }
 

@@ -82,7 +82,7 @@ fn a_response_that_differs_from_the_document_is_rejected() {
 async fn with_replay() -> Lane {
     let lane = Lane::with("schema-replay", &["a"]).await;
     lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await;
-    lane.api.ask(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &json!({})).await;
+    lane.api.ask(&format!("/api/v1/dlq/replay?queue={}", lane.queue), &json!({"scope": "group"})).await;
     lane
 }
 
@@ -177,10 +177,11 @@ async fn pushes_transactions_and_fetches_render_every_documented_field() {
     assert_covers("TransactionResult", committed["results"].as_array().unwrap());
 
     let other = with_replay().await;
-    let replayed = other.api.fetch(&other.queue, &other.partition, 1).await;
+    let entry = json!({"queue": other.queue, "partition": other.partition, "offset": 1});
+    let replayed = other.api.ask("/api/v1/fetch?inspect=true", &json!({"entries": [entry]})).await;
     assert_covers(
         "FetchedRecord",
-        [&api.fetch(queue, partition, 1).await["records"][0], &replayed["records"][0]],
+        [&api.fetch(queue, partition, 1).await["records"][0], &replayed["entries"][0]["records"][0]],
     );
     assert_covers("FetchedPartition", [&api.fetch(queue, partition, 99).await]);
 }

@@ -33,7 +33,7 @@
 //!   the whole set is undone and the cursor stays. A head that has already expired is dropped.
 //!
 //! An ack that names no lease is not tied to a delivery. If a later request uses one to complete a later message, it
-//! completes the failed message too, like any earlier message. Workers avoid this by sending the lease id.
+//! completes the failed message too, like any earlier message. `misdirected` reports this.
 //!
 //! For a consumer group with a contract, `evidence` makes the decision instead, and also requires evidence for each
 //! message that the cursor passes.
@@ -46,7 +46,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::misdirected::{Misdirection, check_nameless};
+use super::misdirected::{Doubt, Misdirection, check_nameless, passes_undelivered};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -239,6 +239,8 @@ pub(in crate::broker) struct AckPlan<'a> {
     parked: Option<OperationId>,
     /// The cursors with a pending ack that may have been waiting for these operations to change.
     held_up: Vec<CursorKey>,
+    /// Whom to tell that the plan passes a message that no delivery covers, if it does.
+    undelivered: Option<Misdirection>,
 }
 
 impl AckPlan<'_> {
@@ -410,6 +412,7 @@ impl Dispatcher {
             if let Some(failure) = plan.failure {
                 failure.stage(cx, plan.key);
             }
+            plan.undelivered.iter().for_each(|it| it.report_passed(cx, group));
             // Messages that expired during the lease were counted as expired, and do not count as processed.
             let kept = cx.state.loaded(partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);
@@ -540,7 +543,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     {
         match check_nameless(cx, (queue, partition), &before, (call, item.found), &mut lookups) {
             Err(refusal) => return AckOutcome::Refused(refusal),
-            Ok(true) => set.misdirection.iter().for_each(Misdirection::note),
+            Ok(true) => set.misdirection.iter().for_each(|it| it.note(Doubt::Group)),
             Ok(false) => {}
         }
     }
@@ -592,6 +595,9 @@ pub(in crate::broker) fn plan_ack<'a>(
         && items.iter().all(|item| item.status == AckStatus::Failed)
         && isolating.is_none()
         && cx.state.ledger.contract(key.1).is_none();
+    let undelivered = (set.lease == Reference::Absent
+        && passes_undelivered(&before, decision.state.next, &items))
+    .then(|| set.misdirection.clone().unwrap_or_default());
     let mut plan = Box::new(AckPlan {
         key,
         queue: queue.id,
@@ -607,6 +613,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         batch,
         parked,
         held_up,
+        undelivered,
     });
     if let Fate::Filed { offset, .. } = fate {
         match cx.fetch(partition, offset) {

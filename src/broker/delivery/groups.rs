@@ -5,7 +5,8 @@
 //! modified none. Finally it stages the records target by target, and resumes after a wait if the open group commit is
 //! full. The response is sent when all records are durable.
 //!
-//! - A seek clears the cursor's lease, attempts and used retries, so earlier deliveries no longer count.
+//! - A seek clears the cursor's lease, attempts and used retries, so earlier deliveries no longer count. A seek of a whole
+//!   queue also ends a start in the future, which would otherwise still apply to new partitions.
 //! - A deletion removes all cursors of the group with one record per queue. A group that has dead letters is *retired*
 //!   instead: it can no longer pop, and it is removed with its last dead letter.
 //!
@@ -182,6 +183,7 @@ impl Dispatcher {
                     None => queue.partitions.ids().clone(),
                 };
                 return Ok(match (queue.id, queue.groups.get(group.as_str()).copied()) {
+                    (_, Some(group)) if partition.is_none() => vec![ChangeTarget::Cursors(group)],
                     _ if work.sought.is_empty() => Vec::new(),
                     (_, Some(group)) => vec![ChangeTarget::Cursors(group)],
                     (queue, None) => {
@@ -262,11 +264,14 @@ impl Dispatcher {
                 self.delete_group(cx, keeper, id, *forget)?;
                 Ok(true)
             }
-            (GroupChange::Seek { to, skip, .. }, ChangeTarget::Cursors(group)) => {
+            (GroupChange::Seek { to, skip, partition, .. }, ChangeTarget::Cursors(group)) => {
                 if *skip {
                     cx.recheck_contract_owner(group)?;
                 }
                 if work.partitions.is_none() {
+                    if partition.is_none() {
+                        end_future_start(cx, group, *to)?;
+                    }
                     self.changes.note_return(cx, group);
                     self.controls.note_seek(cx, group);
                 }
@@ -396,6 +401,17 @@ fn subscribe(cx: &mut Staging<'_>, id: GroupId, time: WallTime, reply: &mut Grou
     group_room(cx, 1, &group.name)?;
     cx.stage(&Delta::Group(def(&group, id, StartPolicy::From(time), false, group.created)));
     reply.changed += 1;
+    Ok(())
+}
+
+/// Moves a group's start back to the target of its seek, if that start is in the future.
+fn end_future_start(cx: &mut Staging<'_>, id: GroupId, to: SeekTo) -> Result<(), Wait> {
+    let now = cx.wall_of(cx.now);
+    let time = if let SeekTo::Time(time) = to { time } else { now };
+    let is_later = |it: &Group| matches!(it.start, StartPolicy::From(start) if start > now.max(time));
+    if cx.state.groups.get(&id).is_some_and(is_later) {
+        subscribe(cx, id, time, &mut GroupReply::default())?;
+    }
     Ok(())
 }
 

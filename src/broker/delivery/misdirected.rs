@@ -1,43 +1,71 @@
-//! Recognizes an ack that lacks both its group and its lease, and so acts on the default group in place of another.
+//! Recognizes an ack without a lease that acts on something else than its worker has received: on another group, on a cursor
+//! that a seek has moved, or on a later message with the same id.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use super::ack::{AckSet, find_id};
 use super::repeats::{GROUPS_MAX, report};
 use crate::broker::protocol::{AckItem, AckRefusal, Reference};
-use crate::broker::rules::decide::{Found, Span};
+use crate::broker::rules::decide::{Found, Item, Span};
 use crate::broker::staging::Staging;
 use crate::broker::state::{Partition, Queue};
 use crate::format::delta::CursorState;
 use crate::index::Lookup;
 use crate::problems::Code;
-use crate::types::{LogTime, QUEUE_MODE_GROUP};
+use crate::types::{GroupId, LogTime, Offset, QUEUE_MODE_GROUP};
 
-/// Tells a request that one of its acks was accepted, but was probably meant for another group. `AckVerdict` is released
-/// and cannot gain a field.
+#[derive(Clone, Copy)]
+pub(crate) enum Doubt {
+    /// The ack went to the default group, but was probably meant for another.
+    Group = 1,
+    /// The ack has passed a message that its group has not received, or that has failed.
+    Delivery = 2,
+}
+
+/// Tells a request that one of its acks was accepted, but is doubtful. `AckVerdict` is released and cannot gain a field.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Misdirection(Arc<AtomicBool>);
+pub(crate) struct Misdirection(Arc<AtomicU8>);
 
 impl Misdirection {
-    /// Returns one if an ack names neither a group nor a lease.
+    /// Returns one if an ack names no lease.
     #[inline]
-    pub(crate) fn watch<'a>(mut acks: impl Iterator<Item = (&'a str, &'a AckItem)>) -> Option<Misdirection> {
-        acks.any(|(group, item)| item.lease == Reference::Absent && group == QUEUE_MODE_GROUP)
-            .then(Self::default)
+    pub(crate) fn watch<'a>(mut acks: impl Iterator<Item = &'a AckItem>) -> Option<Misdirection> {
+        acks.any(|item| item.lease == Reference::Absent).then(Self::default)
     }
 
     pub(in crate::broker) fn share(&self, sets: &mut [AckSet]) {
         sets.iter_mut().for_each(|set| set.misdirection = Some(self.clone()));
     }
 
-    pub(super) fn note(&self) {
-        self.0.store(true, Ordering::Relaxed);
+    pub(super) fn note(&self, doubt: Doubt) {
+        self.0.fetch_or(doubt as u8, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_noted(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    pub(crate) fn has(&self, doubt: Doubt) -> bool {
+        self.0.load(Ordering::Relaxed) & doubt as u8 != 0
     }
+
+    /// Reports an ack for which `passes_undelivered` holds. It is not rejected, because a program may commit fetched messages.
+    #[cold]
+    pub(super) fn report_passed(&self, cx: &Staging<'_>, group: GroupId) {
+        self.note(Doubt::Delivery);
+        let what = "has passed messages that it had not received or that had failed, because an ack named no leaseId";
+        cx.state.groups.get(&group).into_iter().for_each(|it| report(cx, Code::MessagesSkipped, it, what));
+    }
+}
+
+/// Whether leaseless acks that move a cursor to `next` pass a message that no delivery covers.
+///
+/// A cursor without a lease counts no attempts if its last delivery is complete, or if a seek has moved it. Otherwise that
+/// delivery has failed or expired, and only an ack that names the first message shows that this one has succeeded.
+#[cold]
+pub(super) fn passes_undelivered(before: &CursorState, next: Offset, items: &[Item<'_>]) -> bool {
+    next > before.next
+        && match before.lease {
+            Some(lease) => next > lease.end.next(),
+            None => before.attempts == 0 || !items.iter().any(|item| item.found == Found::In(before.next)),
+        }
 }
 
 /// Checks a leaseless ack for the default group, whose cursor is `cursor`. If this appends to `lookups`, the result is
@@ -62,35 +90,26 @@ pub(super) fn check_nameless(
         (Found::Nowhere, _) => return Ok(false),
     };
     let groups = queue.groups.values().take(GROUPS_MAX).filter_map(|id| cx.state.groups.get(id));
-    let (default, named): (Vec<_>, Vec<_>) = groups.partition(|group| *group.name == *QUEUE_MODE_GROUP);
-    let mut cursors =
-        named.into_iter().filter_map(|group| Some((group, cx.state.cursor((partition.id, group.id))?)));
-    let holder = cursors.clone().filter(|(_, held)| held.lease.is_some()).find(|(_, held)| {
+    let named = groups.filter(|group| *group.name != *QUEUE_MODE_GROUP);
+    let cursors = named.filter_map(|group| Some((group, cx.state.cursor((partition.id, group.id))?)));
+    let holder = cursors.filter(|(_, held)| held.lease.is_some()).find(|(_, held)| {
         // At the earliest time, an expired lease counts too.
         let span = Span::of(held, LogTime(0));
         matches!(find_id(cx, partition, &span, (hash, 1), false, lookups).next(), Found::In(_))
     });
-    match (holder, found) {
-        (Some(_), _) if is_undelivered => return Err(AckRefusal::NoCursor),
-        (Some((holder, _)), _) => {
-            let cause = format!(
-                "an ack without consumerGroup and leaseId went to the default group of queue {:?}, although the group {:?} \
-                 holds its message; send both fields of the pop",
-                queue.name, holder.name
-            );
-            let problem = Code::NameIgnored.because(cause).split_remedy().queue(&queue.name);
-            let message = problem.message();
-            if cx.meters.all.problems.note_first(problem) {
-                tracing::warn!(code = Code::NameIgnored.name(), "{message}");
-            }
-        }
-        (None, Found::In(offset))
-            if is_undelivered && lookups.is_empty() && cursors.any(|(_, other)| other.next > offset) =>
-        {
-            let what = "has passed messages that it may never have received, because an ack named neither a consumerGroup nor a leaseId";
-            default.into_iter().for_each(|default| report(cx, Code::MessagesSkipped, default, what));
-        }
-        (None, _) => return Ok(false),
+    let Some((holder, _)) = holder else { return Ok(false) };
+    if is_undelivered {
+        return Err(AckRefusal::NoCursor);
+    }
+    let cause = format!(
+        "an ack without consumerGroup and leaseId went to the default group of queue {:?}, although the group {:?} holds its \
+         message; send both fields of the pop",
+        queue.name, holder.name
+    );
+    let problem = Code::NameIgnored.because(cause).split_remedy().queue(&queue.name);
+    let message = problem.message();
+    if cx.meters.all.problems.note_first(problem) {
+        tracing::warn!(code = Code::NameIgnored.name(), "{message}");
     }
     Ok(true)
 }

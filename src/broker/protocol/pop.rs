@@ -152,7 +152,7 @@ impl Notice {
             Notice::Skips => "is new, and starts after unfinished messages; see `combctl status`",
             Notice::StartsLater => {
                 "exists with a later start, so the requested start does not give it the earlier messages; if it still needs \
-                 them, use `combctl groups seek` once"
+                 them, use `combctl groups seek`, but not a second time, which would repeat finished work"
             }
             Notice::StartsEarlier => {
                 "exists with an earlier start, so the requested start does not skip its older messages. After a move or a \

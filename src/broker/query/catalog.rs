@@ -138,7 +138,18 @@ impl ListCatalog {
     }
 }
 
+/// Lists the name of each registered group of a queue, and whether it conflates. It lists none if there are too many for a step.
+pub(crate) struct ListGroups(pub(crate) String);
+
 tasks! {
+    impl Task for ListGroups => Vec<(Arc<str>, bool)> {
+        |task, cx| {
+            let queue = cx.state.queue_named(&task.0).filter(|it| it.groups.len() <= ROWS_PER_STEP);
+            let groups = queue.into_iter().flat_map(|it| it.groups.values()).filter_map(|id| cx.state.groups.get(id));
+            Ok(groups.map(|it| (Arc::clone(&it.name), it.conflating)).collect())
+        };
+        const READ_ONLY: bool = true;
+    }
     impl Task for ListCatalog => Catalog {
         |task, cx| {
             task.catalog.now = cx.view().corrected(cx.moment());

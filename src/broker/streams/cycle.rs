@@ -1,7 +1,5 @@
 //! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
 
-use std::ops::Range;
-
 use super::gate::GateChange;
 use super::queries::Stream;
 use super::races::Races;
@@ -53,7 +51,7 @@ pub(crate) struct SourceAck {
     /// The transaction id of the last processed message.
     pub(crate) last: IdHash,
     pub(crate) progress: Progress,
-    /// Only `last` says how far the runner has got, because it has sent no count.
+    /// `last` must say how far the runner has got, because the ack is partial or has no count.
     pub(crate) relies_on_last: bool,
 }
 
@@ -171,30 +169,20 @@ impl SourceAck {
                 }
             }
         };
-        let passes_last = self.relies_on_last
-            && self.progress == Progress::All
-            && leased > 1
-            && self.names_earlier(cx, partition, Offset(first)..Offset(first + leased))?;
+        let passes_last =
+            self.relies_on_last && count > 1 && !self.names(cx, partition, Offset(first + count - 1))?;
         // Naming every message makes a contract reject the cycle if any of them lacks evidence.
         let acks = (first..first + count).map(Some).map(ack).collect();
         let progress = (self.progress != Progress::Failed).then_some((consumer, count < leased));
         Ok(Ok(Resolved { acks, progress, passes_last, ..Resolved::default() }))
     }
 
-    /// Whether `last` is the id of a message of this batch, but not of its final one.
-    fn names_earlier(
-        &self,
-        cx: &Staging<'_>,
-        partition: PartitionId,
-        batch: Range<Offset>,
-    ) -> Result<bool, Wait> {
-        let (end, mut lookups) = (batch.end, Vec::new());
-        let query = IdQuery { offsets: batch, ..IdQuery::newest(partition, self.last) };
-        let hits = cx.query_ids(&query, |hits| hits.iter().any(|hit| hit.offset.next() == end), &mut lookups);
-        if !lookups.is_empty() {
-            return Err(Wait::Index(lookups));
-        }
-        Ok(hits.iter().map(|hit| hit.offset.next()).max().is_some_and(|next| next < end))
+    /// Whether `last` is the id of the message at this offset.
+    fn names(&self, cx: &Staging<'_>, partition: PartitionId, offset: Offset) -> Result<bool, Wait> {
+        let mut lookups = Vec::new();
+        let query = IdQuery { offsets: offset..offset.next(), ..IdQuery::newest(partition, self.last) };
+        let hits = cx.query_ids(&query, |hits| !hits.is_empty(), &mut lookups);
+        if lookups.is_empty() { Ok(!hits.is_empty()) } else { Err(Wait::Index(lookups)) }
     }
 }
 

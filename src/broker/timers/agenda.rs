@@ -244,11 +244,13 @@ impl Agenda {
         self.by_identity.range(near).nth(1).is_some()
     }
 
-    /// A timer with this `identity` that is due after `time_us`.
-    pub(super) fn due_after(&self, queue: &str, identity: u64, time_us: u64) -> Option<&Row> {
-        let later = (identity, time_us, u64::MAX)..=(identity, u64::MAX, u64::MAX);
-        let (_, due_us, version) = self.by_identity.range(later).next()?;
-        self.queues.get(queue)?.rows.get(&(*due_us, *version))
+    /// The timers with this `identity` that are due after `time_us`, earliest first.
+    pub(super) fn due_after(&self, queue: &str, identity: u64, time_us: u64) -> impl Iterator<Item = &Row> {
+        let (later, queue) =
+            ((identity, time_us, u64::MAX)..=(identity, u64::MAX, u64::MAX), self.queues.get(queue));
+        self.by_identity
+            .range(later)
+            .filter_map(move |(_, due_us, version)| queue?.rows.get(&(*due_us, *version)))
     }
 
     pub(super) fn insert(&mut self, row: &Row) {

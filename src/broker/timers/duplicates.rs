@@ -16,17 +16,21 @@ use crate::broker::state::rows::Row;
 use crate::format::delta::CursorState;
 use crate::format::entry::{self, Entry};
 use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key};
+use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
 use crate::index::{IdHit, Lookup};
 use crate::problems::Code;
 use crate::types::{IdHash, Offset, PartitionId};
+
+/// Maximum number of timers with one id that a check examines.
+const TWINS_MAX: usize = 8;
 
 /// What else has a timer's transaction id, in its partition and within the deduplication window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Collision {
     Message,
     Timer,
-    /// A message that no group has received yet. It leaves the window before the timer fires, so both are delivered.
+    /// A message that no group has received yet, or a delayed push beside a timer with a key. The two are further apart than
+    /// the window, so both are delivered.
     Outlasted,
 }
 
@@ -44,7 +48,7 @@ pub(super) fn report_outlasting(cx: &mut Staging<'_>, agenda: &Agenda) {
         let window_us = window_seconds(cx, &queue) * 1_000_000;
         let after_us = cx.stamps.steady.timer_us().saturating_add(window_us);
         let later =
-            identities.into_iter().filter_map(|identity| agenda.due_after(&queue, identity, after_us));
+            identities.into_iter().filter_map(|identity| agenda.due_after(&queue, identity, after_us).next());
         let Some(timer) = later.filter_map(timer_of).find(|timer| window_us > 0 && !timer.repeats_id) else {
             continue;
         };
@@ -165,5 +169,12 @@ pub(super) fn collision(
         return Some(Collision::Outlasted);
     }
     let window_us = window_seconds(cx, timer.queue) * 1_000_000;
-    (window_us > 0 && agenda.has_twin(&timer, window_us)).then_some(Collision::Timer)
+    if window_us == 0 {
+        return None;
+    } else if agenda.has_twin(&timer, window_us) {
+        return Some(Collision::Timer);
+    }
+    let is_delayed = |timer: &Timer<'_>| timer.key.starts_with(DELAYED_PREFIX);
+    let mut twins = agenda.due_after(timer.queue, identity(&timer), 0).take(TWINS_MAX).filter_map(timer_of);
+    twins.any(|it| !it.repeats_id && is_delayed(&it) != is_delayed(&timer)).then_some(Collision::Outlasted)
 }

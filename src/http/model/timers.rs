@@ -82,8 +82,8 @@ impl<'a> TimerResult<'a> {
         {
             crate::service::ignored::advise(
                 "txn",
-                "is the id of a waiting message, and the timer fires after the deduplication window, so both are delivered; if \
-                 only one is wanted, cancel the timer, and otherwise give each its own txn",
+                "is the id of a waiting message or timer, but the deduplication window does not span the two, so both are delivered; \
+                 if only one is wanted, cancel the timer, and otherwise give each its own txn",
             );
         }
         let (status, stored) = match outcome {

@@ -6,6 +6,10 @@ const STATUSES: &str = "0 declined denied rejected refused cancelled canceled vo
     insufficientfunds carddeclined badrequest unauthorized forbidden paymentrequired internalservererror badgateway \
     serviceunavailable objectobject";
 
+/// A result of several words is a status if one of them is among these, such as `payment_failed` or `NOT_CHARGED`.
+const REFUSALS: &str = "declined denied rejected refused cancelled canceled expired invalid unpaid fail failed failure error \
+    timeout timed pending insufficient limited exceeded unavailable blocked not too requires";
+
 const HTTP_ERRORS: &str = "400 401 402 403 404 408 409 410 422 429 500 502 503 504";
 
 /// Whether a result id is probably a status. If so, it is short and in printable ASCII, without quotes.
@@ -25,8 +29,17 @@ fn is_listed(result: &str) -> bool {
         ["http", "response", "status"].iter().find_map(|start| word.strip_prefix(start)).unwrap_or(&word);
     let code =
         if result.contains(' ') { code.trim_end_matches(|it: char| it.is_ascii_alphabetic()) } else { code };
+    // A name with a digit, a path or an address is an id, whatever words it has.
+    let has_refusal = || {
+        result.bytes().all(|it| it.is_ascii_alphabetic() || b" _-.,:".contains(&it))
+            && result
+                .split(|it: char| !it.is_ascii_alphabetic())
+                .any(|part| is_in(REFUSALS, &part.to_ascii_lowercase()))
+    };
     !word.is_empty()
-        && (is_in(STATUSES, &word) || (code.len() == 3 && is_in(HTTP_ERRORS, code)))
+        && (is_in(STATUSES, &word)
+            || (word.len() < result.len() && has_refusal())
+            || (code.len() == 3 && is_in(HTTP_ERRORS, code)))
         && result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
 }
 
@@ -44,10 +57,26 @@ mod tests {
             "402 Payment Required",
             "<Response [402]>",
             "[object Object]",
+            "payment_failed",
+            "NOT_CHARGED",
+            "Too Many Requests",
+            "expired_card",
         ] {
             assert!(is_status(status), "{status}");
         }
-        for id in ["", "7", "4020", "402abc", "ch_402", "order 402", "succeeded", "pending\n"] {
+        for id in [
+            "",
+            "7",
+            "4020",
+            "402abc",
+            "ch_402",
+            "order 402",
+            "succeeded",
+            "pending\n",
+            "mail_sent",
+            "reports/failed",
+            "failed-7",
+        ] {
             assert!(!is_status(id), "{id}");
         }
     }

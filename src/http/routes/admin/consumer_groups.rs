@@ -347,6 +347,12 @@ async fn seek(request: &mut Request) -> Reply {
     if skip {
         app.check_override(Some(&queue), Some(&group)).await?;
     }
+    if app.is_misspelled_group(&queue, &group).await? {
+        crate::service::ignored::advise(
+            "group",
+            "is new, but resembles another group of the queue, which has not moved; if that one was meant, seek it and delete the new one",
+        );
+    }
     let reply = {
         let (group, queue) = (group.clone(), queue.clone());
         match (to, offset, partition.clone()) {

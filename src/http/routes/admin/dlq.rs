@@ -23,7 +23,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::dead_letters::{
     DeadLetterQuery, DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare,
-    replay_one, warn_of_absent_group,
+    replay_one, warn_of_absent_group, warn_of_conflation,
 };
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -369,7 +369,7 @@ async fn replay(request: &mut Request) -> Reply {
     }))
 }
 
-fn joined(warnings: [Option<String>; 2]) -> Option<String> {
+fn joined(warnings: [Option<String>; 3]) -> Option<String> {
     warnings.into_iter().flatten().reduce(|first, second| format!("{first}. Also, {second}"))
 }
 
@@ -391,7 +391,9 @@ async fn move_one(
         Replayed::Duplicate(verdict) => (PushVerdict { id: MessageId(0), ..verdict }, false),
         Replayed::Gone => return Ok(None),
     };
-    let absent = warn_of_absent_group(app, destination.recipient(&row).into_iter().collect()).await;
+    let recipients = destination.recipient(&row).into_iter().collect();
+    let conflation = if moved { warn_of_conflation(app, &queue, &recipients).await } else { None };
+    let absent = warn_of_absent_group(app, recipients).await;
     Ok(Some(json_value(&DeadLetterReplayed {
         success: true,
         result: if moved { "moved" } else { "duplicate" },
@@ -402,6 +404,6 @@ async fn move_one(
         original_transaction_id: &original,
         replayed_as: PushResult::single(&queue, &transaction, PushVerdict { duplicate: !moved, ..verdict }),
         dlq_row_removed: moved,
-        warning: joined([absent, app.warn_about_plaintext_copy(&row.queue, &queue)]),
+        warning: joined([absent, conflation, app.warn_about_plaintext_copy(&row.queue, &queue)]),
     })))
 }

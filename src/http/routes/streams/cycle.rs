@@ -97,7 +97,7 @@ envelope!(
 envelope!(
     /// A message for the sink.
     CycleMessage {
-        /// The queue. A message without one is skipped.
+        /// The queue. A message without one is skipped, with a warning.
         "queue" queue: Option<Text<'a>>,
         /// The default is `Default`.
         "partition" partition: Option<Text<'a>>,
@@ -214,7 +214,13 @@ impl CycleRequest<'_> {
     fn add_messages<'a>(&'a self, batch: &mut PushBatch<'a>) -> Result<Vec<&'a str>, Error> {
         let mut payloads = Vec::new();
         for (index, message) in list(&self.push_items).iter().enumerate() {
-            let Some(queue) = given(&message.queue) else { continue };
+            let Some(queue) = given(&message.queue) else {
+                advise(
+                    "queue",
+                    "is missing in one of \"push_items\", so that message is not stored; name the sink in each of them",
+                );
+                continue;
+            };
             let wrong = |text| Error::bad_request(format!("push_items[{index}]: {text}"));
             let id = given(&message.id).map(|id| uuid(id).ok_or_else(|| wrong("messageId must be a UUID")));
             let item = Item {
@@ -260,7 +266,8 @@ impl CycleRequest<'_> {
             lease: given(&ack.lease).and_then(uuid).map(LeaseId),
             last: service.id_hash(given(&ack.transaction_id).unwrap_or_default())?,
             progress,
-            relies_on_last: ack.count.flatten().is_none() && given(&ack.transaction_id).is_some(),
+            relies_on_last: (ack.count.flatten().is_none() || progress != Progress::All)
+                && given(&ack.transaction_id).is_some(),
         }))
     }
 }
@@ -359,8 +366,8 @@ async fn cycle(request: &mut Request) -> Reply {
     if committed.passes_last {
         advise(
             "transactionId",
-            "is not the last message of the batch, but the cycle has completed all of it; to complete a part, send \"count\" and \
-             set \"release_lease\" to false, and otherwise name the last message",
+            "is not the last message that the cycle has completed; to complete a part of the batch, set \"release_lease\" to false \
+             and \"count\" to the number of messages since the previous cycle, and otherwise name its last message",
         );
     }
     let acked = CycleAckResult {

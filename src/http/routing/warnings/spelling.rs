@@ -3,7 +3,8 @@
 /// Names that mean the same on different routes or in other queues, in the form of [`plain`]. A name can be in several
 /// rows, and the first row with a name that is known in its place applies.
 const SYNONYMS: &[&str] = &[
-    "consumergroup group groupid groupname consumergroupid consumergroupname consumer subscription durable",
+    "consumergroup group groupid groupname consumergroupid consumergroupname consumer consumername subscription \
+     subscriptionname subscriptionid durable durablename",
     "transactionid txn txid txnid id messageid msgid jobid dedupid dedupkey deduplicationid messagededuplicationid \
      idempotencykey uniquekey singletonkey taskid eventid requestid uuid",
     "partition partitionid partitionname partitionkey key orderingkey routingkey groupkey messagegroupid groupid group \

@@ -10,7 +10,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
 use crate::service::dead_letters::{
-    Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group,
+    Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group, warn_of_conflation,
 };
 
 /// Default and maximum number of dead letters per request.
@@ -63,7 +63,10 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         None => {}
     }
     let plaintext = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
-    let warning = joined([warn_of_absent_group(app, progress.recipients).await, plaintext]);
+    let into = destination.queue.as_ref().unwrap_or(&queue);
+    let conflation =
+        if progress.replayed > 0 { warn_of_conflation(app, into, &progress.recipients).await } else { None };
+    let warning = joined([warn_of_absent_group(app, progress.recipients).await, conflation, plaintext]);
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
         error: stopped,
