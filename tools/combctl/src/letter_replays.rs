@@ -2,16 +2,18 @@
 //!
 //! The message of a replay has the id `dlq:` and the id of its dead letter. If a restore has brought that dead letter back, a copy
 //! of the message would leave it listed, and its next replay would store the message twice. An operator may also have
-//! replayed it again since the restore, and in another way than before.
+//! replayed it again since the restore, and in another way than before. If the failure is lost too, its group receives the
+//! failed message again, and does not need the replay.
 
 use hyper::Method;
 use serde_json::json;
 
+use crate::conflicts::is_same_json;
 use crate::destination::{Destination, Item};
 use crate::failure::Failure;
-use crate::import_guard::REPLAY_PREFIX;
+use crate::import_guard::{ORIGINAL_ID, REPLAY_PREFIX};
 use crate::inside::explain;
-use crate::live::Route;
+use crate::live::{Route, fetch};
 use crate::precheck::Precheck;
 use crate::target_view::time_in;
 
@@ -28,15 +30,19 @@ pub(crate) enum Repeated {
     Differently(&'static str),
     /// The target has neither the dead letter nor its replay, and the time of its data is unknown.
     Unknown,
+    /// The target has never had the dead letter, and the group that alone would get the replay has yet to finish the failed message.
+    Needless,
     /// The target has never had the dead letter.
     New,
 }
 
-/// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id.
+/// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id. `moves_cursors` says that the
+/// target's groups may yet get the positions of the source's.
 pub(crate) fn repeat(
     (destination, precheck): (&Destination, &mut Precheck),
     (letter, transaction_id): (uuid::Uuid, &str),
     item: &mut Item,
+    moves_cursors: bool,
 ) -> Result<Repeated, Failure> {
     let replayed = replay(destination, letter, item)?;
     if replayed == Some(true) {
@@ -55,9 +61,32 @@ pub(crate) fn repeat(
         (None, Some(since)) if had_letter(since) => {
             Repeated::Differently("replayed to another place or removed, or keeps from this token")
         }
+        (None, Some(since)) if !moves_cursors && time_in(&letter.to_string()) > Some(since) => {
+            match is_completed(destination, item)? {
+                Some(true) => {
+                    Repeated::Differently("never had, and whose message its group has already passed there")
+                }
+                Some(false) => Repeated::Needless,
+                None => Repeated::New,
+            }
+        }
         (None, Some(_)) => Repeated::New,
         (None, None) => Repeated::Unknown,
     })
+}
+
+/// Whether the only recipient of a replay has completed the message that it repeats, if the target has that for this group.
+fn is_completed(destination: &Destination, item: &mut Item) -> Result<Option<bool>, Failure> {
+    let shard = destination.route(item);
+    let (Some(client), Some(group), Some(id)) =
+        (destination.client(), &item.only_for, item.headers.get(ORIGINAL_ID))
+    else {
+        return Ok(None);
+    };
+    let found = fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), id)?;
+    let same = found.iter().filter(|it| is_same_json(it.payload.get(), &item.payload));
+    let own = same.flat_map(|it| &it.groups).filter(|it| it.get("name").is_some_and(|name| name == group));
+    Ok(own.map(|it| it.get("state").is_some_and(|state| state == "completed")).min())
 }
 
 /// Returns whether the replay has stored a message, or `None` if the target has no such dead letter.

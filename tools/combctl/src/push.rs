@@ -271,7 +271,7 @@ impl<'a> Pusher<'a> {
         if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
             self.send()?;
             let target = (&self.destination, &mut self.precheck);
-            match letter_replays::repeat(target, (letter, &line.transaction_id), &mut item)? {
+            match letter_replays::repeat(target, (letter, &line.transaction_id), &mut item, self.copies_groups)? {
                 Repeated::Stored => return self.skip(item.resume, true).map(|()| self.duplicates -= 1),
                 Repeated::AlreadyThere => return self.skip(item.resume, true),
                 Repeated::Differently(what) => {
@@ -281,6 +281,15 @@ impl<'a> Pusher<'a> {
                 Repeated::Unknown => self.guard.warn(
                     "the target lacks the dead letters of some replays; if they were replayed there to another queue or partition, \
                      their messages are now stored twice"
+                        .to_owned(),
+                ),
+                Repeated::Needless => {
+                    let text = "the restore has undone some failures, so their groups get those messages again, and not their replays";
+                    self.guard.warn(text.to_owned());
+                    return self.skip(item.resume, true);
+                }
+                Repeated::New if item.only_for.is_none() => self.guard.warn(
+                    "the restore may have undone the failure of a message that was replayed to all groups; its group then gets both"
                         .to_owned(),
                 ),
                 Repeated::New => {}

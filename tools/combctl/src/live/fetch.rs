@@ -121,6 +121,9 @@ pub(crate) struct Message {
     #[serde(rename = "createdAt")]
     pub(crate) created_at: String,
     pub(crate) payload: Box<RawValue>,
+    /// The `name` and the `state` of each group that receives it, or its latest replay.
+    #[serde(default, rename = "consumerGroups")]
+    pub(crate) groups: Vec<Value>,
 }
 
 /// The messages of a queue, or of one partition, that have this transaction id.

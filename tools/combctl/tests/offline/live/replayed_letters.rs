@@ -114,6 +114,28 @@ async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
 }
 
 #[tokio::test]
+async fn a_group_gets_a_message_once_if_its_failures_and_their_replays_are_lost() {
+    for (failures_before, expected) in [(0, "a"), (1, "dlq")] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        let failing = source.group("failing");
+        failing.pop(1).await;
+        source.push(&["a"]).await;
+        let restore = || ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status;
+        for failures in 0..3 {
+            assert!(failures + failures_before > 0 || restore() == 0);
+            let batch = failing.pop(1).await;
+            assert!(failing.settle(&batch, &[(&batch.ids()[0], "dlq")]).await[0].success);
+            assert!(failures + 1 != failures_before || restore() == 0);
+            from.text("dlq replay q --group failing --yes");
+        }
+        let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+        let said = Cli::of(&new).feed("import -", from.text("export q"), 0);
+        assert!(said.error.contains("not their replays"), "{said:?}");
+        assert_eq!(received(&new, "failing").await, [expected]);
+    }
+}
+
+#[tokio::test]
 async fn a_lost_replay_that_an_operator_has_repeated_differently_is_named() {
     let (group, queue) = ("--scope group", "--scope queue");
     for (lost, repeated, named) in [
