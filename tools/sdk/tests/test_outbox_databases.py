@@ -110,6 +110,21 @@ async def test_other_missing_policies_are_reported(db: Database, relay: Any, cap
         await asyncio.wait_for(relay().drain(), 30)
 
 
+@each_postgres_relay
+async def test_security_that_is_enabled_under_a_running_relay_is_reported(
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    db.add(1)
+    owner = db.url
+    restrict(db)
+    async with running(relay()):
+        await until(lambda: db.counts() == (0, 0))
+        assert "row-level security applies" not in caplog.text
+        with psycopg.connect(owner) as connection:
+            connection.execute("ALTER TABLE comb_outbox ENABLE ROW LEVEL SECURITY")
+        await until(lambda: "row-level security applies" in caplog.text)
+
+
 @only_sqlite
 async def test_a_connection_that_hangs_is_replaced(
     db: Database, comb: Daemon, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ from ._timers import KEY_PREFIX
 CONNECT_SECONDS = 15
 MAX_CONNECT_SECONDS = 30
 STATEMENT_SECONDS = 60
+POLICY_CHECK_SECONDS = 10
 # Each keeps a thread until its driver gives up.
 MAX_ABANDONED = 16
 INSUFFICIENT_PRIVILEGE = "42501"
@@ -141,7 +143,7 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
-        self._is_checked = False
+        self._hides_rows, self._check_at = False, -math.inf
 
     async def identity(self) -> str:
         """The random name that the first relay gave to this outbox."""
@@ -149,17 +151,25 @@ class Table:
             await self._execute(Statements.set_identity, {"name": str(uuid.uuid4())})
             if not (found := await self._execute(Statements.identity, {})):
                 raise _no_effect("INSERT and SELECT", f"{self.name}_identity")
-        if not self._is_checked and (await self._execute(Statements.hides_rows, {}))[0][0]:
+        await self._check_policies()
+        return str(found[0][0])
+
+    async def _check_policies(self) -> None:
+        """Warns when row-level security begins to apply, which a migration can cause at any time."""
+        if time.monotonic() < self._check_at:
+            return
+        hid_rows, self._hides_rows = self._hides_rows, bool((await self._execute(Statements.hides_rows, {}))[0][0])
+        self._check_at = time.monotonic() + POLICY_CHECK_SECONDS
+        if self._hides_rows and not hid_rows:
             log.warning(
                 "row-level security applies to %s, so the relay neither publishes nor reports the rows that it hides; "
                 "the relay's role needs a policy for all rows and commands",
                 self.name,
             )
-        self._is_checked = True
-        return str(found[0][0])
 
     async def ready(self, limit: int, paused: Collection[str]) -> list[Row]:
         """Returns only rows that a crash of the database cannot roll back."""
+        await self._check_policies()
         while True:
             found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
             rows = [Row(*row) for row in found]

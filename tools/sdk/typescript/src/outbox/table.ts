@@ -9,6 +9,8 @@ import { isRoutedById, type KnownMap } from "../shards.js";
 import type { Database } from "./database.js";
 import type { Statements } from "./sql.js";
 
+const POLICY_CHECK_MS = 10_000;
+
 const INSUFFICIENT_PRIVILEGE = "42501";
 
 /** Another relay or an operator has deleted rows of the batch. */
@@ -100,7 +102,8 @@ const chosen = (rows: Row[]) => [rows.map((row) => String(row.id)), rows.map((ro
 export class Table {
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
-  #isChecked = false;
+  #hidesRows = false;
+  #checkAt = -Infinity;
 
   constructor(
     private readonly database: Database,
@@ -114,18 +117,28 @@ export class Table {
     const read = async () => (await database.execute<{ name: string }>(sql.identity))[0]?.name;
     const name = (await read()) ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
     if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
-    if (!this.#isChecked && (await database.execute(sql.hidesRows)).length) {
+    await this.#checkPolicies();
+    return name;
+  }
+
+  /** Warns when row-level security begins to apply, which a migration can cause at any time. */
+  async #checkPolicies(): Promise<void> {
+    if (performance.now() < this.#checkAt) return;
+    const { database, sql } = this;
+    const hidRows = this.#hidesRows;
+    this.#hidesRows = (await database.execute(sql.hidesRows)).length > 0;
+    this.#checkAt = performance.now() + POLICY_CHECK_MS;
+    if (this.#hidesRows && !hidRows) {
       this.log.warn(
         `row-level security applies to ${sql.name}, so the relay neither publishes nor reports the rows that it ` +
           "hides; the relay's role needs a policy for all rows and commands",
       );
     }
-    this.#isChecked = true;
-    return name;
   }
 
   /** Returns only rows that a crash of the database cannot roll back. */
   async ready(limit: number, paused: string[]): Promise<Row[]> {
+    await this.#checkPolicies();
     for (;;) {
       const rows = await this.#rows(this.sql.ready, paused, limit);
       if (rows.every((row) => this.#durable.get(row.id) === row.token) || (await this.#flush(rows))) return rows;
