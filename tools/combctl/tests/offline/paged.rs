@@ -163,9 +163,10 @@ async fn salvage_keeps_the_tables_when_it_imports_under_a_contract() {
     assert_eq!(unowned(&desk.partition("order-200")).await["state"], "effect_indeterminate");
 }
 
-/// Kills the daemon, corrupts the commit that created `new-partition`, and salvages the directory.
+/// Stops the daemon, corrupts the commit that created `new-partition`, and salvages the directory.
 fn salvage_from_new_partition(daemon: &Daemon) -> (Said, TempDir, PathBuf) {
-    daemon.kill();
+    // After a kill, it would depend on time whether the segment has that commit's message.
+    daemon.terminate(std::time::Duration::from_secs(20));
     let (data, (home, saved)) = (daemon.data(), target());
     for path in testkit::fixtures::children(&data.join("cursors")) {
         if let Some(at) = std::fs::read(&path).unwrap().windows(13).position(|it| it == b"new-partition") {
@@ -184,7 +185,7 @@ async fn salvage_keeps_the_tables_and_the_later_messages_of_stored_partitions() 
     }
     let (said, _home, saved) = salvage_from_new_partition(&lane.api.daemon);
     assert_eq!((said.status, table(&saved)), (1, table(&lane.api.daemon.data())), "{said:?}");
-    assert_eq!(places(&saved, &lane, &[]).len(), PARTITIONS + 3);
+    assert_eq!(places(&saved, &lane, &[]).len(), PARTITIONS + 4);
     assert_eq!(places(&saved, &lane, &["--partition=order-2"]), ["order-2:0", "order-2:1"]);
 }
 
