@@ -132,9 +132,13 @@ impl Cron {
         format!("{} ({})", words.trim_end_matches('.'), self.zone.iana_name().unwrap_or("UTC"))
     }
 
-    pub(super) fn has_one_hour(&self) -> bool {
+    /// Whether its hours look like times of day and not like an interval, so that one more or less is a surprise. They do if
+    /// there are few of them, or if it names some without a `*`.
+    pub(super) fn has_chosen_hours(&self) -> bool {
         let [(hours, _), ..] = self.clock;
-        hours.is_power_of_two()
+        let has_star = fields(self.pattern.as_str())
+            .is_some_and(|[_, minute, hour, ..]| minute.starts_with('*') || hour.starts_with('*'));
+        hours.count_ones() <= if has_star { 4 } else { 23 }
     }
 
     pub(super) fn offset(&self, time: i64) -> Option<i64> {

@@ -41,11 +41,19 @@ fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effe
 /// The parts of an expression that are probably mistakes. Each text has the form `cause; remedy`, and each remedy
 /// includes a spelling that keeps the present meaning.
 pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
-    let Some(all @ [_, _, _, day, _, weekday]) = fields(expression) else { return Vec::new() };
+    let Some(all @ [second, minute, hour, day, _, weekday]) = fields(expression) else { return Vec::new() };
     let mut found = Vec::new();
     for (text, field @ (_, _, length, _)) in all.into_iter().zip(FIELDS) {
         if let Some((_, step)) = steps(text).find(|(_, step)| *step > length) {
             found.push(step_warning(step, field, "only its first value matches"));
+        }
+    }
+    for (smaller, larger, name) in [(second, minute, "second"), (minute, hour, "minute")] {
+        if smaller == "*" && steps(larger).any(|(_, step)| step > 1) {
+            found.push(format!(
+                "the * in the {name} field makes it run 60 times at each step of the next field; write 0 to run once, or 0-59 \
+                 to keep that"
+            ));
         }
     }
     let numbers = || {
@@ -83,6 +91,12 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
             "it runs when either day field matches, so on every day of the range and also on that day of every week; \
              put + before the day of week to require both, as in 1-7 * +MON for the first Monday, or list the days of \
              the month with commas to keep either"
+                .to_owned(),
+        );
+    } else if is_either && day.contains(['L', 'l', 'W', 'w']) {
+        found.push(
+            "it runs when either day field matches, so also on those days of every week; write LW and * for the last working \
+             day, put + before the day of week to require both, or use two schedules to keep either"
                 .to_owned(),
         );
     }
@@ -129,11 +143,11 @@ pub(super) fn clock_changes(cron: &Cron, now: i64) -> Vec<String> {
                 cron.find_local(first + 1..to + 1, Direction::Forward)?;
                 "skip some of its times, and one run at the end of the skipped period stands for all of them"
             }
-            (false, true) if cron.has_one_hour() => {
-                "skip its hour, and those runs are left out because it has a wildcard"
+            (false, true) if cron.has_chosen_hours() => {
+                "skip one of its hours, and those runs are left out because it has a wildcard or an open step"
             }
-            (false, false) if cron.has_one_hour() => {
-                "repeat its hour, and it runs in both passes because it has a wildcard"
+            (false, false) if cron.has_chosen_hours() => {
+                "repeat one of its hours, and it runs in both passes because it has a wildcard or an open step"
             }
             _ => return None,
         };
