@@ -15,7 +15,9 @@ pub use crate::broker::state::inventory::{
 };
 pub use crate::broker::state::lost_settings::suspend_expiry;
 pub use crate::broker::state::usage::Tally;
-pub use crate::embedded::{held_queues, import_for_group, register_group, replay_letter, retained};
+pub use crate::embedded::{
+    held_queues, import_for_group, lost_since, register_group, replay_letter, retained,
+};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
 pub use crate::format::entry::repair::{bound_offset, entry_mask, invalid_entry};

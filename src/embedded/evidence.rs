@@ -361,6 +361,13 @@ pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
     Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
 }
 
+/// The time of the restored data, while a lookup period runs.
+#[cfg(feature = "unstable")]
+#[must_use]
+pub fn lost_since(comb: &Comb) -> Option<crate::types::WallTime> {
+    Some(comb.executor.run(comb.service.lost_interval(Default::default())).ok()?.period?.since)
+}
+
 /// Replays a dead letter to a queue and partition. Returns whether that has stored a message, or `None` if there is no such
 /// dead letter.
 ///

@@ -40,7 +40,7 @@ use crate::wiring::{broker_options, follow_memory_limit, start_storage_with};
 pub use self::ack::{Ack, Acked};
 pub use self::evidence::{Contract, Evidence, Operation, Step};
 #[cfg(feature = "unstable")]
-pub use self::evidence::{held_queues, replay_letter};
+pub use self::evidence::{held_queues, lost_since, replay_letter};
 pub use self::kv::{Entry, Put};
 #[cfg(feature = "unstable")]
 pub use self::pop::register_group;

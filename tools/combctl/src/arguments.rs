@@ -16,3 +16,11 @@ pub(crate) fn time(text: &str) -> Result<WallTime, ParseError> {
 pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(parse::path)
 }
+
+/// The path of a data directory to write. A URL would become a directory named `http:`.
+pub(crate) fn target_directory() -> impl TypedValueParser<Value = PathBuf> {
+    path().try_map(|path| match path.starts_with("http:") || path.starts_with("https:") {
+        true => Err("this is a URL; use --to for a running daemon"),
+        false => Ok(path),
+    })
+}

@@ -102,6 +102,11 @@ impl Inside {
         comb::unstable::held_queues(&self.comb.borrow()).map_err(|error| Failure::Plain(error.to_string()))
     }
 
+    /// The time of its data, if it was restored lately.
+    pub(crate) fn lost_since(&self) -> Option<comb::types::WallTime> {
+        comb::unstable::lost_since(&self.comb.borrow())
+    }
+
     /// For each queue, partition and offset, whether a message is stored there.
     pub(crate) fn retained(&self, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, comb::Error> {
         if places.is_empty() { Ok(Vec::new()) } else { comb::unstable::retained(&self.comb.borrow(), places) }

@@ -28,12 +28,12 @@ pub(crate) enum Repeated {
     AlreadyThere,
     /// The target has done this to the dead letter.
     Differently(&'static str),
-    /// The target has neither the dead letter nor its replay, and the time of its data is unknown.
-    Unknown,
-    /// The target has never had the dead letter, and the group that alone would get the replay has yet to finish the failed message.
+    /// The failure is lost, and the group that alone would get the replay has yet to finish the failed message.
     Needless,
-    /// The target has never had the dead letter.
-    New,
+    /// The target has neither the dead letter nor its replay, and nothing shows whether its groups need that.
+    Doubtful,
+    /// It is stored like any other message.
+    Harmless,
 }
 
 /// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id. `moves_cursors` says that the
@@ -48,7 +48,6 @@ pub(crate) fn repeat(
     if replayed == Some(true) {
         return Ok(Repeated::Stored);
     }
-    let had_letter = |since| time_in(&letter.to_string()) <= Some(since) && item.created > Some(since);
     Ok(match (precheck.is_restricted(item, transaction_id), precheck.lost_since) {
         (Some(true), _) if item.only_for.is_none() => {
             Repeated::Differently("replayed to one group instead of all")
@@ -58,35 +57,37 @@ pub(crate) fn repeat(
         }
         (Some(_), _) => Repeated::AlreadyThere,
         (None, _) if replayed.is_some() => Repeated::AlreadyThere,
-        (None, Some(since)) if had_letter(since) => {
+        (None, Some(since)) if item.created <= Some(since) => Repeated::Harmless,
+        (None, Some(since)) if time_in(&letter.to_string()) <= Some(since) => {
             Repeated::Differently("replayed to another place or removed, or keeps from this token")
         }
-        (None, Some(since)) if !moves_cursors && time_in(&letter.to_string()) > Some(since) => {
-            match is_completed(destination, item)? {
-                Some(true) => {
-                    Repeated::Differently("never had, and whose message its group has already passed there")
-                }
-                Some(false) => Repeated::Needless,
-                None => Repeated::New,
+        // Under a contract the item has its original id, and the ledger runs its effect once.
+        (None, Some(_)) if item.transaction_id != transaction_id => Repeated::Harmless,
+        (None, Some(_)) if !moves_cursors && item.only_for.is_some() => {
+            match is_awaited(destination, item)? {
+                true => Repeated::Needless,
+                false => Repeated::Differently(
+                    "never had: the restore has undone that failure, so look for the failed message with `combctl find`",
+                ),
             }
         }
-        (None, Some(_)) => Repeated::New,
-        (None, None) => Repeated::Unknown,
+        (None, _) => Repeated::Doubtful,
     })
 }
 
-/// Whether the only recipient of a replay has completed the message that it repeats, if the target has that for this group.
-fn is_completed(destination: &Destination, item: &mut Item) -> Result<Option<bool>, Failure> {
+/// Whether a daemon shows that the only recipient of a replay has yet to finish the message that it repeats.
+fn is_awaited(destination: &Destination, item: &mut Item) -> Result<bool, Failure> {
     let shard = destination.route(item);
     let (Some(client), Some(group), Some(id)) =
         (destination.client(), &item.only_for, item.headers.get(ORIGINAL_ID))
     else {
-        return Ok(None);
+        return Ok(false);
     };
     let found = fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), id)?;
     let same = found.iter().filter(|it| is_same_json(it.payload.get(), &item.payload));
-    let own = same.flat_map(|it| &it.groups).filter(|it| it.get("name").is_some_and(|name| name == group));
-    Ok(own.map(|it| it.get("state").is_some_and(|state| state == "completed")).min())
+    let mut own =
+        same.flat_map(|it| &it.groups).filter(|it| it.get("name").is_some_and(|name| name == group));
+    Ok(own.any(|it| it.get("state").is_some_and(|state| state == "pending" || state == "processing")))
 }
 
 /// Returns whether the replay has stored a message, or `None` if the target has no such dead letter.

@@ -543,6 +543,7 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
         Command::Export { selection, file, order, archive } => {
             let is_live = exports_live && archive.source.from.is_none();
             order.check(selection, file, is_live)?;
+            selection.check_times();
             let (printer, selection) = file.open(selection)?;
             let is_whole = if is_live {
                 live::export(&args.connection, &selection, printer)?

@@ -64,7 +64,7 @@ pub(crate) struct Target {
     ///
     /// It must not be in use or belong to a cluster member. It gets segments of 16 MiB and default options. A queue
     /// that receives decrypted messages is configured as encrypted, which needs the key.
-    #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["to", "stored"], value_parser = crate::arguments::path())]
+    #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["to", "stored"], value_parser = crate::arguments::target_directory())]
     to_data: Option<PathBuf>,
     /// Target queue; defaults to each message's original queue.
     #[arg(long, value_name = "QUEUE")]
@@ -158,6 +158,9 @@ impl<'a> Pusher<'a> {
         precheck.is_restored = guard.holds_imports();
         (precheck.lost_since, precheck.restored_at) =
             destination.client().filter(|_| precheck.is_restored).and_then(lost_interval::times).unzip();
+        if let Destination::Offline(inside) = &destination {
+            precheck.lost_since = inside.lost_since();
+        }
         Ok(Pusher {
             target,
             guard,
@@ -278,9 +281,9 @@ impl<'a> Pusher<'a> {
                     self.conflicts.note_replay(self.unit, &item, what);
                     return self.skip(item.resume, false);
                 }
-                Repeated::Unknown => self.guard.warn(
-                    "the target lacks the dead letters of some replays; if they were replayed there to another queue or partition, \
-                     their messages are now stored twice"
+                Repeated::Doubtful => self.guard.warn(
+                    "the target lacks the dead letters of some replays. If the restore has undone those failures, or they were \
+                     replayed there to another place, their groups get these messages twice"
                         .to_owned(),
                 ),
                 Repeated::Needless => {
@@ -288,11 +291,7 @@ impl<'a> Pusher<'a> {
                     self.guard.warn(text.to_owned());
                     return self.skip(item.resume, true);
                 }
-                Repeated::New if item.only_for.is_none() => self.guard.warn(
-                    "the restore may have undone the failure of a message that was replayed to all groups; its group then gets both"
-                        .to_owned(),
-                ),
-                Repeated::New => {}
+                Repeated::Harmless => {}
             }
         }
         match self.precheck.decide(&item, self.items.is_empty()) {
@@ -650,6 +649,7 @@ pub(crate) fn replay(
     keys: &KeySource,
     output: &Output,
 ) -> Result<bool, Failure> {
+    selection.check_times();
     let root = directory.layout.root();
     if let Some(path) = &target.to_data
         && path.canonicalize().is_ok_and(|path| root.canonicalize().is_ok_and(|root| root == path))

@@ -157,6 +157,15 @@ impl Selection {
         self.after.as_ref().is_some_and(|after| after.seen.is_none())
     }
 
+    /// Warns if the range of times selects nothing.
+    pub(crate) fn check_times(&self) {
+        if self.since.zip(self.before).is_some_and(|(since, before)| since >= before) {
+            crate::output::warn(
+                "--since is not earlier than --before, so no message is selected; a date means the start of that day",
+            );
+        }
+    }
+
     /// Whether it has all messages of the queue, together with the run that it resumes.
     pub(crate) fn is_whole_queue(&self) -> bool {
         let Selection { partition, offsets, since, before, seq, .. } = self;

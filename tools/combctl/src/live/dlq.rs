@@ -377,11 +377,18 @@ impl Replay {
 
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let client = &session.client;
-        if self.scope.is_none()
-            && self.scope() == "queue"
-            && self.is_into_source()
-            && groups::matching(client, Some(&self.queue), None).is_ok_and(|groups| groups.len() > 1)
-        {
+        let groups = groups::matching(client, Some(self.into.as_ref().unwrap_or(&self.queue)), None)
+            .unwrap_or_default();
+        let receives = |it: &&Value| {
+            self.scope() == "queue" || self.filter.group.as_ref().is_none_or(|name| it["name"] == **name)
+        };
+        if let Some(group) = groups.iter().filter(receives).find(|it| it["conflation"] == true) {
+            warn(&format!(
+                "the group {} conflates, so it would take a replayed message for the newest of its partition",
+                group["name"]
+            ));
+        }
+        if self.scope.is_none() && self.scope() == "queue" && self.is_into_source() && groups.len() > 1 {
             warn(
                 "this replay also reaches the groups that completed the messages; to avoid that, add --scope group",
             );

@@ -76,14 +76,26 @@ async fn a_replay_reaches_every_group_of_another_queue_that_its_group_does_not_r
 }
 
 #[tokio::test]
-async fn a_replay_whose_dead_letter_is_lost_too_reaches_only_its_group() {
-    let ((source, _), (_home, restored)) = (fresh(), target());
-    source.partition("earlier").push(&["kept"]).await;
-    assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
-    fail_and_replay(&source).await;
-    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
-    Cli::of(&new).feed("import -", Cli::of(&source).text("export q"), 0);
-    assert_eq!(received(&new, "other").await, ["a", "b"]);
+async fn a_replay_whose_failure_is_lost_is_named_if_nothing_shows_that_its_group_gets_the_failed_message() {
+    for is_offline in [false, true] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        source.partition("earlier").push(&["kept"]).await;
+        assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+        fail_and_replay(&source).await;
+        let (lines, start) =
+            (from.text("export q"), || lane_on(Daemon::start_on(&restored, SMALL_FILES), &source));
+        let running = (!is_offline).then(start);
+        let said = match &running {
+            Some(new) => Cli::of(new).feed("import -", lines, 1),
+            None => from.feed(&format!("import - --to-data {}", restored.display()), lines, 1),
+        };
+        assert!(said.error.contains("the restore has undone that failure"), "{said:?}");
+        let new = running.unwrap_or_else(start);
+        assert_eq!(
+            [received(&new, "failing").await, received(&new, "other").await],
+            [["a", "b"], ["a", "b"]]
+        );
+    }
 }
 
 #[tokio::test]
@@ -156,4 +168,12 @@ async fn a_lost_replay_that_an_operator_has_repeated_differently_is_named() {
         assert!(said.error.contains(named), "{said:?}");
         assert_eq!(cli.text("export q").matches("dlq:").count(), 1, "{repeated}");
     }
+}
+
+#[tokio::test]
+async fn a_copy_says_if_its_range_is_empty_or_its_directory_is_a_url() {
+    let (source, cli) = fresh();
+    source.push(&["a"]).await;
+    assert!(cli.feed("export q --since 1h --before 2h", "", 0).error.contains("no message is selected"));
+    assert!(cli.feed("import - --to-data http://127.0.0.1:1", "", 2).error.contains("use --to"));
 }
