@@ -147,7 +147,7 @@ pub(crate) async fn warn_of_conflation(
     let (group, _) = groups.iter().find(|(name, conflates)| *conflates && receives(name))?;
     let warning = format!(
         "the group {group:?} of queue {queue:?} conflates, so it takes a replayed message for the newest of its partition, and \
-         skips the unread ones. If a partition has a newer value, push that again"
+         may skip unread ones. If a partition has a newer value, push that again"
     );
     tracing::warn!("{warning}");
     Some(warning)

@@ -74,7 +74,7 @@ async fn an_ack_without_group_and_lease_is_reported_if_the_default_group_passes_
 async fn an_ack_without_a_lease_is_warned_if_it_passes_what_no_delivery_covers() {
     let (probe, lane) = fresh();
     lane.configure(json!({"dedupWindowSeconds": 0})).await;
-    for case in ["live", "expired", "unread", "sought", "resent", "failed"] {
+    for case in ["live", "expired", "unread", "sought", "resent", "failed", "retry", "redelivered"] {
         let lane = lane.partition(case);
         lane.push(&["a", "b"]).await;
         let batch = if case == "expired" { lane.pop_and_let_expire(2).await } else { lane.pop(2).await };
@@ -101,7 +101,11 @@ async fn an_ack_without_a_lease_is_warned_if_it_passes_what_no_delivery_covers()
                 let route = "/api/v1/consumer-groups/g/queues/q/partitions/sought/seek";
                 probe.api.ask(route, &json!({"offset": 0})).await;
             }
-            "failed" => drop(lane.settle(&batch, &[("a", "failed")]).await),
+            "failed" | "retry" => drop(lane.settle(&batch, &[("a", case)]).await),
+            "redelivered" => {
+                lane.settle(&batch, &[("a", "failed")]).await;
+                lane.pop(2).await;
+            }
             _ => {
                 lane.complete(&batch).await;
                 named = if case == "resent" { "b" } else { "d" };
@@ -213,7 +217,7 @@ async fn a_cycle_is_warned_if_it_completes_more_than_the_message_that_it_names()
         ("", None, false),
         ("a", Some(3), false),
     ];
-    let partial = [("b", Some(3), true), ("c", Some(3), false)];
+    let partial = [("b", Some(3), true), ("c", Some(3), false), ("c", Some(1), true), ("a", Some(1), false)];
     for (index, (named, count, is_warned)) in whole.into_iter().chain(partial).enumerate() {
         let lane = lane.partition(&index.to_string()).group("streams.total");
         lane.push(&["a", "b", "c"]).await;
@@ -221,7 +225,7 @@ async fn a_cycle_is_warned_if_it_completes_more_than_the_message_that_it_names()
         let ack = json!({"leaseId": batch.lease_id, "transactionId": named, "count": count});
         let cycle = json!({"query_id": id, "partition_id": batch.partition_id, "ack": ack, "release_lease": index < whole.len()});
         let (warnings, said) = probe.send("post", "/streams/v1/cycle", &cycle).await;
-        assert!(said.contains(r#""count":3"#), "{said}");
+        assert!(said.contains(&format!(r#""count":{}"#, count.unwrap_or(3))), "{said}");
         assert_eq!(warnings.concat().contains("is not the last message"), is_warned, "{named} {warnings:?}");
     }
     let partition = lane.group("other").partition("0").pop(1).await.partition_id;
@@ -436,6 +440,21 @@ async fn a_delayed_push_is_warned_if_it_has_the_id_of_a_running_message_or_an_ol
     assert!(delayed("poll", &soon).await.contains("its own id"));
     assert!(delayed("other", "2020-01-01T00:00:00Z").await.contains("check its date"));
     assert!(delayed("local", soon.trim_end_matches('Z')).await.contains("read as UTC"));
+}
+
+#[tokio::test]
+async fn a_withdrawal_is_warned_if_its_message_waits_in_another_partition() {
+    let probe = Probe::new();
+    let send = async |op: &str, id: &str, partition: &str| {
+        let mut operation = json!({"op": op, "queue": "q", "partition": partition, "txn": id});
+        if op == "push" {
+            (operation["data"], operation["delayMs"]) = (1.into(), 3_600_000.into());
+        }
+        probe.warnings("post", "/api/v1/timers", &json!({"operations": [operation]})).await.concat()
+    };
+    assert_eq!([send("push", "reminder", "p").await, send("withdraw", "remind", "other").await], ["", ""]);
+    assert!(send("withdraw", "reminder", "other").await.contains("another partition"));
+    assert_eq!(send("withdraw", "reminder", "p").await, "");
 }
 
 #[tokio::test]

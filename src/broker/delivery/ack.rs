@@ -596,7 +596,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         && isolating.is_none()
         && cx.state.ledger.contract(key.1).is_none();
     let undelivered = (set.lease == Reference::Absent
-        && passes_undelivered(&before, decision.state.next, &items))
+        && passes_undelivered(cx, (key, &before), decision.state.next, &items))
     .then(|| set.misdirection.clone().unwrap_or_default());
     let mut plan = Box::new(AckPlan {
         key,

@@ -9,7 +9,10 @@ use super::repeats::{GROUPS_MAX, report};
 use crate::broker::protocol::{AckItem, AckRefusal, Reference};
 use crate::broker::rules::decide::{Found, Item, Span};
 use crate::broker::staging::Staging;
+use crate::broker::state::cursors::CursorKey;
+use crate::broker::state::policies::cursor_owner;
 use crate::broker::state::{Partition, Queue};
+use crate::format::attribute::controls::FailureHistory;
 use crate::format::delta::CursorState;
 use crate::index::Lookup;
 use crate::problems::Code;
@@ -55,17 +58,27 @@ impl Misdirection {
     }
 }
 
-/// Whether leaseless acks that move a cursor to `next` pass a message that no delivery covers.
-///
-/// A cursor without a lease counts no attempts if its last delivery is complete, or if a seek has moved it. Otherwise that
-/// delivery has failed or expired, and only an ack that names the first message shows that this one has succeeded.
+/// Whether leaseless acks that move a cursor to `next` pass a message that no delivery covers, or one that has failed and
+/// that they do not name. Another worker may hold that one again, so a lease shows nothing.
 #[cold]
-pub(super) fn passes_undelivered(before: &CursorState, next: Offset, items: &[Item<'_>]) -> bool {
-    next > before.next
-        && match before.lease {
-            Some(lease) => next > lease.end.next(),
-            None => before.attempts == 0 || !items.iter().any(|item| item.found == Found::In(before.next)),
-        }
+pub(super) fn passes_undelivered(
+    cx: &Staging<'_>,
+    (key, before): (CursorKey, &CursorState),
+    next: Offset,
+    items: &[Item<'_>],
+) -> bool {
+    // A cursor counts no attempts if its last delivery is complete, or if a seek has moved it.
+    let delivered =
+        before.lease.map(|lease| lease.end.next()).or((before.attempts == 0).then_some(before.next));
+    let history = cx.state.attributes.get::<FailureHistory>(cursor_owner(key));
+    // A `retry` without an error leaves no history, but the cursor is then still at the start of a delivery that has ended.
+    let is_returned = before.lease.is_none() && before.attempt_first == before.next;
+    let failed = history.filter(|it| it.failures > 0 || !it.error.is_empty()).map(|it| it.offset);
+    let is_skipped = |offset: Offset| {
+        (before.next..next).contains(&offset) && !items.iter().any(|item| item.found == Found::In(offset))
+    };
+    delivered.is_some_and(|end| next > end.max(before.next))
+        || failed.into_iter().chain(is_returned.then_some(before.next)).any(is_skipped)
 }
 
 /// Checks a leaseless ack for the default group, whose cursor is `cursor`. If this appends to `lookups`, the result is

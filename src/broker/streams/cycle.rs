@@ -169,8 +169,9 @@ impl SourceAck {
                 }
             }
         };
-        let passes_last =
-            self.relies_on_last && count > 1 && !self.names(cx, partition, Offset(first + count - 1))?;
+        let passes_last = self.relies_on_last
+            && (count > 1 || self.progress == Progress::First(1))
+            && !self.names(cx, partition, Offset(first + count - 1))?;
         // Naming every message makes a contract reject the cycle if any of them lacks evidence.
         let acks = (first..first + count).map(Some).map(ack).collect();
         let progress = (self.progress != Progress::Failed).then_some((consumer, count < leased));

@@ -40,6 +40,14 @@ impl TimerOp {
         let is_prefix = self.by_id && self.key.ends_with(':');
         state.rows(Space::Timers).scan(key, None).take_while(move |row| is_prefix || row.key() == key)
     }
+
+    /// The outcome of a cancellation that names no pending timer.
+    fn absence(&self, state: &State) -> TimerOutcome {
+        let prefix = self.key.rfind(':').and_then(|end| self.key.get(..=end)).filter(|_| self.by_id);
+        let waits =
+            |prefix| state.rows(Space::Timers).scan(&row_key(&self.queue, prefix), None).next().is_some();
+        if prefix.is_some_and(waits) { TimerOutcome::Elsewhere } else { TimerOutcome::Absent }
+    }
 }
 
 pub(crate) struct Schedule {
@@ -67,6 +75,8 @@ pub(crate) enum TimerOutcome {
     /// A delayed push is already stored, as this message. The flag says that a worker holds that message now.
     Stored(MessageId, bool),
     Absent,
+    /// A delayed push is absent, but one with its id waits in another partition.
+    Elsewhere,
 }
 
 /// Timer operations as a part of an atomic write.
@@ -180,7 +190,7 @@ impl Rider for TimerRider<'_> {
                     agenda.remove(row);
                     cx.remove_row(Space::Timers, row.key());
                 }
-                return named.pop().map_or(TimerOutcome::Absent, TimerOutcome::Cancelled);
+                return named.pop().map_or_else(|| op.absence(cx.state), TimerOutcome::Cancelled);
             };
             let current = match (named.pop(), stored) {
                 (Some(row), _) if op.by_id => return TimerOutcome::Pending(row),

@@ -102,10 +102,17 @@ impl<'a> TimerResult<'a> {
                 ("duplicate", None)
             }
             TimerOutcome::Absent => ("absent", None),
+            TimerOutcome::Elsewhere => {
+                crate::service::ignored::advise(
+                    "partition",
+                    "has no delayed message with this txn, but another partition has one, which is not withdrawn; name that one, or none",
+                );
+                ("absent", None)
+            }
         };
         let pending = stored.as_ref().filter(|_| !matches!(outcome, TimerOutcome::Cancelled(_)));
         Ok(TimerResult {
-            ok: !matches!(outcome, TimerOutcome::Absent),
+            ok: !matches!(outcome, TimerOutcome::Absent | TimerOutcome::Elsewhere),
             status,
             queue: sent.queue(),
             timer_key: stored.as_ref().map_or(sent.key(), |(timer, _)| timer.key).to_owned(),

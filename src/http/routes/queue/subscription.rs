@@ -70,7 +70,7 @@ pub(in crate::http::routes) fn check_future(service: &Service, name: &str, time:
     if service.wall_time().is_ok_and(|now| time.0 > now.0 + CLOCK_SKEW_US) {
         advise(
             name,
-            "is in the future, so the group skips the messages before it; write a local time with its UTC offset",
+            "is in the future, so the group skips all existing messages, and with a start also those until then; write a local time with its UTC offset",
         );
     }
 }

@@ -65,7 +65,11 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     let plaintext = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
     let into = destination.queue.as_ref().unwrap_or(&queue);
     let conflation =
-        if progress.replayed > 0 { warn_of_conflation(app, into, &progress.recipients).await } else { None };
+        if progress.replayed > 0 || (dry_run && matched > 0 && destination.scope == ReplayScope::Queue) {
+            warn_of_conflation(app, into, &progress.recipients).await
+        } else {
+            None
+        };
     let warning = joined([warn_of_absent_group(app, progress.recipients).await, conflation, plaintext]);
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
