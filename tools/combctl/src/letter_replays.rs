@@ -63,31 +63,29 @@ pub(crate) fn repeat(
         }
         // Under a contract the item has its original id, and the ledger runs its effect once.
         (None, Some(_)) if item.transaction_id != transaction_id => Repeated::Harmless,
-        (None, Some(_)) if !moves_cursors && item.only_for.is_some() => {
-            match is_awaited(destination, item)? {
-                true => Repeated::Needless,
-                false => Repeated::Differently(
-                    "never had: the restore has undone that failure, so look for the failed message with `combctl find`",
-                ),
-            }
-        }
+        (None, Some(_)) if !moves_cursors => match (&item.only_for.clone(), awaiting(destination, item)?) {
+            (Some(own), Some(groups)) if groups.contains(own) => Repeated::Needless,
+            // Another queue or a salvaged file may have the message only as this replay.
+            (None, None) => Repeated::Doubtful,
+            _ => Repeated::Differently(
+                "never had: the restore has undone that failure, so look for the failed message with `combctl find`",
+            ),
+        },
         (None, _) => Repeated::Doubtful,
     })
 }
 
-/// Whether a daemon shows that the only recipient of a replay has yet to finish the message that it repeats.
-fn is_awaited(destination: &Destination, item: &mut Item) -> Result<bool, Failure> {
+/// The groups that have yet to finish the message that a replay repeats, if a daemon has it in the same partition.
+fn awaiting(destination: &Destination, item: &mut Item) -> Result<Option<Vec<String>>, Failure> {
     let shard = destination.route(item);
-    let (Some(client), Some(group), Some(id)) =
-        (destination.client(), &item.only_for, item.headers.get(ORIGINAL_ID))
-    else {
-        return Ok(false);
-    };
-    let found = fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), id)?;
-    let same = found.iter().filter(|it| is_same_json(it.payload.get(), &item.payload));
-    let mut own =
-        same.flat_map(|it| &it.groups).filter(|it| it.get("name").is_some_and(|name| name == group));
-    Ok(own.any(|it| it.get("state").is_some_and(|state| state == "pending" || state == "processing")))
+    let Some((client, id)) = destination.client().zip(item.headers.get(ORIGINAL_ID)) else { return Ok(None) };
+    let mut found = fetch::with_id(&client.shard(shard), &item.queue, Some(&item.partition), id)?;
+    found.retain(|it| is_same_json(it.payload.get(), &item.payload));
+    let groups = found.iter().flat_map(|it| &it.groups);
+    let waiting =
+        groups.filter(|it| it.get("state").is_some_and(|state| state == "pending" || state == "processing"));
+    let names = waiting.filter_map(|it| Some(it.get("name")?.as_str()?.to_owned()));
+    Ok((!found.is_empty()).then(|| names.collect()))
 }
 
 /// Returns whether the replay has stored a message, or `None` if the target has no such dead letter.

@@ -127,7 +127,7 @@ async fn a_lost_replay_of_a_dead_letter_is_repeated_as_a_replay() {
 
 #[tokio::test]
 async fn a_group_gets_a_message_once_if_its_failures_and_their_replays_are_lost() {
-    for (failures_before, expected) in [(0, "a"), (1, "dlq")] {
+    for (failures_before, scope, expected) in [(0, "group", "a"), (1, "group", "dlq"), (0, "queue", "a")] {
         let ((source, from), (_home, restored)) = (fresh(), target());
         let failing = source.group("failing");
         failing.pop(1).await;
@@ -138,11 +138,11 @@ async fn a_group_gets_a_message_once_if_its_failures_and_their_replays_are_lost(
             let batch = failing.pop(1).await;
             assert!(failing.settle(&batch, &[(&batch.ids()[0], "dlq")]).await[0].success);
             assert!(failures + 1 != failures_before || restore() == 0);
-            from.text("dlq replay q --group failing --yes");
+            from.text(&format!("dlq replay q --scope {scope} --yes"));
         }
         let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
-        let said = Cli::of(&new).feed("import -", from.text("export q"), 0);
-        assert!(said.error.contains("not their replays"), "{said:?}");
+        let said = Cli::of(&new).feed("import -", from.text("export q"), (scope == "queue").into());
+        assert!(said.error.contains("the restore has undone"), "{said:?}");
         assert_eq!(received(&new, "failing").await, [expected]);
     }
 }
