@@ -21,12 +21,16 @@ use crate::broker::protocol::pop::{Notice, Pop};
 use crate::broker::staging::Staging;
 use crate::broker::state::consumers::Consumer;
 use crate::broker::state::store::counts::Position;
-use crate::broker::state::{Group, Partition};
+use crate::broker::state::{Group, Partition, Queue};
+use crate::format::attribute::Owner;
+use crate::format::attribute::delivery::SuspendedExpiry;
 use crate::format::delta::{CursorState, StartPolicy};
 use crate::index::Lookup;
 use crate::problems::Code;
 use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
+use crate::types::{
+    GroupId, LogTime, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, SALVAGED_PREFIX, WallTime,
+};
 
 /// The check examines at most this many of a queue's newest partitions, and as many of its oldest.
 const EXAMINED_MAX: usize = 512;
@@ -160,6 +164,14 @@ fn exposes_to_retention(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bo
 /// Whether the queue retains messages that a group with this start does not receive.
 fn has_messages_before(cx: &Staging<'_>, queue: QueueId, start: WallTime) -> bool {
     examined(cx, queue).any(|it| offsets_from(cx, it, start).0 > it.start)
+}
+
+/// Whether a salvage may have lost the registration or the new name of one of a queue's groups, and no operator has had the
+/// time to repeat it. A group that still has a made-up name counts at any time.
+fn may_lack_group(cx: &Staging<'_>, queue: &Queue) -> bool {
+    cx.state.attributes.get::<SuspendedExpiry>(Owner::Queue(queue.id)).is_some_and(|it| {
+        cx.now < it.until || queue.groups.keys().any(|name| name.starts_with(SALVAGED_PREFIX))
+    })
 }
 
 /// Whether a group has finished a message, or has failed one.
@@ -296,7 +308,7 @@ impl Dispatcher {
         let (StartPolicy::From(start), queue) = (group.start, cx.state.queues.get(&group.queue)?) else {
             return None;
         };
-        let (is_alone, is_salvaged) = (queue.groups.len() == 1, cx.state.may_lack_group(queue, cx.now));
+        let (is_alone, is_salvaged) = (queue.groups.len() == 1, may_lack_group(cx, queue));
         let default = queue.groups.get(QUEUE_MODE_GROUP).copied().filter(|_| queue.groups.len() == 2);
         let mut deleted = self.changes.deleted.iter().chain(former).filter(|it| it.queue == group.queue);
         if former.and_then(|it| it.backlog).is_some_and(|backlog| is_skipped(cx, backlog, start)) {
@@ -334,7 +346,7 @@ impl Dispatcher {
         } else if replaced.any(is_repeated) {
             return Some("a deleted group had finished".to_owned());
         }
-        let suspects_any = *group.name == *QUEUE_MODE_GROUP || cx.state.may_lack_group(queue, cx.now);
+        let suspects_any = *group.name == *QUEUE_MODE_GROUP || may_lack_group(cx, queue);
         let default = queue.groups.get(QUEUE_MODE_GROUP).and_then(|id| cx.state.groups.get(id));
         let others = default.into_iter().chain(newest_groups(cx, group.queue).filter(|_| suspects_any));
         let others: Vec<_> =

@@ -12,7 +12,7 @@ use crate::format::attribute::controls::{GroupControls, Pause};
 use crate::format::attribute::delivery::SuspendedExpiry;
 use crate::format::attribute::dispatch::{AUTO_PARTITIONS_MAX, EACH, FormerCounts};
 use crate::format::attribute::{AttributeRecord, Owner};
-use crate::types::{GroupId, LogTime, QueueId, SALVAGED_PREFIX};
+use crate::types::{GroupId, LogTime, QueueId};
 
 /// How long the daemon runs before messages expire again. A longer time could fill the disk.
 const SUSPENSION_SECONDS: u64 = 3600;
@@ -38,14 +38,6 @@ impl State {
             key,
             GroupControls { group: (*group.name).into(), limits, pause },
         ));
-    }
-
-    /// Whether a salvage may have lost the registration or the new name of one of a queue's groups, and no operator has had the
-    /// time to repeat it. A group that still has a made-up name counts at any time.
-    pub(in crate::broker) fn may_lack_group(&self, queue: &Queue, now: LogTime) -> bool {
-        self.attributes.get::<SuspendedExpiry>(Owner::Queue(queue.id)).is_some_and(|it| {
-            now < it.until || queue.groups.keys().any(|name| name.starts_with(SALVAGED_PREFIX))
-        })
     }
 
     /// Makes a queue look for a resent id under every value of `autoPartitions`, for one deduplication window.
