@@ -65,9 +65,9 @@ async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, bef
 
 
 @pytest.mark.parametrize("consume", [False, True])
-@pytest.mark.parametrize(("first", "second", "warning"), [("new", "all", "later start"), ("new", None, "later start"), ("all", "new", "does not skip")])
+@pytest.mark.parametrize(("first", "second", "warning"), [("new", "all", "later start"), ("all", "new", "does not skip")])
 async def test_a_start_that_the_group_does_not_take_over_is_logged(
-    shop: Shop, consume: bool, first: str, second: str | None, warning: str
+    shop: Shop, consume: bool, first: str, second: str, warning: str
 ) -> None:
     await shop.push("a")
     queue = quote(QUEUE, safe="")
@@ -75,7 +75,7 @@ async def test_a_start_that_the_group_does_not_take_over_is_logged(
     if not consume:
         # The worker then does not store a contract, whose response would warn.
         await shop.client.request("PUT", f"/api/v1/contracts/{queue}/sender", {"attemptMaxSeconds": 600})
-    shop.worker(consume=consume, group="sender", **({"start": second} if second else {}))
+    shop.worker(consume=consume, group="sender", start=second)
     await until(lambda: warning in shop.log())
 
 

@@ -93,9 +93,9 @@ class EffectRunner(Subscription):
         self._late = asyncio.Queue()
         await self._ledger.detect()
         self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
-        # The response warns if the group keeps another start.
-        start = self._requirements.start or "all"
-        await session.try_once(f"{group_path(options.queue, options.group)}/register", {"start": start})
+        if start := self._requirements.start:
+            # The response warns if the group keeps another start.
+            await session.try_once(f"{group_path(options.queue, options.group)}/register", {"start": start})
         contract = self._terms.contract
         self._ledger.lookup_id = self._ledger.lookup_id[: contract["privacy"]["maxValueBytes"]]
         if not is_async(effect._handler):

@@ -91,10 +91,12 @@ impl EffectRunner {
         let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
         ledger.detect(&session).await?;
         let terms = Arc::new(requirements.establish(&session, subscription, &ledger).await?);
-        // The response warns if the group keeps another start. An older daemon lacks this route.
-        let path = register_path(&subscription.queue, &subscription.group)?;
-        let body = serde_json::json!({"start": requirements.start.unwrap_or("all")});
-        let _ = session.request::<IgnoredAny>(Method::POST, &path, body).await;
+        if let Some(start) = requirements.start {
+            // The response warns if the group keeps another start. An older daemon lacks this route.
+            let path = register_path(&subscription.queue, &subscription.group)?;
+            let _ =
+                session.request::<IgnoredAny>(Method::POST, &path, serde_json::json!({"start": start})).await;
+        }
         if effect.lookup.is_some() {
             requirements.advise_on_grace(&terms, subscription, &ledger);
             check_permission(&session, &terms.owner).await?;

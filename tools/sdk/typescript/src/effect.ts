@@ -47,11 +47,12 @@ export class Effect extends Subscription<EffectOptions> {
     const ledger = new Ledger(background, queue, options.group, !!options.confirmed, !!options.failed);
     await ledger.detect();
     const terms = await establish(background, ledger, options);
-    // The response warns if the group keeps another start. An older daemon lacks this route.
-    const start = options.start ?? "all";
-    await background.request("POST", registerPath(queue, options.group), { start }).catch((error) => {
-      if (!(error instanceof Rejected)) throw error;
-    });
+    if (options.start) {
+      // The response warns if the group keeps another start. An older daemon lacks this route.
+      await background.request("POST", registerPath(queue, options.group), { start: options.start }).catch((error) => {
+        if (!(error instanceof Rejected)) throw error;
+      });
+    }
     const { owner } = terms.contract.indeterminate;
     const mayReconcile = await ledger.mayReconcile(owner);
     if (options.lookup && !mayReconcile) {
