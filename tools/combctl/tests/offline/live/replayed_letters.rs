@@ -136,7 +136,7 @@ async fn a_group_gets_a_message_once_if_its_failures_and_their_replays_are_lost(
         for failures in 0..3 {
             assert!(failures + failures_before > 0 || restore() == 0);
             let batch = failing.pop(1).await;
-            assert!(failing.settle(&batch, &[(&batch.ids()[0], "dlq")]).await[0].success);
+            assert!(failing.settle(&batch, &[(batch.ids()[0], "dlq")]).await[0].success);
             assert!(failures + 1 != failures_before || restore() == 0);
             from.text(&format!("dlq replay q --scope {scope} --yes"));
         }
