@@ -56,6 +56,18 @@ pub(super) fn scratch_bytes(sent: usize) -> usize {
     6 * sent.min(SENT_BYTES_MAX)
 }
 
+/// The first header with which another broker would deduplicate or delay the message, and the advice about it.
+pub(crate) fn foreign(json: &str, has_id: bool) -> Option<(&str, &'static str)> {
+    json.split('"').find_map(|text| {
+        let is = |name: &str| text.eq_ignore_ascii_case(name);
+        if is("x-delay") {
+            return Some((text, "is only a header and delays nothing; use POST /api/v1/timers"));
+        }
+        (!has_id && (is("nats-msg-id") || is("idempotency-key") || is("x-deduplication-header")))
+            .then_some((text, "is only a header and prevents no duplicate; send it as \"transactionId\""))
+    })
+}
+
 /// Validates headers and returns them as compact JSON, which is empty if there are none. `at` names the message in errors.
 pub(crate) fn compact(json: &str, at: fmt::Arguments<'_>) -> Result<Vec<u8>, Error> {
     let invalid = |cause: &str| {

@@ -458,6 +458,21 @@ async fn a_withdrawal_is_warned_if_its_message_waits_in_another_partition() {
 }
 
 #[tokio::test]
+async fn a_header_that_deduplicates_or_delays_in_another_broker_is_warned() {
+    let probe = Probe::new();
+    for (name, id, is_warned) in [
+        ("Nats-Msg-Id", "", true),
+        ("Nats-Msg-Id", "a", false),
+        ("x-delay", "b", true),
+        ("region", "", false),
+    ] {
+        let item = json!({"queue": "q", "payload": 1, "transactionId": id, "headers": {name: "5000"}});
+        let warnings = probe.warnings("post", "/api/v1/push", &json!({"items": [item]})).await.concat();
+        assert_eq!(warnings.contains("is only a header"), is_warned, "{name} {id}");
+    }
+}
+
+#[tokio::test]
 async fn a_position_in_the_future_is_warned_and_so_is_its_correction() {
     let (probe, lane) = fresh();
     lane.push(&["backlog"]).await;

@@ -18,6 +18,7 @@ use crate::format::entry::TransactionId;
 use crate::http::codec::message::{RESULT_BYTES, put_result, scan_single_push};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
+use crate::service::headers;
 use crate::service::inflight::account::charge;
 use crate::sync::Mutex;
 
@@ -162,6 +163,12 @@ fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'sta
         ids.extend(same_caller.iter().map(|Waiting { app, body, .. }| {
             let (handle, limits) = (app.handle().ok()?, &app.config.limits);
             let item = scan_single_push(body, limits.json_depth)?;
+            // A warning must come from the request's own task.
+            if !item.headers.is_empty()
+                && headers::foreign(item.headers, !item.transaction_id.is_empty()).is_some()
+            {
+                return None;
+            }
             let batch = batch.get_or_insert_with(|| PushBatch::new(handle, limits));
             let (push, transaction_id) = batch.single(item, buffers.pop().unwrap_or_default()).ok()?;
             pushes.push(push);
