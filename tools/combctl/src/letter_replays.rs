@@ -30,19 +30,24 @@ pub(crate) enum Repeated {
     Differently(&'static str),
     /// The failure is lost, and the group that alone would get the replay has yet to finish the failed message.
     Needless,
-    /// The target has neither the dead letter nor its replay, and nothing shows whether its groups need that.
-    Doubtful,
     /// It is stored like any other message.
     Harmless,
 }
 
-/// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id. `moves_cursors` says that the
-/// target's groups may yet get the positions of the source's.
+/// Which of the target's groups get the cursors of the source's after the messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cursors {
+    None,
+    Some,
+    All,
+}
+
+/// Repeats the replay of `letter` in place of storing `item`, whose line has this transaction id.
 pub(crate) fn repeat(
     (destination, precheck): (&Destination, &mut Precheck),
     (letter, transaction_id): (uuid::Uuid, &str),
     item: &mut Item,
-    moves_cursors: bool,
+    cursors: Cursors,
 ) -> Result<Repeated, Failure> {
     let replayed = replay(destination, letter, item)?;
     if replayed == Some(true) {
@@ -62,16 +67,18 @@ pub(crate) fn repeat(
             Repeated::Differently("replayed to another place or removed, or keeps from this token")
         }
         // Under a contract the item has its original id, and the ledger runs its effect once.
-        (None, Some(_)) if item.transaction_id != transaction_id => Repeated::Harmless,
-        (None, Some(_)) if !moves_cursors => match (&item.only_for.clone(), awaiting(destination, item)?) {
-            (Some(own), Some(groups)) if groups.contains(own) => Repeated::Needless,
-            // Another queue or a salvaged file may have the message only as this replay.
-            (None, None) => Repeated::Doubtful,
+        (None, _) if item.transaction_id != transaction_id || cursors == Cursors::All => Repeated::Harmless,
+        (None, since) => match (&item.only_for.clone(), awaiting(destination, item)?) {
+            (Some(own), Some(groups)) if cursors == Cursors::None && groups.contains(own) => {
+                Repeated::Needless
+            }
+            _ if since.is_none() => Repeated::Differently(
+                "not kept or never had, so look for the failed message with `combctl find`",
+            ),
             _ => Repeated::Differently(
                 "never had: the restore has undone that failure, so look for the failed message with `combctl find`",
             ),
         },
-        (None, _) => Repeated::Doubtful,
     })
 }
 

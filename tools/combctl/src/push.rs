@@ -35,7 +35,7 @@ use crate::import_line::Line;
 use crate::inside::{Inside, log_of};
 use crate::keys::{KeySource, decrypt_field};
 use crate::left_behind;
-use crate::letter_replays::{self, Repeated};
+use crate::letter_replays::{self, Cursors, Repeated};
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection, has_group, lost_interval};
 use crate::ndjson::Lines;
@@ -122,8 +122,8 @@ struct Pusher<'a> {
     precheck: Precheck,
     /// The source has `autoPartitions`, so its messages in the default partition are older than that option, and ordered.
     keeps_default_order: bool,
-    /// The target gets the groups of the source, also under another queue name.
-    copies_groups: bool,
+    /// Unless it is `None`, the target gets the groups of the source, also under another queue name.
+    cursors: Cursors,
     /// The queues and groups that got a message for themselves alone.
     recipients: BTreeSet<(String, String)>,
     /// The transaction ids of the source's timers, and whether one of its messages has that id too.
@@ -183,7 +183,7 @@ impl<'a> Pusher<'a> {
             conflicts: Conflicts::default(),
             precheck,
             keeps_default_order: false,
-            copies_groups: false,
+            cursors: Cursors::None,
             recipients: BTreeSet::new(),
             timer_ids: HashMap::new(),
         })
@@ -211,7 +211,11 @@ impl<'a> Pusher<'a> {
         let group = line.only_for_group.clone().filter(|group| !group.is_empty())?;
         let key = (queue.to_owned(), group.clone());
         let is_reader = || self.destination.client().is_some_and(|client| has_group(client, queue, &group));
-        if *queue == line.queue || self.copies_groups || self.recipients.contains(&key) || is_reader() {
+        if *queue == line.queue
+            || self.cursors != Cursors::None
+            || self.recipients.contains(&key)
+            || is_reader()
+        {
             self.recipients.insert(key);
             return Some(group);
         }
@@ -274,18 +278,13 @@ impl<'a> Pusher<'a> {
         if let Some(letter) = letter_replays::letter_of(&line.transaction_id).filter(|_| is_lost_here) {
             self.send()?;
             let target = (&self.destination, &mut self.precheck);
-            match letter_replays::repeat(target, (letter, &line.transaction_id), &mut item, self.copies_groups)? {
+            match letter_replays::repeat(target, (letter, &line.transaction_id), &mut item, self.cursors)? {
                 Repeated::Stored => return self.skip(item.resume, true).map(|()| self.duplicates -= 1),
                 Repeated::AlreadyThere => return self.skip(item.resume, true),
                 Repeated::Differently(what) => {
                     self.conflicts.note_replay(self.unit, &item, what);
                     return self.skip(item.resume, false);
                 }
-                Repeated::Doubtful => self.guard.warn(
-                    "the target lacks the dead letters of some replays. If the restore has undone those failures, or they were \
-                     replayed there to another place, their groups get these messages twice"
-                        .to_owned(),
-                ),
                 Repeated::Needless => {
                     let text = "the restore has undone some failures, so their groups get those messages again, and not their replays";
                     self.guard.warn(text.to_owned());
@@ -667,7 +666,6 @@ pub(crate) fn replay(
         pusher.guard.check_provider_keys(&directory.state, &selection.queue)?;
     }
     let source = directory.state.queue_named(&selection.queue);
-    pusher.copies_groups = selection.is_whole_queue();
     pusher.keeps_default_order =
         source.is_some_and(|it| comb::unstable::has_auto_partitions(&directory.state, it));
     if let Some(path) = progress_file {
@@ -696,6 +694,7 @@ pub(crate) fn replay(
         GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
     groups.continues_move = *into == selection.queue && pusher.precheck.continues_copy(&selection, directory);
     groups.begin(directory, &pusher.destination)?;
+    pusher.cursors = groups.cursors();
     let mut effects = CopyEffects::new(&directory.state, &selection, into, pusher.destination.client());
     let timers = pending_timers::selected(&directory.state, &selection).flatten();
     pusher

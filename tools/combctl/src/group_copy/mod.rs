@@ -27,6 +27,7 @@ use crate::destination::{Destination, patiently};
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
+use crate::letter_replays::Cursors;
 use crate::live::deployment::spread;
 use crate::live::{Client, Route, contracts};
 use crate::messages::Messages;
@@ -291,6 +292,21 @@ impl<'a> GroupCopy<'a> {
                 && is_unused(client, self.queue, &group.name);
         }
         Ok(())
+    }
+
+    /// Which groups will get the source's progress. Call it after `begin`.
+    pub(crate) fn cursors(&self) -> Cursors {
+        let gets_progress = |group: &Group| {
+            !group.has_other_state && (group.was_absent || group.is_marked || group.adds_partitions)
+        };
+        let (moved, others): (Vec<_>, Vec<_>) = self.groups.iter().partition(|group| gets_progress(group));
+        match self.selection.is_whole_queue() {
+            false => Cursors::None,
+            true if self.is_move && !moved.is_empty() && others.iter().all(|it| it.finished == 0) => {
+                Cursors::All
+            }
+            true => Cursors::Some,
+        }
     }
 
     /// Creates the groups, and names what differs. Returns false if one would skip messages, or could not be created.

@@ -177,3 +177,35 @@ async fn a_copy_says_if_its_range_is_empty_or_its_directory_is_a_url() {
     assert!(cli.feed("export q --since 1h --before 2h", "", 0).error.contains("no message is selected"));
     assert!(cli.feed("import - --to-data http://127.0.0.1:1", "", 2).error.contains("use --to"));
 }
+
+#[tokio::test]
+async fn a_replay_whose_failure_is_lost_is_withheld_wherever_it_went_and_however_it_is_copied() {
+    for (flags, is_whole_copy) in [("--scope queue --into-partition other", false), ("--scope group", true)] {
+        let ((source, from), (_home, restored)) = (fresh(), target());
+        let failing = source.group("failing");
+        source.push(&["finished", "a"]).await;
+        failing.complete(&failing.pop(1).await).await;
+        assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+        assert!(failing.settle(&failing.pop(1).await, &[("a", "dlq")]).await[0].success);
+        from.text(&format!("dlq replay q {flags} --yes"));
+        let cli = Cli::of(&lane_on(Daemon::start_on(&restored, SMALL_FILES), &source));
+        let said = match is_whole_copy {
+            true => replay(&source, &cli, "", 1),
+            false => cli.feed("import -", from.text("export q"), 1),
+        };
+        assert!(said.error.contains("the restore has undone that failure"), "{said:?}");
+        assert!(!cli.text("export q").contains("dlq:"), "{flags}");
+    }
+}
+
+#[tokio::test]
+async fn a_move_into_a_restored_daemon_keeps_the_replays_of_a_queue_that_it_lacks() {
+    let ((source, _), (_home, restored)) = (fresh(), target());
+    Lane { queue: "earlier".to_owned(), ..source.clone() }.push(&["kept"]).await;
+    assert_eq!(ctl(&source.api.daemon.data(), &["restore", restored.to_str().unwrap()]).status, 0);
+    fail_and_replay(&source).await;
+    let new = lane_on(Daemon::start_on(&restored, SMALL_FILES), &source);
+    replay(&source, &Cli::of(&new), "", 0);
+    assert_eq!(received(&new, "other").await, ["b"]);
+    assert_eq!(received(&new, "failing").await, ["dlq", "b"]);
+}
