@@ -8,7 +8,7 @@ pub use crate::archive::tiering::offline::{
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
-pub use crate::broker::state::gap_replay::{GapRepairs, GapReplay, repeated_records};
+pub use crate::broker::state::gap_replay::{GapRepairs, GapReplay, repeated_records, restricted_messages};
 pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, only_recipient,
     other_shards, timer_prefix, unfinished_messages,

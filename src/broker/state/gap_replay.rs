@@ -16,6 +16,7 @@
 //! All commits are applied like a single one: first their records, then their runs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::State;
 use super::key_ranges::change_at;
@@ -112,6 +113,17 @@ pub struct GapReplay<'a> {
 pub fn repeated_records<'a>(record: &'a Record<'_>) -> Option<(Records<'a>, bool)> {
     let Record::Attribute(attribute) = record else { return None };
     attribute.value::<PreviousCommit>().map(|it| (Deltas::new(&it.records).records(), it.is_whole))
+}
+
+/// The replayed messages that this record restricts to one group, and that group.
+#[must_use]
+pub fn restricted_messages(record: &Record<'_>) -> Option<(PartitionId, Range<Offset>, String)> {
+    let Record::Attribute(attribute) = record else { return None };
+    let (Owner::Partition(partition), audience) = (attribute.key.owner, attribute.value::<Audience>()?)
+    else {
+        return None;
+    };
+    Some((partition, Offset(attribute.key.id.try_into().ok()?)..audience.end, audience.group.to_string()))
 }
 
 fn made_up_name(id: impl std::fmt::Display) -> String {

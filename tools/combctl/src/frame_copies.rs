@@ -14,7 +14,7 @@ use comb::format::frame::FrameKind;
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, OpenMode};
 use comb::log::walk::{Found, Walk};
-use comb::types::{FileNumber, LogId};
+use comb::types::{FileNumber, LogId, Seq};
 use comb::unstable::{Redo, frame_copy};
 
 use crate::messages::Messages;
@@ -49,6 +49,13 @@ pub(crate) fn each_commit(
             each(found);
         }
     })
+}
+
+/// The last commit that is known to have been durable as a whole, so that damage to it is not a torn write.
+pub(crate) fn last_durable(view: &View, layout: &Layout, block: &Superblock) -> io::Result<Seq> {
+    let mut last = block.clean_seq;
+    each_frame(view, layout, block.log, &mut |found| last = last.max(found.header.watermark))?;
+    Ok(last)
 }
 
 /// Adds the message frames to a view that a crash left only in the cursor files, for commands that read it without recovery.

@@ -292,7 +292,7 @@ fn mark_repeat(line: &mut String) {
 }
 
 /// Sets `onlyForGroup` in a line.
-fn mark_recipient(line: &mut String, group: &str) {
+pub(crate) fn mark_recipient(line: &mut String, group: &str) {
     line.insert_str(1, &format!("\"onlyForGroup\":{},", json!(group)));
 }
 

@@ -1,12 +1,14 @@
 //! Advances a salvaged state past damaged commits, so that they do not cost the commits after them.
 //!
-//! It ends with the last commit whose frames are both valid. What follows that may be a torn write, which was never confirmed.
+//! It ends with the last commit that is whole, or that has its records and is known to have been durable. What follows that may
+//! be a torn write, which was never confirmed.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
+use comb::format::delta::{Cause, Delta};
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
@@ -21,7 +23,7 @@ use comb::unstable::{GapRepairs, GapReplay, repeated_records};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
-use crate::frame_copies::{each_commit, redo};
+use crate::frame_copies::{each_commit, last_durable, redo};
 use crate::messages::Messages;
 use crate::scan::{frame_headers, headed};
 use crate::view::{Horizon, View};
@@ -34,6 +36,8 @@ pub(super) struct Gap {
     pub(super) lost: Vec<RangeInclusive<u64>>,
     /// The damaged commits whose records the next commit has repeated.
     recovered: Vec<String>,
+    /// The commits that have acks, and whose message frame is damaged.
+    halved: Vec<Seq>,
     pub(super) repairs: GapRepairs,
 }
 
@@ -60,6 +64,13 @@ impl Gap {
             format!(
                 "seq {} is damaged, but the next commit has a copy of all its changes",
                 self.recovered.join(", ")
+            )
+        }));
+        lines.extend(self.halved.first().map(|first| {
+            format!(
+                "commits that have damaged messages and keep their acknowledgements: {}. If a transaction pushed a lost message, seek \
+                 back to its input; `combctl dump --seq {first}` on the source lists the cursors of the first",
+                self.halved.len()
             )
         }));
         if !self.lost.is_empty() {
@@ -120,29 +131,41 @@ impl Gap {
     }
 }
 
-/// The last commit that is whole, and where the messages up to it end.
+/// The last commit to apply, and where the messages up to it end.
 struct End {
     header: FrameHeader,
     messages: (FileNumber, u64),
     /// The segments that lack a message frame.
     damaged: BTreeSet<FileNumber>,
+    halved: Vec<Seq>,
 }
 
 fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> {
     let (layout, log) = (&directory.layout, directory.log());
     let (mut messages, mut last) = (Messages::new(layout, view, log), None);
-    let (mut end, mut damaged) = (directory.segment_end, BTreeSet::new());
+    let (mut end, mut damaged, mut halved) = (directory.segment_end, BTreeSet::new(), Vec::new());
+    let durable = last_durable(view, layout, &directory.superblock)?;
     each_commit(view, layout, log, |found| {
         let (seq, body) = (found.header.seq, read_body(&found.body));
-        let Some((reference, _)) = body.ok().filter(|_| seq > directory.last_seq) else { return };
+        let Some((reference, deltas)) = body.ok().filter(|_| seq > directory.last_seq) else { return };
         end = end
             .max(reference.map_or(end, |at| (at.segment, at.position + frame_bytes(at.body_bytes as usize))));
-        match reference.filter(|at| !matches!(messages.frame_of(seq, at), Ok(Some(_)))) {
-            Some(at) => _ = damaged.insert(at.segment),
-            None => last = Some(End { header: found.header, messages: end, damaged: damaged.clone() }),
+        let unreadable = reference.filter(|at| !matches!(messages.frame_of(seq, at), Ok(Some(_))));
+        damaged.extend(unreadable.map(|at| at.segment));
+        let is_ack =
+            |record| matches!(record, Ok(Record::Delta(Delta::Cursor(it))) if it.cause == Cause::Ack);
+        halved.extend((unreadable.is_some() && deltas.records().any(is_ack)).then_some(seq));
+        if unreadable.is_none() || seq <= durable {
+            last = Some(End {
+                header: found.header,
+                messages: end,
+                damaged: damaged.clone(),
+                halved: Vec::new(),
+            });
         }
     })?;
     let Some(mut last) = last else { return Ok(None) };
+    last.halved.extend(halved.into_iter().filter(|seq| *seq <= last.header.seq));
     // A commit whose cursor frame is lost can have the last messages.
     let first = last.messages.0;
     for segment in layout.numbers(view, FileKind::Segment)?.0.into_iter().filter(|it| *it >= first) {
@@ -240,7 +263,7 @@ fn with_first(messages: &mut Messages, run: &RunHeader, place: Place, read: impl
     }
 }
 
-/// Applies the readable commits after a directory's last one. `None` if none of them is whole; nothing has changed then.
+/// Applies the readable commits after a directory's last one. `None` if there is none to end with; nothing has changed then.
 pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option<Gap>, Failure> {
     let (layout, log, before) = (&directory.layout.clone(), directory.log(), directory.last_seq);
     let open = |horizon: Horizon| {
@@ -271,7 +294,7 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
     })?;
     let repairs = replay.finish(end.messages.0, (!lost.is_empty()).then_some(end.header.log_time));
 
-    let gap = Gap { before: (before, directory.segment_end.0), lost, recovered, repairs };
+    let gap = Gap { before: (before, directory.segment_end.0), lost, recovered, halved: end.halved, repairs };
     directory.with_placeholders.clone_from(&gap.repairs.placeholders);
     // The index file of the last segment can list later runs, so the state supplies a new one.
     let is_damaged =

@@ -207,11 +207,13 @@ pub(crate) fn run(
     rest.report(restored.as_ref(), &corrupt, target, output)
 }
 
-/// Whether commits may have followed the recovered ones. The end of a mended file can pass for the end of the log.
+/// Whether commits may have followed the recovered ones. A corrupt last commit looks like a torn one, and the end of a mended
+/// file can pass for the end of the log.
 fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
     directory.is_rewound
         || comb::replication::is_member(directory.layout.root())
-        || mended.iter().any(|file| file.header.kind == FileKind::Cursor || directory.report.cut.is_some())
+        || directory.report.cut.is_some()
+        || mended.iter().any(|file| file.header.kind == FileKind::Cursor)
 }
 
 /// Stores the salvaged messages of queues with a contract. A later `import` would deliver them as new work.

@@ -120,6 +120,10 @@ impl Rest<'_> {
         if let Some(file) = file {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
             text += "it is unknown whether any of them was acknowledged\n";
+            if groups > 0 && restored.is_some() {
+                text += "if a transaction pushed some, its inputs are delivered again; leave out the lines that its worker then pushes \
+                         under new ids\n";
+            }
             if restored.is_none() {
                 text += &format!(
                     "import them into a daemon on {}; if any had a contract, then run `combctl contracts declare-restore` before \

@@ -1,6 +1,6 @@
 //! Reads what the restored state lacks: it saves the readable messages, and lists the rest as lost.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -19,13 +19,14 @@ use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
+use comb::unstable::restricted_messages;
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
 use serde_json::{Value, json};
 
 use super::has_contract;
 use super::later_commits::Gap;
 use crate::directory::Directory;
-use crate::export::Message;
+use crate::export::{Message, mark_recipient};
 use crate::failure::Failure;
 use crate::frame_repair::FrameRepair;
 use crate::losses;
@@ -59,8 +60,10 @@ pub(super) struct Rest<'a> {
     pub(super) unexpiring: Vec<String>,
     /// The Raft log or the archive is incomplete, so confirmed commits may be missing.
     pub(super) lacks_commits: bool,
-    /// How many of the saved messages are replays of dead letters.
+    /// How many of the saved messages are replays of dead letters that no readable record restricts to one group.
     pub(super) replays: u64,
+    /// The end and the group of each restricted replay, by its partition and first offset.
+    recipients: BTreeMap<(PartitionId, Offset), (Offset, String)>,
     /// The made-up queues of the saved messages whose own queue is unknown.
     pub(super) nameless: BTreeSet<String>,
     /// How many queues and partitions were deleted after the restored state.
@@ -101,6 +104,7 @@ impl<'a> Rest<'a> {
             unexpiring: Vec::new(),
             lacks_commits: false,
             replays: 0,
+            recipients: BTreeMap::new(),
             nameless: BTreeSet::new(),
             deletions: 0,
             queues,
@@ -205,6 +209,9 @@ impl<'a> Rest<'a> {
                 {
                     let seq = found.header.seq;
                     for record in deltas.records().map_while(Result::ok) {
+                        if let Some((partition, offsets, group)) = restricted_messages(&record) {
+                            self.recipients.insert((partition, offsets.start), (offsets.end, group));
+                        }
                         match record {
                             Record::Delta(Delta::QueueDeleted(_) | Delta::PartitionDeleted(_))
                                 if seq > last =>
@@ -251,12 +258,17 @@ impl<'a> Rest<'a> {
             let is_repeat = self.earlier.as_mut().zip(restored).is_some_and(|(messages, directory)| {
                 !messages.find(&directory.state, run.partition, entry.hash).is_ok_and(|hits| hits.is_empty())
             });
-            text.push_str(
-                &Message { queue, partition, offset, created: run.created, entry, is_repeat }.line(),
-            );
+            let mut line =
+                Message { queue, partition, offset, created: run.created, entry, is_repeat }.line();
+            let nearest =
+                self.recipients.range((run.partition, Offset(0))..=(run.partition, offset)).next_back();
+            match nearest.filter(|(_, (end, _))| offset < *end) {
+                Some((_, (_, group))) => mark_recipient(&mut line, group),
+                None => self.replays += u64::from(entry.transaction_id.starts_with("dlq:")),
+            }
+            text.push_str(&line);
             text.push('\n');
             count += 1;
-            self.replays += u64::from(entry.transaction_id.starts_with("dlq:"));
         });
         let is_contracted = had_contract || restored.is_some_and(|directory| has_contract(directory, queue));
         let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };

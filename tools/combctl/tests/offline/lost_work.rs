@@ -298,7 +298,7 @@ async fn a_replay_names_a_timer_whose_id_the_target_has_with_another_payload_or_
 }
 
 #[tokio::test]
-async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last_whole_commit() {
+async fn salvage_keeps_later_timers_and_deletions_and_names_those_of_a_commit_that_may_be_torn() {
     let (daemon, lane) = small("delayed");
     lane.push(&["first"]).await;
     lane.configure(json!({"leaseTime": 7})).await;
@@ -313,7 +313,7 @@ async fn salvage_keeps_later_timers_and_deletions_and_names_those_after_the_last
     let push = json!({"type": "push", "items": [{"queue": "large", "payload": "x".repeat(20_000)}]});
     let last = json!({"operations": [push], "timers": operation("push", "last")});
     assert_eq!(lane.api.post("/api/v1/transaction", &last).await.json()["success"], true);
-    daemon.terminate(Duration::from_secs(20));
+    crate::last_commit::kill_during_last_push(&daemon);
     let large = ctl(&daemon.data(), &["--json", "dump"])
         .lines()
         .into_iter()

@@ -18,6 +18,7 @@ mod formats;
 mod frame_repair;
 mod input;
 mod inspect;
+mod last_commit;
 mod later_commits;
 mod live;
 mod lost_rows;

@@ -1,0 +1,118 @@
+//! `combctl salvage` keeps the records of a last commit whose messages are damaged, unless that commit may be torn.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use testkit::lane::Lane;
+use testkit::{Daemon, SMALL_FILES};
+
+use crate::ctl::ctl;
+use crate::live::Cli;
+use crate::setups::{lane_on, small, target, write};
+
+const MESSAGES: usize = 12;
+
+/// Together they are too large to have a copy in the cursor file.
+fn items(queue: &str) -> Value {
+    let item = |number| json!({"queue": queue, "partition": format!("p{number}"), "transactionId": format!("m{number}"), "payload": "x".repeat(6_000)});
+    (0..MESSAGES).map(item).collect()
+}
+
+/// Erases a block in the middle of the last message frame, and returns the seq of its commit.
+fn damage_last_messages(data: &Path) -> u64 {
+    let dump = ctl(data, &["--json", "dump"]).lines();
+    let runs: Vec<_> =
+        dump.iter().filter(|line| line["file"].as_str().unwrap().starts_with("segments")).collect();
+    let seq = runs.last().unwrap()["seq"].as_u64().unwrap();
+    let first = runs.iter().find(|line| line["seq"] == seq).unwrap();
+    let block = first["position"].as_u64().unwrap() / 4096 + 4;
+    write(data, first["file"].as_str().unwrap(), block * 4096, &[0; 4096]);
+    seq
+}
+
+/// Kills the daemon, and erases the cursor frames after its last commit with messages, so that nothing shows that it was durable.
+pub(crate) fn kill_during_last_push(daemon: &Daemon) {
+    daemon.kill();
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    let seq = &dump.iter().rfind(|line| line["kind"] == "message").unwrap()["seq"];
+    let is_record =
+        |line: &&Value| line["seq"] == *seq && line["file"].as_str().unwrap().starts_with("cursors");
+    let first = dump.iter().find(is_record).unwrap();
+    let (file, frame) =
+        (first["file"].as_str().unwrap(), first["position"].as_u64().unwrap() as usize / 4096);
+    let bytes = std::fs::read(daemon.data().join(file)).unwrap();
+    let blocks: Vec<_> = bytes.chunks(4096).collect();
+    // Every frame starts with the same magic number.
+    for block in (frame + 1..blocks.len()).filter(|block| blocks[*block][..4] == blocks[frame][..4]) {
+        write(&daemon.data(), file, block as u64 * 4096, &[0; 4096]);
+    }
+}
+
+async fn pop_all(lane: &Lane, group: &str) -> Vec<Value> {
+    let query = format!("consumerGroup={group}&subscriptionMode=all&batch=99&partitions=64");
+    let response = lane.api.get(&format!("/api/v1/pop/queue/{}?{query}", lane.queue)).await;
+    if response.status == 204 { Vec::new() } else { response.json()["messages"].as_array().unwrap().clone() }
+}
+
+fn ack(message: &Value, status: &str) -> Value {
+    let [id, partition, lease, group] =
+        ["transactionId", "partitionId", "leaseId", "consumerGroup"].map(|field| &message[field]);
+    json!({"type": "ack", "transactionId": id, "partitionId": partition, "leaseId": lease, "consumerGroup": group, "status": status})
+}
+
+fn waiting(data: &Path) -> Value {
+    let groups = ctl(data, &["--json", "inspect"]).json()["groups"].take();
+    groups.as_array().unwrap().iter().map(|group| group["waiting"].clone()).collect()
+}
+
+#[tokio::test]
+async fn a_last_transaction_keeps_its_acks_and_its_intact_messages() {
+    let (daemon, lane) = small("inputs");
+    lane.api.push_items(items(&lane.queue)).await;
+    let mut operations: Vec<_> = pop_all(&lane, "g").await.iter().map(|it| ack(it, "completed")).collect();
+    assert_eq!(operations.len(), MESSAGES);
+    operations.push(json!({"type": "push", "items": items("outputs")}));
+    let response = lane.api.post("/api/v1/transaction", &json!({"operations": operations})).await.json();
+    assert_eq!(response["success"], true, "{response}");
+    daemon.terminate(Duration::from_secs(20));
+    let (data, (_home, saved)) = (daemon.data(), target());
+    let seq = damage_last_messages(&data);
+
+    let said = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]);
+    let report = said.json();
+    assert!(said.status == 1 && report["lastSeq"].as_u64() >= Some(seq), "{said:?}");
+    assert_eq!((&report["groupsBehind"], &report["messages"]), (&json!(0), &json!(0)), "{said:?}");
+    assert_eq!(waiting(&saved), json!([0]));
+    let kept = ctl(&saved, &["export", "outputs"]).out.lines().count() as u64;
+    // The block has parts of two messages.
+    assert_eq!(kept, MESSAGES as u64 - 2);
+    assert!(report["notes"].to_string().contains(&format!("dump --seq {seq}")), "{said:?}");
+}
+
+#[tokio::test]
+async fn a_replay_in_a_commit_that_may_be_torn_is_exported_with_its_group() {
+    let (daemon, lane) = small("replayed");
+    lane.api.push_items(items(&lane.queue)).await;
+    for (group, status) in [("other", "completed"), ("failing", "dlq")] {
+        let operations: Vec<_> = pop_all(&lane, group).await.iter().map(|it| ack(it, status)).collect();
+        let response = lane.api.post("/api/v1/transaction", &json!({"operations": operations})).await.json();
+        assert_eq!(response["success"], true, "{response}");
+    }
+    let replay = format!("/api/v1/dlq/replay?queue={}", lane.queue);
+    assert_eq!(lane.api.post(&replay, &json!({"scope": "group"})).await.status, 200);
+    kill_during_last_push(&daemon);
+    let (data, (_home, saved)) = (daemon.data(), target());
+    let seq = damage_last_messages(&data);
+
+    let said = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]);
+    let report = said.json();
+    assert_eq!((&report["lastSeq"], &report["deadLetterReplays"]), (&json!(seq - 1), &json!(0)), "{said:?}");
+    let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    Cli::of(&new).text(&format!("import {}", report["messagesIn"].as_str().unwrap()));
+    assert_eq!(pop_all(&new, "other").await.len(), 0);
+    assert_eq!(
+        pop_all(&new, "failing").await.len() + new.group("failing").dead_letters().await.len(),
+        MESSAGES
+    );
+}
