@@ -264,3 +264,16 @@ async def test_an_immediate_and_a_delayed_row_with_one_id_are_not_merged(
     assert (take(comb), pending(comb), take(comb, queue="ledger")) == ([None], 1, [None])
     kept = db.sql("SELECT queue FROM comb_outbox WHERE error LIKE '%payload_differs%'")
     assert (pending(comb, "ledger"), kept) == ((1, []) if delayed_first else (0, [("ledger",)]))
+
+
+@only_sqlite
+def test_a_cancellation_in_another_table_is_warned_once(db: Database, caplog: pytest.LogCaptureFixture) -> None:
+    with db.transaction() as connection:
+        outbox.create_table(connection, table="reminders")
+    db.add(1, queue="two-tables", delay=60, transaction_id="a", table="reminders")
+    with db.transaction() as connection:
+        outbox.cancel(connection, "two-tables", "a", table="reminders")
+    assert not caplog.messages
+    db.cancel("a", queue="two-tables")
+    db.cancel("b", queue="two-tables")
+    assert ["pass the same table" in message for message in caplog.messages] == [True]

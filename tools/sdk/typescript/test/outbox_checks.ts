@@ -36,6 +36,19 @@ test("nothing is stored outside a transaction", async () => {
   assert.deepEqual(await outbox.status(pool), { pending: 0, rejected: 0, oldestSeconds: 0 });
 });
 
+test("a cancellation in another table is warned once", async (context) => {
+  const logged = context.mock.method(console, "error", () => {});
+  await outbox.createTable(client, { table: "reminders" });
+  await client.query("BEGIN");
+  await outbox.add(client, "two-tables", 1, { table: "reminders", transactionId: "a", delaySeconds: 60 });
+  await outbox.cancel(client, "two-tables", "a", { table: "reminders" });
+  assert.equal(logged.mock.callCount(), 0);
+  for (const id of ["a", "b"]) await outbox.cancel(client, "two-tables", id);
+  await client.query("ROLLBACK");
+  assert.equal(logged.mock.callCount(), 1);
+  assert.match(String(logged.mock.calls[0]!.arguments[0]), /pass the same table/);
+});
+
 test("a rollback between the statements of add leaves no row", async () => {
   await client.query("BEGIN");
   const interrupted: outbox.Queryable = {

@@ -1,6 +1,7 @@
 """Functions that run on the application's own connection, in its transaction."""
 
 import json
+import logging
 import secrets
 from collections.abc import Awaitable, Mapping
 from dataclasses import dataclass
@@ -19,6 +20,11 @@ from ._sql import DEFAULT_TABLE, Statements
 MAX_NAME_BYTES = 411
 MAX_TRANSACTION_ID_BYTES = 65535
 MAX_HEADERS, MAX_HEADER_NAME_BYTES, MAX_HEADERS_BYTES = 64, 256, 8192
+MAX_REMEMBERED_QUEUES = 1024
+
+log = logging.getLogger("comb_worker")
+_delay_tables: dict[str, set[str]] = {}
+"""For each queue, the tables in which this process has delayed messages, or about which it has warned."""
 
 
 class AsyncConnection(Protocol):
@@ -122,6 +128,8 @@ def add(
         context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
     values: Json = {"payload": payload, "trace_context": _encode(context) if context else None}
     if timing:
+        if queue in _delay_tables or len(_delay_tables) < MAX_REMEMBERED_QUEUES:
+            _delay_tables.setdefault(queue, set()).add(table)
         values |= _timers.columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
     else:
         values |= {"partition": partition, "headers": _encode(dict(push.headers)) if push.headers else None}
@@ -145,6 +153,14 @@ def cancel(
     """
     push = Push(queue, None, partition="Default" if partition is None else partition, transaction_id=transaction_id)
     _check(push)
+    tables = _delay_tables.get(queue)
+    if tables and table not in tables:
+        log.warning(
+            "outbox.cancel for %r uses the table %r, but outbox.add used %r; a message that is still there is not "
+            "cancelled, so pass the same table to both",
+            *(queue, table, min(tables)),
+        )
+        tables.add(table)
     operation = {"op": "withdraw"} | ({} if partition is None else {"partition": partition})
     values = {"payload": "", "trace_context": None, **_timers.columns(transaction_id, operation)}
     return _insert(connection, table, push, values, None)

@@ -11,7 +11,7 @@ import { standardError } from "../log.js";
 import type { MessageHeaders } from "../messages.js";
 import { encodeData, warnOfUnit } from "../payloads.js";
 import { creating } from "../tracing.js";
-import { isPool, KEY_PREFIX, type Queryable, statements } from "./sql.js";
+import { DEFAULT_TABLE, isPool, KEY_PREFIX, type Queryable, statements } from "./sql.js";
 
 export interface TableOptions {
   /** NAME or SCHEMA.NAME. Default: comb_outbox. */
@@ -87,6 +87,27 @@ function warnOnce(text: string): void {
   standardError.warn(text);
 }
 
+const MAX_REMEMBERED_QUEUES = 1024;
+
+/** For each queue, the tables in which this process has delayed messages. */
+const delayTables = new Map<string, Set<string>>();
+
+function noteDelay(queue: string, table = DEFAULT_TABLE): void {
+  const tables = delayTables.get(queue);
+  if (tables) tables.add(table);
+  else if (delayTables.size < MAX_REMEMBERED_QUEUES) delayTables.set(queue, new Set([table]));
+}
+
+function warnOfOtherTable(queue: string, table = DEFAULT_TABLE): void {
+  const tables = delayTables.get(queue);
+  if (!tables || tables.has(table)) return;
+  const [name, own, other] = [queue, table, ...tables].map((text) => JSON.stringify(text));
+  warnOnce(
+    `outbox.cancel for ${name} uses the table ${own}, but outbox.add used ${other}; a message that is still there is not ` +
+      "cancelled, so pass the same table to both",
+  );
+}
+
 function checkNames(queue: string, transactionId: string, partition = "Default"): void {
   is.checkOptions({ queue, transactionId }, { queue: is.required(name), transactionId: is.required(name) });
   if (!fits(queue + partition, MAX_NAME_BYTES))
@@ -156,6 +177,7 @@ export async function add(client: Queryable, queue: string, data: unknown, optio
       );
     const timing = at ? { at: new Date(Math.max(0, +at)) } : { delayMs: Math.max(0, delaySeconds!) * 1000 };
     row = { ...row, ...timerColumns(transactionId, { op: "push", partition, headers, ...timing }) };
+    noteDelay(queue, table);
   }
   await creating({ queue, data, partition, transactionId, headers }, (context) =>
     insert(client, table, { ...row, trace: JSON.stringify(context) }),
@@ -176,6 +198,7 @@ export async function cancel(
   is.checkOptions(options, { table: is.text, partition: name });
   const { table, partition } = options;
   checkNames(queue, transactionId, partition);
+  warnOfOtherTable(queue, table);
   const columns = timerColumns(transactionId, { op: "withdraw", partition });
   await insert(client, table, { queue, transactionId, payload: "", ...columns });
 }

@@ -12,6 +12,8 @@ export interface Queryable {
 export const SET_ASIDE = "set aside";
 /** The start of the `partition_key` of a delayed message or a cancellation. */
 export const KEY_PREFIX = "delayed ";
+
+export const DEFAULT_TABLE = "comb_outbox";
 const BATCH_BYTES = 1 << 20;
 const NOW = "statement_timestamp()";
 // The relay's commits must be durable even if the server's default is an asynchronous commit.
@@ -28,7 +30,7 @@ export function isPool(value: unknown): boolean {
   return typeof (value as { totalCount?: unknown } | null)?.totalCount === "number";
 }
 
-export function statements(name = "comb_outbox") {
+export function statements(name = DEFAULT_TABLE) {
   // PostgreSQL truncates names at 63 bytes, and the suffixes need 9.
   if (typeof name !== "string" || !/^(\w{1,63}\.)?\w{1,54}$/.test(name)) {
     throw new ConfigurationError(
