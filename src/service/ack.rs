@@ -140,8 +140,16 @@ impl Service {
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
         let presence = command.as_ref().map(|it| Arc::clone(&it.presence));
+        let watched = Misdirection::watch(call.items.iter());
         let (reporting, claiming) = handle.report_and_pop(
-            WorkerReport { steps, acks: call, delays, release, counts_per_message },
+            WorkerReport {
+                steps,
+                acks: call,
+                delays,
+                release,
+                counts_per_message,
+                misdirection: watched.clone(),
+            },
             command,
         )?;
         let reporting = pin!(reporting);
@@ -163,6 +171,7 @@ impl Service {
             popped = &mut popping => (reporting.await?, popped),
         };
         pop.notices.store(presence.map_or(0, |it| it.notices()), Ordering::Relaxed);
+        watched.iter().for_each(warn_if_misdirected);
         self.finish_ack(&pop.group, acks, &reported.acks).await?;
         Ok((reported, popped))
     }

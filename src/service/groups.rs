@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::ignored::{advise, hint};
 use super::{Error, Service};
 use crate::broker::delivery::former_names::{FreeName, ListFormerNames};
 use crate::broker::delivery::groups::GroupWork;
@@ -14,29 +15,43 @@ pub(crate) use crate::broker::delivery::subscriptions::{DELETED_QUEUE_GROUPS_MAX
 pub(crate) use crate::broker::delivery::unreadable::SeekOffset;
 use crate::broker::protocol::GroupReply;
 pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
-use crate::broker::query::catalog::ListGroups;
+use crate::broker::query::catalog::{FindGroup, FoundGroup};
 pub(crate) use crate::format::attribute::former_name::FormerName;
 use crate::sorted::SortedMap;
 use crate::types::WallTime;
+
+/// Warns that a seek or a position has registered the group `name` beside `others`. `field` is where the request names it.
+pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
+    // Numbered groups are not misspellings of each other.
+    let letters = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
+    let wanted = letters(name);
+    let is_near = |other: String| {
+        other != wanted
+            && other.len().abs_diff(wanted.len()) <= 1
+            && wanted.len() < 64
+            && strsim::osa_distance(&other.to_lowercase(), &wanted.to_lowercase())
+                <= usize::from(other.len() > 4)
+    };
+    if others.iter().any(|it| is_near(letters(it))) {
+        advise(
+            field,
+            "is new, but resembles another group of the queue, which has not moved; if that one was meant, seek it and delete the new one",
+        );
+    } else if !others.is_empty() {
+        hint(
+            field,
+            "is new, so none of the queue's other groups has moved; if one of them was meant, seek it and delete the new one",
+        );
+    }
+}
 
 impl Service {
     pub(crate) async fn change_group(&self, change: GroupChange) -> Result<GroupReply, Error> {
         self.run(GroupWork::new(change)).await
     }
 
-    /// Whether a name is new in a queue, but looks like the misspelling of one of its groups. Numbered groups do not count.
-    pub(crate) async fn is_misspelled_group(&self, queue: &str, name: &str) -> Result<bool, Error> {
-        let groups = self.run(ListGroups(queue.to_owned())).await?;
-        let letters = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
-        let wanted = letters(name);
-        let is_near = |other: String| {
-            other != wanted
-                && other.len().abs_diff(wanted.len()) <= 1
-                && wanted.len() < 64
-                && strsim::osa_distance(&other.to_lowercase(), &wanted.to_lowercase())
-                    <= usize::from(other.len() > 4)
-        };
-        Ok(groups.iter().all(|(it, _)| **it != *name) && groups.iter().any(|(it, _)| is_near(letters(it))))
+    pub(crate) async fn find_group(&self, queue: &str, name: &str) -> Result<FoundGroup, Error> {
+        self.run(FindGroup { queue: queue.to_owned(), name: name.to_owned() }).await
     }
 
     pub(crate) async fn seek_offset(&self, seek: SeekOffset) -> Result<GroupReply, Error> {

@@ -24,6 +24,8 @@ pub(crate) enum Place {
     /// A known name whose value probably does not do what the client expects. The text continues the name, and a remedy
     /// follows a semicolon.
     Value(&'static str),
+    /// Like `Value`, but correct programs do this too, so it is only in the response.
+    Hint(&'static str),
 }
 
 /// A name without an effect.
@@ -64,6 +66,12 @@ pub(crate) fn note(place: Place, known: &[(&'static str, bool)], name: &str) {
 #[cold]
 pub(crate) fn advise(name: &str, advice: &'static str) {
     note(Place::Value(advice), &[], name);
+}
+
+/// Tells only the client what the value of a known name has done, because that may be intended.
+#[cold]
+pub(crate) fn hint(name: &str, text: &'static str) {
+    note(Place::Hint(text), &[], name);
 }
 
 /// The unknown keys of one JSON object, until all of its known keys have been read.

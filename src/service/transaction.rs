@@ -146,6 +146,14 @@ impl<'a> TransactionBatch<'a> {
             reply => reply?,
         };
         misdirection.iter().for_each(super::ack::warn_if_misdirected);
+        if let Ok((_, Some(results))) = &reply {
+            for (queue, name) in &results.new_groups {
+                // The transaction has committed, so a failed check must not fail it.
+                if let Ok(found) = Box::pin(service.find_group(queue, name)).await {
+                    super::groups::warn_of_new_group("consumerGroup", name, &found.others);
+                }
+            }
+        }
         if !matches!(reply, Ok((TransactionReply::Committed { .. }, _)))
             && let Some((committed, push_ids)) =
                 service.timed_out.take_committed(scope, identity().as_ref()).await

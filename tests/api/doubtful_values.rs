@@ -153,6 +153,59 @@ async fn a_seek_is_warned_if_it_creates_the_misspelling_of_a_group() {
 }
 
 #[tokio::test]
+async fn a_seek_or_a_position_says_when_it_creates_a_group_beside_others() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    let set = async |group: &str| {
+        let position =
+            json!({"queue": "q", "partition": lane.partition, "consumerGroup": group, "offset": 1});
+        probe.warnings("post", "/api/v1/transaction", &json!({"positions": [position]})).await.concat()
+    };
+    assert_eq!([set("export").await, set("export").await], ["", ""]);
+    let seek =
+        probe.warnings("post", "/api/v1/consumer-groups/ex/queues/q/seek", &json!({"toEnd": true})).await;
+    for warning in [seek.concat(), set("exporter").await] {
+        assert!(warning.contains("none of the queue's other groups has moved"), "{warning}");
+    }
+    expect_none(&probe.api, "name_ignored").await;
+    assert!(set("exprot").await.contains("resembles another group"));
+    expect(&probe.api, "name_ignored").await;
+}
+
+#[tokio::test]
+async fn a_seek_of_one_partition_is_warned_if_its_group_starts_in_the_future() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    let later = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
+    pop(&probe, &format!("consumerGroup=g&subscriptionFrom={later}")).await;
+    let route = format!("/api/v1/consumer-groups/g/queues/q/partitions/{}/seek", lane.partition);
+    for body in [json!({"toEnd": true}), json!({"offset": 0})] {
+        assert!(
+            probe.warnings("post", &route, &body).await.concat().contains("seek the whole queue"),
+            "{body}"
+        );
+    }
+    probe.api.ask("/api/v1/consumer-groups/g/queues/q/seek", &json!({"toEnd": true})).await;
+    assert_eq!(probe.warnings("post", &route, &json!({"offset": 0})).await.concat(), "");
+}
+
+#[tokio::test]
+async fn a_shorter_deduplication_window_is_warned_only_while_timers_are_pending() {
+    let (probe, _) = fresh();
+    let is_warned = async |seconds: u32| {
+        let body = json!({"queue": "q", "options": {"dedupWindowSeconds": seconds}});
+        probe.api.post("/api/v1/configure", &body).await.text.contains("while timers are pending")
+    };
+    assert_eq!([is_warned(900).await, is_warned(800).await], [false, false]);
+    let timer = json!({"op": "schedule", "queue": "q", "timerKey": "k", "txn": "x", "delayMs": 600_000, "payload": "MQ=="});
+    probe.api.ask("/api/v1/timers", &json!({"operations": [timer]})).await;
+    assert_eq!([is_warned(900).await, is_warned(60).await, is_warned(60).await], [false, true, false]);
+    let policy = json!({"queues": ["q*"], "options": {"dedupWindowSeconds": 0}});
+    let said = probe.api.put("/api/v1/policies/short", &policy).await.text;
+    assert!(said.contains("while timers are pending"), "{said}");
+}
+
+#[tokio::test]
 async fn a_replay_is_warned_if_a_conflating_group_receives_it() {
     let (probe, lane) = fresh();
     pop(&probe, "consumerGroup=prices&conflation=true").await;
@@ -173,7 +226,7 @@ async fn a_replay_is_warned_if_a_conflating_group_receives_it() {
 async fn every_route_warns_of_an_ack_without_group_and_lease_only_if_another_group_holds_its_message() {
     let (probe, lane) = fresh();
     let kv = json!([{"op": "put", "ns": "n", "key": "k", "value": 1, "forever": true}]);
-    for (index, is_held) in (0..4).flat_map(|index| [(index, false), (index, true)]) {
+    for (index, is_held) in (0..5).flat_map(|index| [(index, false), (index, true)]) {
         let lane = lane.partition(&format!("{index}-{is_held}"));
         lane.push(&["a"]).await;
         if is_held {
@@ -186,6 +239,7 @@ async fn every_route_warns_of_an_ack_without_group_and_lease_only_if_another_gro
             ("ack/batch", json!({"acknowledgments": [ack]})),
             ("transaction", json!({"operations": [ack]})),
             ("transaction", json!({"operations": [ack], "kv": kv})),
+            ("ack-and-pop/queue/q", json!({"acknowledgments": [ack], "pop": false})),
         ][index];
         let (warnings, said) = probe.send("post", &format!("/api/v1/{route}"), body).await;
         assert!(said.contains(r#""success":true"#), "{said}");
@@ -376,9 +430,14 @@ async fn a_group_that_starts_after_a_failed_message_of_the_default_group_is_warn
 async fn a_status_in_place_of_a_result_id_is_warned() {
     let probe = Probe::new();
     let desk = Desk::on(probe.api.daemon.clone(), "charged", json!({})).await;
-    for (result, is_warned) in
-        [("ch_1", false), ("7", false), ("Declined", true), ("402", true), ("in_progress", true)]
-    {
+    for (result, is_warned) in [
+        ("ch_1", false),
+        ("7", false),
+        ("Declined", true),
+        ("402", true),
+        ("in_progress", true),
+        ("KO", false),
+    ] {
         desk.push(result, json!(1)).await;
         let job = desk.reserve().await;
         desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
@@ -386,6 +445,7 @@ async fn a_status_in_place_of_a_result_id_is_warned() {
             (format!("/api/v1/operations/{}/confirm", job.id()), job.shown_with(json!({"resultId": result})));
         let warnings = probe.warnings("post", &route, &body).await.concat();
         assert_eq!(warnings.contains("looks like a status"), is_warned, "{result}");
+        assert_eq!(warnings.contains("consists of words"), result == "KO", "{result}");
         assert!(desk.ack(&job, "completed").await.success);
     }
 }

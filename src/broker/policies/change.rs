@@ -14,6 +14,7 @@ use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
 use crate::broker::rules::create::{options_on_use, own_on_use};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
+use crate::broker::rules::repeated_ids::shortens_window;
 use crate::broker::staging::Staging;
 use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
@@ -47,6 +48,8 @@ pub(crate) struct PolicyEffect {
     pub(crate) distinct: Vec<(Arc<str>, [AllOptions; 2])>,
     /// The new options of the queues that may lose messages.
     pub(crate) limited: Vec<(QueueId, QueueOptions)>,
+    /// The number of queues with pending timers whose deduplication window becomes shorter, and one of them.
+    pub(crate) exposed_timers: Option<(u64, Arc<str>)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
     pub(crate) kept: SortedMap<&'static str, (u64, Arc<str>, AllOptions)>,
 }
@@ -71,6 +74,9 @@ impl PolicyEffect {
         if retention(&old) != retention(new) {
             self.retention_changed += 1;
             self.limited.extend(is_limited(&new.base).then(|| (queue.id, new.base.clone())));
+        }
+        if shortens_window(cx, queue, &new.base) {
+            self.exposed_timers.get_or_insert_with(|| (0, queue.name.clone())).0 += 1;
         }
         self.queues_changed += u64::from(old != *new);
         if old != *new && self.examples.len() < EXAMPLES_MAX {

@@ -8,6 +8,7 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::staging::View;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::{Queue, State};
+use crate::format::delta::StartPolicy;
 use crate::types::{OperationId, QueueId, QueueOptions, WallTime};
 
 /// Queues, groups or operations per step.
@@ -141,12 +142,38 @@ impl ListCatalog {
 /// Lists the name of each registered group of a queue, and whether it conflates. It lists none if there are too many for a step.
 pub(crate) struct ListGroups(pub(crate) String);
 
+/// Looks a group up in a queue, with the names of as many others as fit a step.
+pub(crate) struct FindGroup {
+    pub(crate) queue: String,
+    pub(crate) name: String,
+}
+
+pub(crate) struct FoundGroup {
+    pub(crate) exists: bool,
+    pub(crate) starts_in_future: bool,
+    pub(crate) others: Vec<Arc<str>>,
+}
+
 tasks! {
     impl Task for ListGroups => Vec<(Arc<str>, bool)> {
         |task, cx| {
             let queue = cx.state.queue_named(&task.0).filter(|it| it.groups.len() <= ROWS_PER_STEP);
             let groups = queue.into_iter().flat_map(|it| it.groups.values()).filter_map(|id| cx.state.groups.get(id));
             Ok(groups.map(|it| (Arc::clone(&it.name), it.conflating)).collect())
+        };
+        const READ_ONLY: bool = true;
+    }
+    impl Task for FindGroup => FoundGroup {
+        |task, cx| {
+            let (queue, now) = (cx.state.queue_named(&task.queue), cx.wall_of(cx.now));
+            let own = queue.and_then(|it| cx.state.groups.get(it.groups.get(task.name.as_str())?));
+            let ids = queue.into_iter().flat_map(|it| it.groups.values()).take(ROWS_PER_STEP);
+            let others = ids.filter_map(|id| cx.state.groups.get(id)).filter(|it| *it.name != *task.name);
+            Ok(FoundGroup {
+                exists: own.is_some(),
+                starts_in_future: own.is_some_and(|it| matches!(it.start, StartPolicy::From(start) if start > now)),
+                others: others.map(|it| Arc::clone(&it.name)).collect(),
+            })
         };
         const READ_ONLY: bool = true;
     }

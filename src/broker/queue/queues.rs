@@ -15,6 +15,7 @@ use crate::broker::rules::auto_partitions::remember_count;
 use crate::broker::rules::create::{dotted, options_on_use};
 use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
 use crate::broker::rules::policy::options_of;
+use crate::broker::rules::repeated_ids::shortens_window;
 use crate::broker::staging::Staging;
 use crate::broker::staging::policies::Forcing;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
@@ -48,6 +49,8 @@ pub(crate) struct QueueChange {
     /// older format version has overwritten an own value with a forced one, the own value is unknown and appears as its
     /// default.
     pub(crate) own: [Configuration; 3],
+    /// The deduplication window becomes shorter while the queue has pending timers.
+    pub(crate) exposes_timers: bool,
 }
 
 impl QueueChange {
@@ -78,7 +81,14 @@ impl From<ConfigureReply> for QueueChange {
     fn from(reply: ConfigureReply) -> QueueChange {
         let after = (reply, QueuePolicy::default());
         let own = std::array::from_fn(|_| after.clone());
-        QueueChange { before: None, defaults: after.clone(), after, forced: Vec::new(), own }
+        QueueChange {
+            before: None,
+            defaults: after.clone(),
+            after,
+            forced: Vec::new(),
+            own,
+            exposes_timers: false,
+        }
     }
 }
 
@@ -185,6 +195,7 @@ pub(in crate::broker) fn plan_change(
     let (new, none) = ((label(&change.namespace, &old.0), label(&change.task, &old.1)), Default::default());
     let planned = QueueChange {
         forced: forced.collect(),
+        exposes_timers: known.is_some_and(|queue| shortens_window(cx, queue, &resolved.effective.base)),
         before: known.map(|queue| labelled(&old, options_of(cx.state, queue))),
         after: labelled(&new, resolved.effective.clone()),
         defaults: labelled(&none, defaults),

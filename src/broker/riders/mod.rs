@@ -1,5 +1,7 @@
 //! A transaction with key-value operations, timers and positions.
 
+use std::sync::Arc;
+
 use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
@@ -18,6 +20,9 @@ use crate::broker::staging::task::tasks;
 use crate::broker::timers::Timers;
 use crate::broker::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
 use crate::types::{GroupId, QueueId};
+
+/// Each of these groups costs the request another task.
+const NEW_GROUPS_MAX: usize = 8;
 
 /// The riders of a request, in the order in which they are decided.
 #[derive(Default)]
@@ -39,6 +44,8 @@ impl Riders {
 pub(crate) struct RiderResults {
     pub(crate) kv: Vec<kv::Outcome>,
     pub(crate) timers: Vec<TimerOutcome>,
+    /// The queue and the name of the first few groups that the positions have registered.
+    pub(crate) new_groups: Vec<(Arc<str>, Arc<str>)>,
 }
 
 pub(crate) enum RiderRejection {
@@ -145,6 +152,10 @@ impl<'a> Rider for Combined<'a> {
 
     fn stage(self, cx: &mut Staging<'_>, (moves, kv, timers): Self::Plan) -> RiderResults {
         *self.registered = positions::stage(cx, self.positions, moves);
-        RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers) }
+        let names = |(queue, group): &(QueueId, GroupId)| {
+            Some((cx.state.queues.get(queue)?.name.clone(), cx.state.groups.get(group)?.name.clone()))
+        };
+        let new_groups = self.registered.iter().take(NEW_GROUPS_MAX).filter_map(names).collect();
+        RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers), new_groups }
     }
 }

@@ -1,15 +1,24 @@
-//! Under a contract, a repeated transaction id counts as a duplicate only if its data is the same.
+//! When a repeated transaction id counts as a duplicate. Under a contract, it does only if its data is the same.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::broker::staging::Staging;
+use crate::broker::state::Queue;
 use crate::format::entry::Entry;
 use crate::format::headers::split_headers;
-use crate::types::IdHash;
+use crate::format::row::Space;
+use crate::format::timer::row_key;
+use crate::types::{IdHash, QueueOptions};
 
 /// A hash of what deduplication compares: queue, partition and transaction id.
 pub(in crate::broker) fn message_identity(queue: &str, partition: &str, id: IdHash) -> u64 {
     [queue, partition].iter().fold(id.0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
+}
+
+/// Whether a change of a queue's options shortens the window on which its pending timers may rely.
+pub(in crate::broker) fn shortens_window(cx: &Staging<'_>, queue: &Queue, new: &QueueOptions) -> bool {
+    new.dedup_window_seconds < queue.options.dedup_window_seconds
+        && cx.state.rows(Space::Timers).scan(&row_key(&queue.name, ""), None).next().is_some()
 }
 
 /// Whether any consumer group of the queue has a contract.

@@ -69,6 +69,7 @@ pub fn ack_and_pop(
     pop: Pop,
 ) -> Result<(impl Outcome<Vec<AckVerdict>>, impl Outcome<Delivery>), BrokerError> {
     let report = WorkerReport {
+        misdirection: None,
         steps: Vec::new(),
         acks,
         delays: Vec::new(),

@@ -4,6 +4,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
+use super::warnings::EXPOSED_TIMERS;
 use super::{Configured, QueueSettings};
 use crate::broker::policies::change::PolicyEffect;
 use crate::broker::reclaim::retention::forecast::{CountExpiring, Forecast};
@@ -90,9 +91,11 @@ fn shown(options: &AllOptions) -> Value {
 impl Effect {
     /// A dry run has a forecast.
     pub(super) fn new(effect: &PolicyEffect, forecast: Option<&Forecast>) -> Effect {
+        let and_more =
+            |count: u64| if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
         let kept = effect.kept.iter().map(|(option, (count, queue, options))| {
             let value = shown(options).get(option).cloned().unwrap_or_default();
-            let others = if *count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            let others = and_more(*count);
             let cause = match *option {
                 "encryptionEnabled" => "the end of a policy never turns encryption off",
                 _ => "it overwrote the queue's own value before format version 5",
@@ -102,6 +105,10 @@ impl Effect {
                  with `combctl queues configure`"
             )
         });
+        let exposed = effect
+            .exposed_timers
+            .iter()
+            .map(|(count, queue)| format!("in queue {queue:?}{}, {EXPOSED_TIMERS}", and_more(*count)));
         let examples = effect.examples.iter();
         Effect {
             dry_run: forecast.is_some(),
@@ -112,7 +119,7 @@ impl Effect {
                 .collect(),
             expiring: forecast
                 .map(|it| Expiring { messages: it.messages.values().sum(), complete: it.is_complete }),
-            warnings: kept.collect(),
+            warnings: kept.chain(exposed).collect(),
         }
     }
 }

@@ -9,6 +9,9 @@ use crate::format::attribute::policy::{Backoff, MAX_DELAY_MS, QueuePolicy, Retry
 use crate::service::Service;
 use crate::types::QueueOptions;
 
+pub(super) const EXPOSED_TIMERS: &str = "dedupWindowSeconds becomes shorter while timers are pending, so one that would have been dropped \
+    as a duplicate can deliver its message again; cancel any whose txn was pushed too, or keep the window until they have fired";
+
 /// One sentence per problem, naming the remedy.
 pub(super) fn warnings(options: &QueueOptions, policy: &QueuePolicy, keys: &Keyring) -> Vec<String> {
     let mut warnings = inert(options);

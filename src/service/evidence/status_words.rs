@@ -10,6 +10,10 @@ const STATUSES: &str = "0 declined denied rejected refused cancelled canceled vo
 const REFUSALS: &str = "declined denied rejected refused cancelled canceled expired invalid unpaid fail failed failure error \
     timeout timed pending insufficient limited exceeded unavailable blocked not too requires";
 
+/// What programs return in place of an id if the effect has happened.
+const SUCCESSES: &str =
+    "ok done sent success successful succeeded completed confirmed accepted approved created paid delivered";
+
 const HTTP_ERRORS: &str = "400 401 402 403 404 408 409 410 422 429 500 502 503 504";
 
 /// Whether a result id is probably a status. If so, it is short and in printable ASCII, without quotes.
@@ -18,6 +22,14 @@ pub(super) fn is_status(result: &str) -> bool {
     // A usual id is one word with a digit.
     let is_usual = result.len() > 3 && result.bytes().any(|it| it.is_ascii_digit()) && !result.contains(' ');
     !is_usual && result.len() <= 40 && is_listed(result)
+}
+
+/// Whether a result id is a word or a sentence, and is not known to report a success. No list has all refusals, in all languages.
+#[inline]
+pub(super) fn is_prose(result: &str) -> bool {
+    result.chars().all(|it| it.is_alphabetic() || " _.,!'".contains(it))
+        && result.chars().any(char::is_alphabetic)
+        && !SUCCESSES.split(' ').any(|it| it.eq_ignore_ascii_case(result))
 }
 
 fn is_listed(result: &str) -> bool {
@@ -78,6 +90,16 @@ mod tests {
             "failed-7",
         ] {
             assert!(!is_status(id), "{id}");
+        }
+    }
+
+    #[test]
+    fn words_are_told_from_ids_and_from_successes() {
+        for words in ["KO", "nope", "Zahlung abgelehnt.", "refusé", "do_not_honor", "doNotHonor"] {
+            assert!(is_prose(words), "{words}");
+        }
+        for other in ["", "OK", "ch_3Nq", "mail-alice", "shipments/a", "a@example.com"] {
+            assert!(!is_prose(other), "{other}");
         }
     }
 }

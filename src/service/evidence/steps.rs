@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
-use super::status_words::is_status;
+use super::status_words::{is_prose, is_status};
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
@@ -25,7 +25,7 @@ use crate::config::Limits;
 use crate::format::ledger::Evidence;
 use crate::format::note::{Event, EventKind};
 use crate::service::error::clip;
-use crate::service::ignored::advise;
+use crate::service::ignored::{advise, hint};
 use crate::service::json::schema::{Timestamp, to_value};
 use crate::service::json::{Count, Items, Text, envelope, given};
 use crate::service::names::uuid;
@@ -346,6 +346,12 @@ pub(super) fn evidence(
             &format!("resultId={result}"),
             "looks like a status, but counts as evidence like any id; check the operations with this result in `combctl \
              operations list`, and report a failure or an unknown outcome as such",
+        );
+    } else if is_prose(result) {
+        hint(
+            "resultId",
+            "consists of words, but confirms the effect like any id; if it can be a refusal, report that as a failure, and check \
+             the results in `combctl operations list`",
         );
     }
     Ok(Evidence {

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use super::{Handle, TaskFuture};
 use crate::auth::Identity;
 use crate::broker::delivery::ack::AckWork;
+use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
@@ -77,6 +78,7 @@ pub(crate) struct WorkerReport {
     pub(crate) release: Option<ReleaseLease>,
     /// Whether retries are counted for each message separately.
     pub(crate) counts_per_message: bool,
+    pub(crate) misdirection: Option<Misdirection>,
 }
 
 /// The durable results of a [`WorkerReport`].
@@ -110,12 +112,15 @@ impl<'a> TaskSequence<'a> {
     }
 
     fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {
-        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message } = report;
+        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message, misdirection } =
+            report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate_leases(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
         let acks = (!call.items.is_empty()).then(|| {
-            self.task(AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message))
+            let mut work = AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message);
+            misdirection.inspect(|it| it.share(&mut work.sets));
+            self.task(work)
         });
         let release = release.map(|release| self.task(release));
         async move {

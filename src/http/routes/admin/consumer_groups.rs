@@ -347,12 +347,7 @@ async fn seek(request: &mut Request) -> Reply {
     if skip {
         app.check_override(Some(&queue), Some(&group)).await?;
     }
-    if app.is_misspelled_group(&queue, &group).await? {
-        crate::service::ignored::advise(
-            "group",
-            "is new, but resembles another group of the queue, which has not moved; if that one was meant, seek it and delete the new one",
-        );
-    }
+    let before = app.find_group(&queue, &group).await?;
     let reply = {
         let (group, queue) = (group.clone(), queue.clone());
         match (to, offset, partition.clone()) {
@@ -386,9 +381,20 @@ async fn seek(request: &mut Request) -> Reply {
         let error = match (reply.queue_known, is_partition) {
             (false, _) => "Queue not found",
             (true, true) => "Partition not found",
+            (true, false) if before.starts_in_future => {
+                "the queue has no partitions, so only the group's start has moved"
+            }
             (true, false) => "the queue has no partitions",
         };
         return Ok(json_status(StatusCode::NOT_FOUND, &SeekFailure { outcome, error }));
+    }
+    if !before.exists {
+        crate::service::groups::warn_of_new_group("group", &outcome.consumer_group, &before.others);
+    } else if before.starts_in_future && is_partition {
+        crate::service::ignored::advise(
+            "group",
+            "starts in the future, so it still skips the messages of other partitions until then; to end that, seek the whole queue",
+        );
     }
     Ok(json_value(&SeekResponse {
         outcome,

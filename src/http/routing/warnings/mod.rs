@@ -158,7 +158,7 @@ pub(crate) fn report(request: &Request, ignored: &IgnoredNames, response: &mut R
         if let Ok(value) = HeaderValue::try_from(&warning) {
             response.headers_mut().append(WARNING, value);
         }
-        if is_listed && *place != Place::Unreadable {
+        if is_listed && !matches!(place, Place::Unreadable | Place::Hint(_)) {
             let Route { method, path, .. } = route;
             let problem = Code::NameIgnored.because(format!("in {method} {path}, {warning}")).split_remedy();
             let problem = problem.subject(&format!("{method} {path} {}", name.escape_default()));
@@ -194,7 +194,7 @@ fn explain(router: &Router, route: &Route, ignored: &IgnoredName) -> Option<Stri
             "some {what} cannot be read, so the counts are a minimum; see `combctl status`"
         ));
     }
-    if let Place::Value(advice) = ignored.place {
+    if let Place::Value(advice) | Place::Hint(advice) = ignored.place {
         return Some(format!("\"{}\" {advice}", ignored.name));
     }
     if ignored.place == UNREAD_BODY {
