@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::read::Loaded;
 use super::{Error, Service, read};
@@ -15,6 +16,7 @@ use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::protocol::pop::{Claim, Piece, PopReply, Source};
 use crate::encryption::Keyring;
 use crate::problems::Code;
+use crate::sync::Mutex;
 use crate::types::Offset;
 
 /// How closely stored messages are looked at.
@@ -86,10 +88,30 @@ pub(super) async fn leave_out(
     Ok(sound.parts)
 }
 
+/// Maximum lines about unreadable messages in a minute. Every pop of a blocked partition meets them again.
+const LINES_PER_MINUTE: u32 = 100;
+
+/// Whether the log has room for another line about an unreadable message.
+pub(super) fn may_log() -> bool {
+    static MINUTE: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+    let mut minute = MINUTE.lock();
+    minute.take_if(|(began, _)| began.elapsed().as_secs() >= 60);
+    let (_, lines) = minute.get_or_insert_with(|| (Instant::now(), 0));
+    *lines = lines.saturating_add(1);
+    if *lines == LINES_PER_MINUTE + 1 {
+        tracing::error!(
+            "further unreadable messages are not logged for up to a minute; `combctl verify` lists all"
+        );
+    }
+    *lines <= LINES_PER_MINUTE
+}
+
 /// Logs an unreadable message, and adds its position and the remedy to the error.
 fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
     let (partition, next) = (claim.partition_name.as_str(), offset.next());
-    tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
+    if may_log() {
+        tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
+    }
     let error = if error.is_encryption() || error.is_remote() {
         error
     } else {

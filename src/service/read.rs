@@ -318,7 +318,9 @@ fn unreadable(piece: &Piece, at: u64, what: &str) -> Error {
         }
     };
     let (partition, base) = (piece.run.partition, piece.run.base);
-    tracing::error!(%partition, %base, "stored messages are unreadable: {place} {what}");
+    if super::corruption::may_log() {
+        tracing::error!(%partition, %base, "stored messages are unreadable: {place} {what}");
+    }
     Error::internal(format!(
         "a stored message of partition {partition} {what} ({place}); see the daemon's log"
     ))

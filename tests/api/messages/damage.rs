@@ -141,3 +141,22 @@ async fn a_bulk_replay_skips_a_dead_letter_that_cannot_be_read() {
     );
     assert!(result["error"].as_str().unwrap().contains("was skipped"), "{result}");
 }
+
+#[tokio::test]
+async fn repeated_pops_of_a_damaged_message_do_not_fill_the_log() {
+    let daemon = Arc::new(Daemon::start(&["--log-tail-cache-bytes=0", "--log-segment-bytes=1048576"]));
+    let lane = Lane::on(Arc::clone(&daemon), "damaged");
+    lane.push(&["blocking"]).await;
+    damage(&daemon.data(), "blocking").await;
+    let path = format!("/api/v1/pop/queue/{}?consumerGroup=g&subscriptionMode=all", lane.queue);
+    let mut failed = 0;
+    // A pop can find the partition still leased to the previous one.
+    testkit::wait::eventually(async || {
+        failed += u32::from(lane.api.get(&path).await.status == 500);
+        (failed >= 80).then_some(())
+    })
+    .await;
+    daemon.expect_log("are not logged for up to a minute");
+    let log = daemon.log_tail();
+    assert!(!log.split_once("are not logged").unwrap().1.contains("a pop cannot deliver"), "{log}");
+}
