@@ -246,7 +246,10 @@ impl Shared {
                     .to_owned(),
             ));
         }
-        let parts = object::encode(name, header, body);
+        let mut parts = object::encode(name, header, body);
+        if name.starts_with(object::LOG) {
+            super::block_sums::append(name, &mut parts);
+        }
         store.create(name, &parts)?;
         self.status.meters().erasure.is_versioned.set(store.is_versioned().into());
         self.meters().uploaded_bytes.add_shared(parts.iter().map(|part| part.len() as u64).sum());

@@ -12,6 +12,7 @@
 
 mod archiver;
 mod batch;
+mod block_sums;
 mod copies;
 mod frames;
 mod home;

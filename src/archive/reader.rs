@@ -186,7 +186,7 @@ pub enum Tolerance {
     Offloaded,
     /// Also damaged parts of files. They are written as they are, so the checksums in each file show what is lost.
     Files,
-    /// Also damaged log objects. The directory lacks their commits, so only a salvage can read it.
+    /// Also damaged log objects. The directory lacks some of their commits, so only a salvage can read it.
     Commits,
 }
 
@@ -314,7 +314,7 @@ impl Archive {
             progress(audit.objects, total);
         }
         for (name, data) in self.store.get_all(entries.map(Entry::name)) {
-            let cost = "the restore points from its commits to the next snapshot; `combctl salvage --from` loses only its commits";
+            let cost = "the restore points from its commits to the next snapshot; `combctl salvage --from` loses only its damaged ones";
             let entry = audit
                 .check(&name, data, cost, |entry: Entry, body| batch::decode(&entry, body).map(|_| entry))?;
             let gap = entry.filter(Entry::is_gap);
@@ -546,7 +546,7 @@ impl Archive {
         Ok((rebuild, manifest))
     }
 
-    /// With `damaged`, it passes over damaged objects and adds them to that list.
+    /// With `damaged`, it keeps what is intact of damaged objects, and adds them to that list.
     fn replay(
         &self,
         rebuild: &mut Rebuild<OsFs>,
@@ -563,10 +563,16 @@ impl Archive {
             if rebuild.seq >= last {
                 break;
             }
+            let object = data.as_ref().ok().cloned();
             let (entry, body): (Entry, _) =
                 match (data.and_then(|it| object::decode(&name, &it)), &mut damaged) {
                     (Err(error), Some(damaged)) if error.damaged_object().is_some() => {
                         damaged.push(error);
+                        let found = object
+                            .filter(|_| !follows_damage)
+                            .map(|it| batch::remains(&name, &it, rebuild.seq));
+                        let found = found.unwrap_or_default();
+                        found.iter().try_for_each(|remains| rebuild.append_remains(remains))?;
                         follows_damage = true;
                         continue;
                     }

@@ -5,6 +5,7 @@
 //! a restore adds.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -12,7 +13,7 @@ use crate::engine::export::{ImageFile, invalid, open_walk};
 use crate::engine::{Layout, superblock};
 use crate::format::delta::{Delta, Deltas};
 use crate::format::file_header::{FileHeader, FileKind};
-use crate::format::frame::{FrameKind, MessageRef, frame_bytes};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameKind, MessageRef, frame_bytes};
 use crate::format::record::Record;
 use crate::format::superblock::Superblock;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
@@ -36,6 +37,13 @@ pub(crate) struct RawCommit {
     pub(crate) record_count: u32,
     pub(crate) records: Bytes,
     pub(crate) messages: Option<Messages>,
+}
+
+/// A commit from a damaged source, and which of its parts are intact.
+pub(crate) struct Remains {
+    pub(crate) commit: RawCommit,
+    pub(crate) has_records: bool,
+    pub(crate) has_runs: bool,
 }
 
 /// The runs of a commit, and the segment that holds them.
@@ -132,6 +140,17 @@ impl<F: Fs> Rebuild<F> {
 
     /// Appends a commit, which must be the one after `self.seq`.
     pub(crate) fn append(&mut self, group: &RawCommit) -> io::Result<()> {
+        self.append_parts(group, true, true)
+    }
+
+    /// Appends what is left of a later commit. Only a salvage can read the result: damaged records are left out, and damaged runs
+    /// get an invalid frame, in which their own checksums show what is readable.
+    pub(crate) fn append_remains(&mut self, remains: &Remains) -> io::Result<()> {
+        self.seq = Seq(remains.commit.seq.0 - 1);
+        self.append_parts(&remains.commit, remains.has_records, remains.has_runs)
+    }
+
+    fn append_parts(&mut self, group: &RawCommit, has_records: bool, has_runs: bool) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
             epoch: group.epoch,
@@ -141,8 +160,12 @@ impl<F: Fs> Rebuild<F> {
         let reference = group
             .messages
             .as_ref()
-            .map(|messages| self.append_runs(group.seq, messages, stamp))
+            .map(|messages| self.append_runs(group.seq, messages, stamp, has_runs))
             .transpose()?;
+        if !has_records {
+            self.seq = group.seq;
+            return Ok(());
+        }
         let mut body = empty_body();
         crate::cursor::write_body(&mut body, reference.as_ref(), &group.records);
         let bytes = frame_bytes(MessageRef::BYTES + group.records.len());
@@ -166,7 +189,13 @@ impl<F: Fs> Rebuild<F> {
         Ok(())
     }
 
-    fn append_runs(&mut self, seq: Seq, messages: &Messages, stamp: Stamp) -> io::Result<MessageRef> {
+    fn append_runs(
+        &mut self,
+        seq: Seq,
+        messages: &Messages,
+        stamp: Stamp,
+        is_intact: bool,
+    ) -> io::Result<MessageRef> {
         let (segment, old) = (messages.segment, self.segment.header);
         let (file_bytes, max_frame_bytes) = (messages.segment_bytes.into(), messages.max_frame_bytes.into());
         let header = FileHeader { number: segment, file_bytes, max_frame_bytes, ..old };
@@ -180,7 +209,17 @@ impl<F: Fs> Rebuild<F> {
         }
         let mut body = empty_body();
         body.extend_from_slice(&messages.runs);
-        let frame = self.segment.appender.frame(FrameKind::Commit, seq, messages.run_count, stamp, body);
+        // The hash of a frame with damaged runs is that of a body with another first byte.
+        let flip = |data: &mut AlignedBuf| {
+            data.as_mut_slice()
+                .iter_mut()
+                .skip(FRAME_HEADER_BYTES)
+                .take(1)
+                .for_each(|byte| *byte ^= u8::from(!is_intact));
+        };
+        flip(&mut body);
+        let mut frame = self.segment.appender.frame(FrameKind::Commit, seq, messages.run_count, stamp, body);
+        flip(Arc::get_mut(&mut frame.data).expect("the frame is new"));
         self.segment.write(&frame)?;
         Ok(MessageRef {
             segment,

@@ -225,6 +225,41 @@ async fn a_salvage_keeps_the_commits_after_a_damaged_log_object() {
 }
 
 #[tokio::test]
+async fn a_damaged_block_of_a_log_object_costs_only_the_commits_that_it_holds() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    let read = |name: &String| fs::read(archive.path().join(name)).unwrap();
+    let largest = || archive.objects("log").into_iter().max_by_key(|name| read(name).len()).unwrap();
+    let mut pushed = 0;
+    // Each commit has three messages, and takes about one and a half blocks.
+    while pushed % 30 != 0 || read(&largest()).len() < 10 * 4096 {
+        let item = |id: usize| serde_json::json!({"queue": "large", "transactionId": id.to_string(), "payload": "x".repeat(2_000)});
+        lane.api.push_items((pushed..pushed + 3).map(item).collect()).await;
+        pushed += 3;
+        if pushed % 30 == 0 {
+            archived(&lane).await;
+        }
+    }
+    daemon.kill();
+    let (name, original) = (largest(), read(&largest()));
+    let blocks = original.len() / 4096;
+    for block in [0, 1, 2, 3, blocks - 2, blocks - 1] {
+        write(&archive.path(), &name, block as u64 * 4096, &[0xAB; 4096]);
+        let (_home, saved) = target();
+        let said = archive.ctl(&["--json", "salvage", saved.to_str().unwrap()]);
+        let kept = ctl(&saved, &["export", "large"]).lines().len()
+            + said.json()["messages"].as_u64().unwrap() as usize;
+        // The last block has only checksums.
+        let (status, lost_max) = if block + 1 == blocks { (0, 0) } else { (1, 6) };
+        assert!(
+            said.status == status && (pushed - lost_max..=pushed).contains(&kept),
+            "block {block} keeps {kept}: {said:?}"
+        );
+        fs::write(archive.path().join(&name), &original).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_new_archive_survives_damage_to_any_object_of_a_snapshot() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
