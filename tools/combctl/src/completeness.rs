@@ -13,12 +13,14 @@ use serde_json::{Value, json};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
+use crate::frame_repair::FrameRepair;
 use crate::inspect::add;
 use crate::output::{Output, warn};
 use crate::partitions::LostRows;
 use crate::progress::Progress;
 use crate::spool::Spool;
 use crate::unreadable::Unreadable;
+use crate::view::{Horizon, View};
 use crate::{remote, table};
 
 /// Reading more than this from an archive is announced.
@@ -141,7 +143,9 @@ impl Completeness {
         let mut directory = None;
         for (segment, copy) in &mut self.damaged {
             if copy.as_ref().is_some_and(|copy| copy.messages.is_corrupt) {
-                let opened = directory.take().map_or_else(|| Directory::open(target), Ok)?;
+                let mut opened = directory.take().map_or_else(|| Directory::open(target), Ok)?;
+                let repair = FrameRepair::of_segment(&opened, *segment)?;
+                opened.view = View::new(repair.applied_to(Horizon::default()));
                 crate::copy::download_segment(directory.insert(opened), *segment, true)?;
                 let _ = writeln!(self.text, "what is readable of segment {segment} was downloaded");
                 *copy = None;

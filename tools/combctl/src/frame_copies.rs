@@ -10,9 +10,9 @@ use bytes::Bytes;
 use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::format::file_header::FileKind;
-use comb::format::frame::FrameKind;
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, MessageRef, frame_bytes, mark};
 use comb::format::superblock::Superblock;
-use comb::io::{BLOCK_BYTES, Fs as _, OpenMode};
+use comb::io::{BLOCK_BYTES, Fs as _, OpenMode, ReadAt as _};
 use comb::log::walk::{Found, Walk};
 use comb::types::{FileNumber, LogId, Seq};
 use comb::unstable::{Redo, frame_copy};
@@ -20,6 +20,9 @@ use comb::unstable::{Redo, frame_copy};
 use crate::messages::Messages;
 use crate::scan::Scan;
 use crate::view::View;
+
+/// No cursor frame has a larger copy.
+const STRETCH_BYTES_MAX: u64 = 1 << 20;
 
 /// Calls `each` with every valid frame of the cursor files, also after damage.
 fn each_frame(view: &View, layout: &Layout, log: LogId, each: &mut dyn FnMut(&Found)) -> io::Result<()> {
@@ -98,5 +101,75 @@ pub(crate) fn patches(
             patches.entry(path).or_default().push((at.position, frame.into()));
         }
     })?;
+    for (at, copy) in damaged_copies(view, layout, log)? {
+        let mut frame = copy.to_vec();
+        frame.resize(copy.len().next_multiple_of(BLOCK_BYTES), 0);
+        patches.entry(messages.path(at.0)).or_default().push((at.1, frame.into()));
+    }
     Ok(patches)
+}
+
+/// A segment, and a position in it.
+type Place = (FileNumber, u64);
+
+/// The copies in damaged cursor frames whose message frames were never written. The checksums of their messages show what is intact.
+///
+/// If the reference of such a frame is damaged too, its copy belongs between the message frames of its neighbours.
+fn damaged_copies(view: &View, layout: &Layout, log: LogId) -> io::Result<Vec<(Place, Bytes)>> {
+    // Each damaged stretch with the end of the messages before it, and the start of those after it.
+    let (mut stretches, mut end) = (Vec::<(Bytes, Option<Place>, Option<Place>)>::new(), None);
+    for number in layout.numbers(view, FileKind::Cursor)?.0 {
+        let open = || view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read);
+        let walk = open().ok().and_then(|file| Walk::open(file, log, FileKind::Cursor, number).ok());
+        let Some(mut scan) = walk.map(Scan::new) else { continue };
+        loop {
+            let found = scan.next()?;
+            for (from, to) in scan.damaged.drain(..).filter(|(from, to)| from < to) {
+                stretches.push((
+                    open()?.read_at(from, (to - from).min(STRETCH_BYTES_MAX) as usize)?,
+                    end.take(),
+                    None,
+                ));
+            }
+            let Some(found) = found else { break };
+            if let (FrameKind::Commit, Ok((Some(at), _))) = (found.header.kind, read_body(&found.body)) {
+                stretches.last_mut().map(|(.., next)| next.get_or_insert((at.segment, at.position)));
+                end = Some((at.segment, at.position + frame_bytes(at.body_bytes as usize)));
+            }
+        }
+    }
+    // `Err` if the segment is not a local file. `None` if no frame starts there.
+    let kind_at = |(segment, position): Place| {
+        let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read).map_err(drop)?;
+        let header = file
+            .stub()
+            .is_none()
+            .then(|| file.read_at(position, FRAME_HEADER_BYTES).ok())
+            .flatten()
+            .ok_or(())?;
+        let header = FrameHeader::decode(&header, segment).ok().filter(|it| it.mark == mark(log, segment));
+        Ok::<_, ()>(header.map(|it| it.kind))
+    };
+    let locate = |(bytes, previous, next): (Bytes, Option<Place>, Option<Place>)| {
+        let body = bytes.slice(FRAME_HEADER_BYTES.min(bytes.len())..);
+        let is_own = |(at, copy): &(MessageRef, &[u8])| {
+            FrameHeader::decode(copy, at.segment).is_ok_and(|it| it.body_hash == at.body_hash)
+        };
+        let (place, size) = match frame_copy(&body).filter(is_own) {
+            Some((at, copy)) => ((at.segment, at.position), copy.len() as u64),
+            None => {
+                let (mut place, next) = previous.zip(next).filter(|(previous, next)| previous.0 == next.0)?;
+                while kind_at(place) == Ok(Some(FrameKind::Noop)) {
+                    place.1 += BLOCK_BYTES as u64;
+                }
+                (place, next.1.checked_sub(place.1)?)
+            }
+        };
+        let fits =
+            previous.is_none_or(|it| it <= place) && next.is_none_or(|it| (place.0, place.1 + size) <= it);
+        let copy = body.get(MessageRef::BYTES..)?;
+        let copy = body.slice_ref(copy.get(..size as usize).unwrap_or(copy));
+        (fits && size > 0 && kind_at(place) == Ok(None)).then_some((place, copy))
+    };
+    Ok(stretches.into_iter().filter_map(locate).collect())
 }

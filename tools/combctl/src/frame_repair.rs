@@ -233,32 +233,55 @@ impl FrameRepair {
     pub(crate) fn new(view: &View, layout: &Layout, log: LogId) -> Result<FrameRepair, Failure> {
         let mut repair = FrameRepair::default();
         for segment in layout.numbers(view, FileKind::Segment)?.0 {
-            let path = layout.path(FileKind::Segment, segment);
-            let open = || view.open(&path, OpenMode::Read);
-            let Some(mut scan) = local_scan(view, layout, log, segment) else { continue };
-            let mut last_valid = 0;
-            while let Some(found) = scan.next()? {
-                last_valid = found.position;
-            }
-            // The last frame can end in zeros, which a scan takes for unused space.
-            if let Some((from, to)) = scan.damaged.last_mut().filter(|(from, _)| *from > last_valid) {
-                let file = open()?;
-                let last = frame_headers(&file, log, segment)?.pop().filter(|(at, _)| at >= from);
-                *to = last.map_or(0, |(at, header)| at + header.frame_bytes()).min(file.bytes()?).max(*to);
-            }
-            for (position, end) in scan.damaged.into_iter().filter(|(from, to)| from < to) {
-                let found = open()?.read_at(position, (end - position) as usize)?;
-                let mut bytes = found.to_vec();
-                for at in stray_blocks(view, layout, (segment, position), &found)? {
-                    put(&mut bytes, at, &[0; BLOCK_BYTES]);
-                }
-                repair.stretches.push(Stretch { path: path.clone(), position, bytes, found });
-                if !repair.use_index(view, layout, log, segment) {
-                    repair.use_headers(view, layout, log, segment)?;
-                }
+            if let Some(scan) = local_scan(view, layout, log, segment) {
+                repair.add(view, layout, (log, segment), scan)?;
             }
         }
         Ok(repair)
+    }
+
+    /// Reads one segment, also if it is offloaded.
+    pub(crate) fn of_segment(directory: &Directory, segment: FileNumber) -> Result<FrameRepair, Failure> {
+        let (Directory { view, layout, .. }, log, mut repair) =
+            (directory, directory.log(), FrameRepair::default());
+        let file = view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        if let Ok(walk) = Walk::open(file, log, FileKind::Segment, segment) {
+            repair.add(view, layout, (log, segment), Scan::new(walk))?;
+        }
+        Ok(repair)
+    }
+
+    fn add(
+        &mut self,
+        view: &View,
+        layout: &Layout,
+        (log, segment): (LogId, FileNumber),
+        mut scan: Scan,
+    ) -> Result<(), Failure> {
+        let path = layout.path(FileKind::Segment, segment);
+        let open = || view.open(&path, OpenMode::Read);
+        let mut last_valid = 0;
+        while let Some(found) = scan.next()? {
+            last_valid = found.position;
+        }
+        // The last frame can end in zeros, which a scan takes for unused space.
+        if let Some((from, to)) = scan.damaged.last_mut().filter(|(from, _)| *from > last_valid) {
+            let file = open()?;
+            let last = frame_headers(&file, log, segment)?.pop().filter(|(at, _)| at >= from);
+            *to = last.map_or(0, |(at, header)| at + header.frame_bytes()).min(file.bytes()?).max(*to);
+        }
+        for (position, end) in scan.damaged.into_iter().filter(|(from, to)| from < to) {
+            let found = open()?.read_at(position, (end - position) as usize)?;
+            let mut bytes = found.to_vec();
+            for at in stray_blocks(view, layout, (segment, position), &found)? {
+                put(&mut bytes, at, &[0; BLOCK_BYTES]);
+            }
+            self.stretches.push(Stretch { path: path.clone(), position, bytes, found });
+            if !self.use_index(view, layout, log, segment) {
+                self.use_headers(view, layout, log, segment)?;
+            }
+        }
+        Ok(())
     }
 
     /// Repairs the last stretch, if its segment has an index.

@@ -24,6 +24,7 @@ use serde_json::json;
 
 use self::newest::{make_up, name_newest, newest};
 use self::recover::{NEVER_WRITTEN, Recovered, recover};
+use self::report::Doubt;
 use self::rest::Rest;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::Directory;
@@ -92,6 +93,7 @@ pub(crate) fn run(
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
         );
     }
+    let doubt = found.as_ref().ok().and_then(Doubt::about);
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;
@@ -175,6 +177,7 @@ pub(crate) fn run(
     } else if comb::replication::is_member(path) {
         warn(member::MAY_BE_BEHIND);
     }
+    rest.doubt = doubt;
     (rest.why, rest.unexpiring) = (why, if restored.is_some() { unexpiring } else { Vec::new() });
     if restored.is_none() && download.end.is_some() {
         // Otherwise the download in the target would keep a log from being created there.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use comb::format::file_header::FileKind;
-use comb::types::FileNumber;
+use comb::types::{FileNumber, Seq};
 use serde_json::{Value, json};
 
 use super::later_commits::Gap;
@@ -15,10 +15,41 @@ use crate::losses;
 use crate::output::{Output, relative};
 use crate::partitions::Loading;
 
+/// Why confirmed commits may have followed the last one that a salvage has found.
+#[derive(Clone, Copy)]
+pub(super) enum Doubt {
+    /// Recovery has discarded this commit as incomplete.
+    Discarded(Seq),
+    /// The daemon did not stop cleanly.
+    Crash,
+    Member,
+}
+
+impl Doubt {
+    pub(super) fn about(directory: &Directory) -> Option<Doubt> {
+        let is_member = comb::replication::is_member(directory.layout.root());
+        match directory.report.cut.filter(|cut| *cut > directory.last_seq) {
+            Some(cut) => Some(Doubt::Discarded(cut)),
+            None if is_member => Some(Doubt::Member),
+            None => (directory.superblock.clean_seq < directory.last_seq).then_some(Doubt::Crash),
+        }
+    }
+}
+
 impl Rest<'_> {
     /// What the lost commits mean for the restored state, in lines.
     fn notes(&self) -> String {
         let mut text = self.gap.as_ref().map(Gap::text).unwrap_or_default();
+        text += &match self.doubt {
+            Some(Doubt::Discarded(seq)) => format!(
+                "seq {seq} is incomplete, and is left out. If a crash has torn it, it was never confirmed; if the disk has damaged \
+                 it, confirmed changes are lost\n"
+            ),
+            Some(Doubt::Crash) => {
+                "the daemon did not stop cleanly, so a last commit that the disk has erased would leave no trace\n".to_owned()
+            }
+            Some(Doubt::Member) | None => String::new(),
+        };
         for queue in &self.nameless {
             text += &format!(
                 "the file has messages whose queue is unknown, under the queue {queue}; import those lines with --into QUEUE, or no \
@@ -46,8 +77,11 @@ impl Rest<'_> {
         let last = restored.map(|directory| directory.last_seq.0);
         let groups = self.reached.0.saturating_sub(last.unwrap_or(0));
         let lost_commits = self.gap.as_ref().map_or(0, Gap::lost_commits);
-        let is_whole =
-            self.lost.is_empty() && restored.is_some() && self.saved.messages + groups + lost_commits == 0;
+        let is_discarded = matches!(self.doubt, Some(Doubt::Discarded(_)));
+        let is_whole = !is_discarded
+            && self.lost.is_empty()
+            && restored.is_some()
+            && self.saved.messages + groups + lost_commits == 0;
         let file = (self.saved.messages > 0).then(|| self.saved.path.display().to_string());
         let is_named = |number: &FileNumber| {
             let file = relative(self.layout, &self.layout.path(FileKind::Segment, *number));
@@ -64,6 +98,7 @@ impl Rest<'_> {
             lost.get("file").and_then(Value::as_str).is_some_and(|name| name.starts_with(&cursors))
         };
         loss.is_minimum |= self.lacks_commits
+            || is_discarded
             || restored.is_none()
             || groups + lost_commits > 0
             || self.lost.iter().any(is_cursor_file);
@@ -83,7 +118,7 @@ impl Rest<'_> {
             "deadLetterReplays": self.replays,
             "deletionsUndone": self.deletions,
             "lostTimers": self.timers.rows(),
-            "lostMessagesIsMinimum": loss.is_minimum,
+            "lostMessagesIsMinimum": loss.is_minimum || self.doubt.is_some(),
         });
         let check = |_| {
             Completeness::check(

@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 
 use super::has_contract;
 use super::later_commits::Gap;
+use super::report::Doubt;
 use crate::directory::Directory;
 use crate::export::{Message, mark_recipient};
 use crate::failure::Failure;
@@ -60,6 +61,8 @@ pub(super) struct Rest<'a> {
     pub(super) unexpiring: Vec<String>,
     /// The Raft log or the archive is incomplete, so confirmed commits may be missing.
     pub(super) lacks_commits: bool,
+    /// What the end of the source's log leaves open.
+    pub(super) doubt: Option<Doubt>,
     /// How many of the saved messages are replays of dead letters that no readable record restricts to one group.
     pub(super) replays: u64,
     /// The end and the group of each restricted replay, by its partition and first offset.
@@ -103,6 +106,7 @@ impl<'a> Rest<'a> {
             gap: None,
             unexpiring: Vec::new(),
             lacks_commits: false,
+            doubt: None,
             replays: 0,
             recipients: BTreeMap::new(),
             nameless: BTreeSet::new(),

@@ -1,4 +1,4 @@
-//! `combctl salvage` keeps the records of a last commit whose messages are damaged, unless that commit may be torn.
+//! What `combctl salvage` keeps and reports if one of the last commits is damaged.
 
 use std::path::Path;
 use std::time::Duration;
@@ -115,4 +115,57 @@ async fn a_replay_in_a_commit_that_may_be_torn_is_exported_with_its_group() {
         pop_all(&new, "failing").await.len() + new.group("failing").dead_letters().await.len(),
         MESSAGES
     );
+}
+
+#[tokio::test]
+async fn a_last_commit_that_has_left_only_a_damaged_block_or_nothing_is_not_reported_as_no_loss() {
+    for (filler, status, note) in [(0xAB, 1, "is incomplete"), (0, 0, "did not stop cleanly")] {
+        let (daemon, lane) = small("cut");
+        lane.push(&["a"]).await;
+        let timer = json!([{"op": "push", "queue": "later", "txn": "t", "data": 1, "delayMs": 3_600_000}]);
+        assert_eq!(lane.api.post("/api/v1/timers", &timer).await.status, 200);
+        daemon.kill();
+        let (data, (_home, saved)) = (daemon.data(), target());
+        let last = crate::setups::last_change(&data);
+        let (file, block) =
+            (last["file"].as_str().unwrap(), last["position"].as_u64().unwrap() / 4096 * 4096);
+        write(&data, file, block, &[0; 16_384]);
+        write(&data, file, block, &[filler; 4096]);
+        // An idle daemon also writes a no-op frame to the segment, which would show that the commit was durable.
+        let first =
+            ctl(&data, &["--json", "dump"]).lines().into_iter().rfind(|it| it["kind"] == "message").unwrap();
+        write(
+            &data,
+            first["file"].as_str().unwrap(),
+            first["position"].as_u64().unwrap().next_multiple_of(4096),
+            &[0; 16_384],
+        );
+        let said = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]);
+        assert!(said.status == status && said.json()["lostMessagesIsMinimum"] == true, "{said:?}");
+        assert!(said.json()["notes"].to_string().contains(note), "{said:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_copy_of_an_unwritten_message_frame_costs_only_the_messages_in_its_block() {
+    let (daemon, lane) = small("copied");
+    lane.push(&["first"]).await;
+    let item = |number| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": format!("m{number}"), "payload": "x".repeat(250)});
+    lane.api.push_items((0..40).map(item).collect()).await;
+    lane.push(&["later"]).await;
+    lane.push(&["last"]).await;
+    daemon.kill();
+    let dump = ctl(&daemon.data(), &["--json", "dump"]).lines();
+    let first = dump.iter().find(|line| line["fields"]["transactionId"] == "m0").unwrap();
+    let (segment, cursors) = (first["file"].as_str().unwrap(), "cursors/0000000000000001.wal");
+    let bytes = std::fs::read(daemon.data().join(cursors)).unwrap();
+    let frame = bytes.windows(250).position(|it| it == [b'x'; 250]).unwrap() as u64 / 4096;
+    for block in frame..frame + 3 {
+        let (damaged, (_home, saved)) = (crate::ctl::copy(&daemon.data()), target());
+        write(damaged.path(), segment, first["position"].as_u64().unwrap() / 4096 * 4096, &[0; 65_536]);
+        write(damaged.path(), cursors, block * 4096, &[0xAB; 4096]);
+        let said = ctl(damaged.path(), &["salvage", saved.to_str().unwrap()]);
+        let kept = ctl(&saved, &["export", &lane.queue]).lines().len();
+        assert!(said.status == 1 && (28..43).contains(&kept), "block {block} keeps {kept}: {said:?}");
+    }
 }

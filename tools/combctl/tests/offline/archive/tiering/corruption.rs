@@ -104,6 +104,24 @@ async fn no_damage_to_a_stub_or_an_object_is_silent_or_costs_other_messages() {
 }
 
 #[tokio::test]
+async fn a_salvage_keeps_the_rest_of_a_push_after_a_damaged_block_of_an_offloaded_segment() {
+    let archive = Archive::new(&["--tiering-local-bytes=1", "--log-compression=off"]);
+    let (daemon, lane) = tiered(&archive).await;
+    daemon.terminate(PATIENCE);
+    // The second block has the headers of the first frame, its run and its first message.
+    for block in [1, 3] {
+        let path = archive.path().join(copy_of(&archive, 2).pop().unwrap());
+        let (original, mut bytes) = (fs::read(&path).unwrap(), fs::read(&path).unwrap());
+        bytes[block * 4096..][..4096].fill(0xAB);
+        fs::write(&path, bytes).unwrap();
+        let (said, _home, saved) = make_copy(&daemon.data(), &["salvage"]);
+        let missing = unexported(&saved, &lane);
+        assert!((1..=2).contains(&missing.len()) && missing == named(&said), "{said:?}");
+        fs::write(&path, original).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn an_empty_archive_or_an_unreadable_object_is_an_outage_and_not_a_loss() {
     let archive = Archive::new(TIERED);
     let (daemon, lane) = tiered(&archive).await;
