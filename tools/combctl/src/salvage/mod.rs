@@ -93,7 +93,7 @@ pub(crate) fn run(
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
         );
     }
-    let doubt = found.as_ref().ok().and_then(Doubt::about);
+    let doubt = found.as_ref().ok().and_then(|directory| Doubt::about(directory, block.clean_seq));
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;

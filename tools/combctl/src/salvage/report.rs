@@ -26,12 +26,13 @@ pub(super) enum Doubt {
 }
 
 impl Doubt {
-    pub(super) fn about(directory: &Directory) -> Option<Doubt> {
+    /// `clean_seq` is that of the superblock on disk.
+    pub(super) fn about(directory: &Directory, clean_seq: Seq) -> Option<Doubt> {
         let is_member = comb::replication::is_member(directory.layout.root());
         match directory.report.cut.filter(|cut| *cut > directory.last_seq) {
             Some(cut) => Some(Doubt::Discarded(cut)),
             None if is_member => Some(Doubt::Member),
-            None => (directory.superblock.clean_seq < directory.last_seq).then_some(Doubt::Crash),
+            None => (clean_seq < directory.last_seq).then_some(Doubt::Crash),
         }
     }
 }
