@@ -277,3 +277,16 @@ def test_a_cancellation_in_another_table_is_warned_once(db: Database, caplog: py
     db.cancel("a", queue="two-tables")
     db.cancel("b", queue="two-tables")
     assert ["pass the same table" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
+def test_a_row_that_a_trigger_drops_is_logged(db: Database, dialect: str, caplog: pytest.LogCaptureFixture) -> None:
+    db.add("stored")
+    assert not caplog.messages
+    action = "BEGIN SELECT RAISE(IGNORE); END"
+    if dialect == "postgresql":
+        db.sql("CREATE FUNCTION drop_row() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'")
+        action = "EXECUTE FUNCTION drop_row()"
+    db.sql(f"CREATE TRIGGER drops BEFORE INSERT ON comb_outbox FOR EACH ROW {action}")
+    db.add("dropped")
+    assert "stored no row" in caplog.text

@@ -128,6 +128,7 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
         "returned a generator": lambda message: (each for each in [message]),
         "own task was cancelled": catch_own_cancellation,
         "returned the exception KeyError": returning(lambda: KeyError),
+        "returned a function": lambda message: lambda: message,
         "returned a lazy map": lambda message: map(print, [message]),
         "returned a lazy filter": lambda message: filter(print, [message]),
         "contains ZeroDivisionError": returning(
@@ -143,7 +144,7 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
     async with worker.running():
         for number in range(len(handlers)):
             await shop.drained(queue=f"q{number}")
-    assert [caplog.text.count(text) for text in handlers] == [1] * 8 + [0, 0]
+    assert [caplog.text.count(text) for text in handlers] == [1] * 9 + [0, 0]
     assert not await shop.dead_letters()
 
 

@@ -95,6 +95,8 @@ def doubt_about(result: object) -> str | None:
     if isinstance(result, LAZY):
         name = "generator" if inspect.isgenerator(result) or inspect.isasyncgen(result) else f"lazy {kind.__name__}"
         return f"returned a {name}, which is not run and counts as success; do the work before returning"
+    if inspect.isroutine(result) or isinstance(result, functools.partial):
+        return "returned a function, which is not called and counts as success; check its decorators for a missing ()"
     for part in _parts(result):
         if isinstance(part, BaseException):
             name = type(part).__name__

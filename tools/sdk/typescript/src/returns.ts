@@ -52,6 +52,8 @@ export function doubtAbout(result: unknown): string | undefined {
     const type = isError(result) ? typeOf(result) : result.name;
     return `returned the error ${type}, which counts as success; throw it to report a failure`;
   }
+  if (typeof result === "function")
+    return "returned a function, which is not called and counts as success; do the work before returning";
   const isGenerator = types.isGeneratorObject(result);
   if (isGenerator || Object.prototype.toString.call(result) === "[object Iterator Helper]") {
     const type = isGenerator ? "generator" : "lazy iterator";

@@ -23,6 +23,7 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
     nested: () => ({ mails: [Promise.resolve()] }),
     lazy: () => ({ [Symbol.toStringTag]: "Iterator Helper" }), // Node 20 lacks `Iterator.prototype.map`
     error: () => new RangeError("swallowed"),
+    curried: () => () => 1,
     generator: () => (function* () {})(),
   };
   for (const [queue, handler] of Object.entries(handlers)) {
@@ -50,6 +51,7 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
   assert.deepEqual([(await operation())?.verdict, steps], ["failed", 2]);
   assert.match(log(), /'error' returned the error RangeError/);
   assert.match(log(), /'generator' returned a generator/);
+  assert.match(log(), /'curried' returned a function/);
   assert.match(log(), /'errorClass' returned the error TypeError/);
   assert.match(log(), /'settled' returned a list that contains an error/);
   assert.match(log(), /'caught' returned a list that contains an error/);

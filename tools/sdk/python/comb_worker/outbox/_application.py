@@ -174,10 +174,18 @@ def _insert(connection: object, table: str, push: Push, values: Json, result: st
                 "call outbox.add and outbox.cancel inside a transaction, such as connection.transaction() or "
                 "transaction.atomic()"
             )
-        return [Statements(driver.dialect, table).insert()]
+        insert = Statements(driver.dialect, table).insert()
+        # SQLite has RETURNING only from 3.35.
+        return [insert, "SELECT 1 WHERE changes() > 0"] if driver.dialect == "sqlite" else [f"{insert} RETURNING 1"]
+
+    def check(inserted: Rows) -> str | None:
+        # Not an error, because a trigger can also move the row to a child table.
+        if not inserted:
+            log.warning("the INSERT into %s stored no row; if a trigger has dropped it, its message is lost", table)
+        return result
 
     names = {"token": secrets.token_hex(8), "queue": push.queue, "transaction_id": push.transaction_id}
-    return run(connection, plan, names | values, lambda _: result)
+    return run(connection, plan, names | values, check)
 
 
 def schema(dialect: Dialect, *, table: str = DEFAULT_TABLE) -> list[str]:
