@@ -559,3 +559,64 @@ async fn a_start_that_is_corrected_to_a_later_one_is_warned() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_cancellation_is_warned_if_its_name_belongs_to_the_other_kind_of_timer() {
+    let (probe, _) = fresh();
+    let send = async |operation: Value| {
+        probe.warnings("post", "/api/v1/timers", &json!({"operations": [operation]})).await.concat()
+    };
+    send(json!({"op": "push", "queue": "q", "txn": "delayed:1", "delayMs": 600_000, "data": 1})).await;
+    send(json!({"op": "schedule", "queue": "q", "timerKey": "keyed:1", "txn": "x", "delayMs": 600_000, "payload": "MQ=="})).await;
+    for (op, field, name, is_warned) in [
+        ("cancel", "timerKey", "delayed:1", true),
+        ("withdraw", "txn", "keyed:1", true),
+        ("cancel", "timerKey", "delayed", false),
+        ("withdraw", "txn", "keyed", false),
+    ] {
+        let warnings = send(json!({"op": op, "queue": "q", field: name})).await;
+        assert_eq!(warnings.contains("of the other kind"), is_warned, "{op} {name}");
+    }
+}
+
+#[tokio::test]
+async fn an_import_that_a_delayed_push_will_repeat_is_reported() {
+    let (probe, _) = fresh();
+    let delayed = json!({"op": "push", "queue": "q", "txn": "a", "delayMs": 7_200_000, "data": 1});
+    probe.api.ask("/api/v1/timers", &json!({"operations": [delayed]})).await;
+    let id = "01a2df20-ff41-73db-9eb5-ba24406d38f5";
+    let message =
+        json!({"queue": "q", "partition": "Default", "transactionId": "a", "messageId": id, "payload": 1});
+    assert!(probe.api.post("/api/v1/import", &message).await.status.is_success());
+    expect(&probe.api, "messages_repeated").await;
+}
+
+#[tokio::test]
+async fn a_schedule_is_reported_if_a_contract_takes_its_key_from_the_fixed_payload() {
+    let probe = Probe::new();
+    let desk = Desk::on(probe.api.daemon.clone(), "nightly", json!({"operationKey": "/job"})).await;
+    let schedule = json!({"everySeconds": 1, "payload": {"job": "report"}});
+    assert!(
+        probe
+            .api
+            .put(&format!("/api/v1/schedules/{}/s", desk.lane.queue), &schedule)
+            .await
+            .status
+            .is_success()
+    );
+    assert!(expect(&probe.api, "messages_skipped").await.to_string().contains("only the first occurrence"));
+}
+
+#[tokio::test]
+async fn an_empty_id_or_group_is_warned() {
+    let (probe, _) = fresh();
+    let item = json!({"queue": "q", "transactionId": "", "payload": 1});
+    for (route, body) in [
+        ("push", json!({"items": [item]})),
+        ("transaction", json!({"operations": [{"type": "push", "items": [item]}]})),
+    ] {
+        let warnings = probe.warnings("post", &format!("/api/v1/{route}"), &body).await.concat();
+        assert!(warnings.contains("is empty, so a resend"), "{route}: {warnings}");
+    }
+    assert!(pop(&probe, "consumerGroup=").await.contains("uses the default group"));
+}

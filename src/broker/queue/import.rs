@@ -12,9 +12,11 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
+use crate::broker::rules::repeated_ids::message_identity;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::DELTA_BYTES;
+use crate::format::row::Space;
 use crate::index::Ids;
 use crate::index::search::IdQuery;
 use crate::types::{IdHash, MessageId, Offset};
@@ -111,6 +113,11 @@ tasks! {
             let verdicts = push(cx, keeper, retention, &mut task.push)?;
             let verdict = verdicts.into_iter().flatten().next();
             let PushVerdict { offset, duplicate, .. } = verdict.expect("a push has one verdict per message");
+            // The push takes its id for a generated one, which no timer can have.
+            if !duplicate && !cx.state.rows(Space::Timers).is_empty() {
+                let identity = message_identity(&task.queue, &task.partition, task.hash);
+                cx.pushed_beside_timers.push((task.queue.clone(), vec![identity]));
+            }
             if let Some(group) = task.recipient.as_ref().filter(|_| !duplicate) {
                 let partition = partition_on_use(cx, &task.queue, &task.partition);
                 restrict_message(cx, partition, offset, group);

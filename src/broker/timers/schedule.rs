@@ -21,7 +21,7 @@ use crate::broker::state::rows::{self, Row};
 use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
 use crate::format::row::Space;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
+use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key};
 use crate::types::{MessageId, WallTime};
 
 /// A change to one timer. Only `by_id` operations may name a timer that is already in their list.
@@ -44,9 +44,21 @@ impl TimerOp {
     /// The outcome of a cancellation that names no pending timer.
     fn absence(&self, state: &State) -> TimerOutcome {
         let prefix = self.key.rfind(':').and_then(|end| self.key.get(..=end)).filter(|_| self.by_id);
-        let waits =
-            |prefix| state.rows(Space::Timers).scan(&row_key(&self.queue, prefix), None).next().is_some();
-        if prefix.is_some_and(waits) { TimerOutcome::Elsewhere } else { TimerOutcome::Absent }
+        let waits = |prefix: &str| {
+            state.rows(Space::Timers).scan(&row_key(&self.queue, prefix), None).next().is_some()
+        };
+        let has_other_kind = match prefix.and_then(|it| it.strip_prefix(DELAYED_PREFIX)?.strip_suffix(':')) {
+            Some(id) => {
+                let key = row_key(&self.queue, &id.replace("%3A", ":").replace("%25", "%"));
+                state.rows(Space::Timers).get(&key).is_some()
+            }
+            None => waits(&delayed_key(&self.key, None)),
+        };
+        match prefix.is_some_and(waits) {
+            true => TimerOutcome::Elsewhere,
+            false if has_other_kind => TimerOutcome::OtherKind,
+            false => TimerOutcome::Absent,
+        }
     }
 }
 
@@ -77,6 +89,8 @@ pub(crate) enum TimerOutcome {
     Absent,
     /// A delayed push is absent, but one with its id waits in another partition.
     Elsewhere,
+    /// The name is that of a pending timer of the other kind: a delayed push instead of a timer with a key, or the reverse.
+    OtherKind,
 }
 
 /// Timer operations as a part of an atomic write.

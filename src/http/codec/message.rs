@@ -55,6 +55,12 @@ impl Message<'_> {
         let Some(payload) = self.payload else {
             return Err(Error::bad_body(format!("{at}: payload is required")));
         };
+        if matches!(&self.transaction_id, Some(Some(id)) if id.as_str().is_empty()) {
+            crate::service::ignored::hint(
+                "transactionId",
+                "is empty, so a resend is stored again; give it a value, or leave it out",
+            );
+        }
         Ok(Item {
             queue,
             partition: given(&self.partition).unwrap_or_default(),
@@ -130,7 +136,7 @@ fn scan_item<'a>(scanner: &mut Scanner<'a>, depth: u32) -> Option<Item<'a>> {
         let earlier = match () {
             () if scanner.key("queue") => queue.replace(scanner.string()?),
             () if scanner.key("partition") => partition.replace(scanner.nullable_string()?),
-            () if scanner.key("transactionId") => transaction_id.replace(scanner.nullable_string()?),
+            () if scanner.key("transactionId") => transaction_id.replace(scanner.null_or_filled_string()?),
             () if scanner.key("payload") => payload.replace(scanner.value(depth)?),
             () if scanner.key("traceId") => trace.replace(scanner.value(depth)?),
             () if scanner.key("headers") => headers.replace(scanner.value(depth)?),

@@ -102,6 +102,14 @@ impl<'a> TimerResult<'a> {
                 ("duplicate", None)
             }
             TimerOutcome::Absent => ("absent", None),
+            TimerOutcome::OtherKind => {
+                crate::service::ignored::advise(
+                    "op",
+                    "has not removed a pending timer of this name, which is of the other kind; use withdraw and \"txn\" for a \
+                     delayed push, and cancel and \"timerKey\" for a timer with a key",
+                );
+                ("absent", None)
+            }
             TimerOutcome::Elsewhere => {
                 crate::service::ignored::advise(
                     "partition",
@@ -112,7 +120,7 @@ impl<'a> TimerResult<'a> {
         };
         let pending = stored.as_ref().filter(|_| !matches!(outcome, TimerOutcome::Cancelled(_)));
         Ok(TimerResult {
-            ok: !matches!(outcome, TimerOutcome::Absent | TimerOutcome::Elsewhere),
+            ok: !matches!(outcome, TimerOutcome::Absent | TimerOutcome::Elsewhere | TimerOutcome::OtherKind),
             status,
             queue: sent.queue(),
             timer_key: stored.as_ref().map_or(sent.key(), |(timer, _)| timer.key).to_owned(),

@@ -27,7 +27,7 @@ pub(super) fn is_status(result: &str) -> bool {
 /// Whether a result id is a word or a sentence, and is not known to report a success. No list has all refusals, in all languages.
 #[inline]
 pub(super) fn is_prose(result: &str) -> bool {
-    result.chars().all(|it| it.is_alphabetic() || " _.,!'".contains(it))
+    (result.contains(' ') || result.chars().all(|it| it.is_alphabetic() || "_.,!'".contains(it)))
         && result.chars().any(char::is_alphabetic)
         && !SUCCESSES.split(' ').any(|it| it.eq_ignore_ascii_case(result))
 }
@@ -41,9 +41,9 @@ fn is_listed(result: &str) -> bool {
         ["http", "response", "status"].iter().find_map(|start| word.strip_prefix(start)).unwrap_or(&word);
     let code =
         if result.contains(' ') { code.trim_end_matches(|it: char| it.is_ascii_alphabetic()) } else { code };
-    // A name with a digit, a path or an address is an id, whatever words it has.
+    // A single name with a digit, a path or an address is an id, whatever words it has.
     let has_refusal = || {
-        result.bytes().all(|it| it.is_ascii_alphabetic() || b" _-.,:".contains(&it))
+        (result.contains(' ') || result.bytes().all(|it| it.is_ascii_alphabetic() || b"_-.,:".contains(&it)))
             && result
                 .split(|it: char| !it.is_ascii_alphabetic())
                 .any(|part| is_in(REFUSALS, &part.to_ascii_lowercase()))
@@ -51,6 +51,9 @@ fn is_listed(result: &str) -> bool {
     !word.is_empty()
         && (is_in(STATUSES, &word)
             || (word.len() < result.len() && has_refusal())
+            // A database has changed or found no row.
+            || result.ends_with(" 0")
+            || result.starts_with("0 ")
             || (code.len() == 3 && is_in(HTTP_ERRORS, code)))
         && result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
 }
@@ -73,6 +76,10 @@ mod tests {
             "NOT_CHARGED",
             "Too Many Requests",
             "expired_card",
+            "UPDATE 0",
+            "0 rows",
+            "declined (51)",
+            "timeout of 5000ms exceeded",
         ] {
             assert!(is_status(status), "{status}");
         }
@@ -95,7 +102,15 @@ mod tests {
 
     #[test]
     fn words_are_told_from_ids_and_from_successes() {
-        for words in ["KO", "nope", "Zahlung abgelehnt.", "refusé", "do_not_honor", "doNotHonor"] {
+        for words in [
+            "KO",
+            "nope",
+            "Zahlung abgelehnt.",
+            "refusé",
+            "do_not_honor",
+            "doNotHonor",
+            "connect ECONNREFUSED 127.0.0.1:443",
+        ] {
             assert!(is_prose(words), "{words}");
         }
         for other in ["", "OK", "ch_3Nq", "mail-alice", "shipments/a", "a@example.com"] {

@@ -76,6 +76,16 @@ impl<'a> Scanner<'a> {
         if self.peek()? == b'n' { self.literal(b"null").map(|()| "") } else { self.string() }
     }
 
+    /// Like `nullable_string`, but it declines an empty string.
+    #[inline(always)]
+    pub(crate) fn null_or_filled_string(&mut self) -> Option<&'a str> {
+        if self.peek()? == b'n' {
+            self.literal(b"null").map(|()| "")
+        } else {
+            self.string().filter(|it| !it.is_empty())
+        }
+    }
+
     /// Calls `member` for each member of an object; it must consume a `key` and its value.
     #[inline(always)]
     pub(crate) fn object(&mut self, mut member: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {

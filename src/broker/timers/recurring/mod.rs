@@ -249,6 +249,7 @@ impl<'a> Recurring<'a> {
         next: Option<WallTime>,
         now: Now,
     ) -> Result<Result<Row, String>, Wait> {
+        problems::report_fixed_key(cx, &self);
         // A manual run must not hide an occurrence that is still running.
         let running =
             self.unfinished(cx)?.and(self.recurrence.last_run).map(|run| (run.partition, run.offset));

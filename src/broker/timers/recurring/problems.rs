@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use super::warnings::ambiguities;
 use super::{Now, Recurring};
+use crate::broker::delivery::repeats::GROUPS_MAX;
 use crate::broker::staging::Staging;
 use crate::broker::state::rows::Row;
 use crate::broker::timers::Timers;
 use crate::format::recurrence::CatchUp;
 use crate::meters::Meters;
 use crate::problems::{Code, Problem};
+use crate::types::GroupId;
 
 const INTERVAL_SECONDS: u64 = 1;
 
@@ -29,6 +31,27 @@ impl Drop for Published {
 
 fn title(schedule: &Recurring<'_>) -> String {
     format!("schedule {:?} of queue {:?}", schedule.timer.key, schedule.timer.queue)
+}
+
+/// Reports a contract under which all occurrences of a schedule are one operation, because their payloads are equal.
+pub(super) fn report_fixed_key(cx: &Staging<'_>, schedule: &Recurring<'_>) {
+    let queue = cx.state.queue_named(schedule.timer.queue);
+    let has_payload_key = |id: &GroupId| {
+        cx.state.ledger.contract(*id).and_then(|it| it.current()).is_some_and(|it| it.contract.key.is_some())
+    };
+    let mut groups = queue.into_iter().flat_map(|it| &it.groups).take(GROUPS_MAX);
+    let Some((group, _)) = groups.find(|(_, id)| has_payload_key(id)) else { return };
+    let cause = format!(
+        "{} always pushes the same payload, from which the contract of the group {group:?} takes its operationKey, so only \
+         the first occurrence has an effect; use the key transactionId, or a queue of its own for the schedule",
+        title(schedule)
+    );
+    let problem =
+        Code::MessagesSkipped.because(cause).split_remedy().queue(schedule.timer.queue).group(group);
+    let message = problem.message();
+    if cx.meters.all.problems.note_harm(problem) {
+        tracing::warn!(code = Code::MessagesSkipped.name(), "{message}");
+    }
 }
 
 fn ambiguous(row: &Row) -> Option<Problem> {

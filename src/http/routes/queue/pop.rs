@@ -106,7 +106,7 @@ const POP_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerG
 
 parameters!(PopQuery<'a> {
     /// The consumer group. Omit it for queue mode, where all consumers share one cursor.
-    "consumerGroup" consumer_group: Option<&'a str>,
+    "consumerGroup" consumer_group: Verbatim<'a>,
     /// Deliver only the newest message of each partition. Needs `consumerGroup`. Unless the pop sets `partitions`, it
     /// claims `batch` partitions, up to 64. Completing a message completes none that was pushed after the pop.
     /// Failures count against the partition; when retries run out, the newest message is dead-lettered and the older
@@ -148,7 +148,8 @@ parameters!(DeliveryQuery {
     "commitOnDelivery" commit_on_delivery: bool,
     /// Respond in the binary form where possible.
     "frames" frames: bool,
-    /// With `frames`: the client can read frames that have headers. JSON always has them.
+    /// With `frames`: the client can read frames that have headers. JSON always has them. OpenAPI Generator's
+    /// native Java client needs `--parameter-name-mappings headers=withHeaders`.
     "headers" headers: bool,
 });
 
@@ -240,7 +241,14 @@ impl Asked {
 }
 
 fn params<'a>(query: &PopQuery<'a>, delivery: &DeliveryQuery, config: &Config) -> PopParams<'a> {
-    let group = query.consumer_group.unwrap_or(QUEUE_MODE_GROUP);
+    let group = query.consumer_group.0.filter(|name| !name.is_empty()).unwrap_or(QUEUE_MODE_GROUP);
+    // The worker libraries name the default group with an empty value and a start.
+    if query.consumer_group.0 == Some("") && query.subscription_mode.0.is_none() {
+        crate::service::ignored::hint(
+            "consumerGroup",
+            "is empty, so the pop uses the default group; name a group, or leave it out",
+        );
+    }
     PopParams {
         group,
         conflation: query.conflation,

@@ -5,7 +5,7 @@
 const SYNONYMS: &[&str] = &[
     "consumergroup group groupid groupname consumergroupid consumergroupname consumer consumername subscription \
      subscriptionname subscriptionid durable durablename",
-    "transactionid txn txid txnid id messageid msgid jobid dedupid dedupkey deduplicationid messagededuplicationid \
+    "transactionid txn txid txnid id messageid msgid jobid dedupid dedupkey dedupeid dedupekey deduplicationkey deduplicationid messagededuplicationid \
      idempotencykey uniquekey singletonkey taskid eventid requestid uuid",
     "partition partitionid partitionname partitionkey key orderingkey routingkey groupkey messagegroupid groupid group \
      sessionid",
