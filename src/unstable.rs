@@ -8,7 +8,9 @@ pub use crate::archive::tiering::offline::{
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
-pub use crate::broker::state::gap_replay::{GapRepairs, GapReplay, repeated_records, restricted_messages};
+pub use crate::broker::state::gap_replay::{
+    GapRepairs, GapReplay, previous_parity, repeated_records, restricted_messages,
+};
 pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, only_recipient,
     other_shards, timer_prefix, unfinished_messages,
@@ -20,7 +22,8 @@ pub use crate::embedded::{
 };
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
-pub use crate::format::entry::repair::{bound_offset, entry_mask, invalid_entry};
+pub use crate::format::attribute::parity::Parity;
+pub use crate::format::entry::repair::{bound_offset, entry_mask, find_entry, invalid_entry};
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};

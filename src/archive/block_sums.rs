@@ -60,6 +60,10 @@ impl Intact {
         self.0.len() * BLOCK_BYTES
     }
 
+    pub(super) fn has_any(&self) -> bool {
+        self.0.contains(&true)
+    }
+
     pub(super) fn has(&self, range: Range<usize>) -> bool {
         let blocks = self.0.get(range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES));
         range.is_empty() || blocks.is_some_and(|blocks| blocks.iter().all(|is_intact| *is_intact))

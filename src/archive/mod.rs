@@ -23,6 +23,7 @@ mod memo;
 mod object;
 mod panics;
 pub(crate) mod reader;
+mod remains;
 mod retention;
 mod segment;
 mod shipper;

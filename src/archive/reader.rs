@@ -568,11 +568,9 @@ impl Archive {
                 match (data.and_then(|it| object::decode(&name, &it)), &mut damaged) {
                     (Err(error), Some(damaged)) if error.damaged_object().is_some() => {
                         damaged.push(error);
-                        let found = object
-                            .filter(|_| !follows_damage)
-                            .map(|it| batch::remains(&name, &it, rebuild.seq));
-                        let found = found.unwrap_or_default();
-                        found.iter().try_for_each(|remains| rebuild.append_remains(remains))?;
+                        if let Some(object) = object.filter(|_| !follows_damage) {
+                            super::remains::append(rebuild, &name, &object)?;
+                        }
                         follows_damage = true;
                         continue;
                     }

@@ -20,7 +20,7 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::appender::{Appender, Frame, Resume, Stamp, empty_body};
 use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};
-use crate::types::{Epoch, FileNumber, LogTime, Seq};
+use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
 /// Frames are buffered and written in chunks of about this size.
 const WRITE_BYTES: usize = 1 << 20;
@@ -109,6 +109,8 @@ pub(crate) struct Rebuild<F: Fs> {
     last_file: FileNumber,
     /// The seq of the last commit in the directory. It starts as the superblock's `clean_seq`.
     pub(crate) seq: Seq,
+    /// The stamp of the last appended commit.
+    stamp: Option<Stamp>,
 }
 
 impl<F: Fs> Rebuild<F> {
@@ -122,6 +124,7 @@ impl<F: Fs> Rebuild<F> {
             cursors: Output::open(&fs, &layout, &superblock.0, FileKind::Cursor, cursor_file)?,
             last_file: layout.numbers(&fs, FileKind::Segment)?.0.pop().unwrap_or(segment),
             seq: superblock.0.clean_seq,
+            stamp: None,
             fs,
             layout,
             superblock,
@@ -150,6 +153,29 @@ impl<F: Fs> Rebuild<F> {
         self.append_parts(&remains.commit, remains.has_records, remains.has_runs)
     }
 
+    pub(crate) fn log(&self) -> LogId {
+        self.superblock.0.log
+    }
+
+    /// Appends the last runs of a commit whose header is lost, as an invalid frame. `next` is the commit after it. They are no larger
+    /// than their original frame, so they leave room for the later commits of their segment.
+    pub(crate) fn append_orphans(&mut self, runs: Bytes, next: Option<&RawCommit>) -> io::Result<()> {
+        let seq = next.map_or(self.seq.next(), |next| Seq(next.seq.0 - 1));
+        let time = next.map(|it| (it.epoch, it.log_time)).or(self.stamp.map(|it| (it.epoch, it.log_time)));
+        let (header, bytes) = (self.segment.header, frame_bytes(runs.len()));
+        let is_wanted = !runs.is_empty() && seq > self.seq && bytes <= header.max_frame_bytes;
+        let Some((epoch, log_time)) = time.filter(|_| is_wanted) else { return Ok(()) };
+        let messages = Some(Messages {
+            segment: if self.segment.appender.takes(bytes) { header.number } else { header.number.next() },
+            segment_bytes: header.file_bytes as u32,
+            max_frame_bytes: header.max_frame_bytes as u32,
+            run_count: 1,
+            runs,
+        });
+        let commit = RawCommit { seq, log_time, epoch, record_count: 0, records: Bytes::new(), messages };
+        self.append_remains(&Remains { commit, has_records: false, has_runs: false })
+    }
+
     fn append_parts(&mut self, group: &RawCommit, has_records: bool, has_runs: bool) -> io::Result<()> {
         let stamp = Stamp {
             log: self.superblock.0.log,
@@ -157,6 +183,7 @@ impl<F: Fs> Rebuild<F> {
             watermark: self.seq,
             log_time: group.log_time,
         };
+        self.stamp = Some(stamp);
         let reference = group
             .messages
             .as_ref()

@@ -12,7 +12,6 @@
 //! fails its check if the disk writes it to the position of another. Entries from older versions are unbound, so a
 //! decoder accepts the CRC-32 with or without the mask.
 
-#[cfg(feature = "unstable")]
 pub(crate) mod repair;
 
 use std::borrow::Cow;

@@ -27,6 +27,7 @@ use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::encryption::KeyChange;
 use crate::format::attribute::id_times::IdTimes;
 use crate::format::attribute::lost_interval::RestoredTimers;
+use crate::format::attribute::parity::Parity;
 use crate::format::attribute::policy::Audience;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::attribute::{AttributeRecord, Owner};
@@ -113,6 +114,13 @@ pub struct GapReplay<'a> {
 pub fn repeated_records<'a>(record: &'a Record<'_>) -> Option<(Records<'a>, bool)> {
     let Record::Attribute(attribute) = record else { return None };
     attribute.value::<PreviousCommit>().map(|it| (Deltas::new(&it.records).records(), it.is_whole))
+}
+
+/// The parity of the previous commit's records, if this record has it.
+#[must_use]
+pub fn previous_parity<'a>(record: &'a Record<'_>) -> Option<&'a Parity> {
+    let Record::Attribute(attribute) = record else { return None };
+    attribute.value::<PreviousCommit>()?.parity.as_ref()
 }
 
 /// The replayed messages that this record restricts to one group, and that group.

@@ -15,6 +15,7 @@ pub(crate) mod excuse;
 pub(crate) mod former_name;
 pub(crate) mod id_times;
 pub(crate) mod lost_interval;
+pub(crate) mod parity;
 pub(crate) mod partitions;
 pub(crate) mod policy_definition;
 pub(crate) mod position;

@@ -2,7 +2,8 @@
 //!
 //! A later cursor record replaces an earlier one, but nothing states the name of a group or a dead letter again. A commit that has
 //! such a *lasting* record is repeated whole. Of a commit that only creates partitions, or that is too large, only the definitions
-//! of queues, groups, partitions and dead letters are repeated. Applying the record changes nothing, and only a salvage reads it.
+//! of queues, groups, partitions and dead letters are repeated. If that commit sets a row or is large, its parity precedes them.
+//! Applying the record changes nothing, and only a salvage reads it.
 
 use std::fmt;
 
@@ -13,6 +14,7 @@ use super::ephemeral::{Declaration, SubscriptionIdle};
 use super::erasure::{DeletedAt, Erasure};
 use super::excuse::StreamGate;
 use super::former_name::FormerName;
+use super::parity::Parity;
 use super::partitions::{FirstOffset, PartitionIdle, Predecessors, TombstonesUntil};
 use super::policy::{Audience, QueuePolicy};
 use super::policy_definition::{OwnOptions, PolicyDefinition};
@@ -21,13 +23,19 @@ use super::{Attribute, AttributeRecord, Owner};
 use crate::format::delta::{DeadLetterDef, Delta, is_seek, kind};
 use crate::format::record::Record;
 use crate::format::wire::FieldReader;
-use crate::format::{DecodeError, ledger, row};
+use crate::format::{BLOCK_BYTES, DecodeError, ledger, row};
 
 /// Maximum size of the repeated records. A commit is closed at half of this, unless one request is larger.
 const RECORD_BYTES_MAX: usize = 2 << 20;
 
 /// What is repeated of the reason of a dead letter in a larger commit.
 const REASON_BYTES: usize = 100;
+
+/// A commit without rows has a parity only above this size, where that adds at most a quarter. Lost acks repeat work, but lose none.
+const UNPROTECTED_BYTES_MAX: usize = 4 * BLOCK_BYTES;
+
+const WHOLE: u8 = 1;
+const WITH_PARITY: u8 = 2;
 
 /// The capacity that the buffer keeps.
 const KEPT_BYTES: usize = 64 << 10;
@@ -36,6 +44,8 @@ const KEPT_BYTES: usize = 64 << 10;
 pub(crate) struct PreviousCommit {
     /// Whether these are all of its records.
     pub(crate) is_whole: bool,
+    /// Of all its records but this one.
+    pub(crate) parity: Option<Parity>,
     pub(crate) records: Vec<u8>,
 }
 
@@ -44,7 +54,7 @@ pub(crate) struct PreviousCommit {
 pub(crate) struct Repetition {
     /// The encoded record, or nothing.
     pub(crate) record: Vec<u8>,
-    /// Whether the commit has a lasting record, whose copy is worth a commit of its own.
+    /// Whether the commit has a lasting record or several blocks with rows, whose copy is worth a commit of its own.
     pub(crate) is_lasting: bool,
 }
 
@@ -95,7 +105,7 @@ impl Repetition {
         self.record.shrink_to(KEPT_BYTES);
         self.is_lasting = false;
         let (mut reader, mut records) = (FieldReader::new("record", commit), Vec::new());
-        let (mut has_lasting, mut own_bytes) = (false, 0);
+        let (mut has_lasting, mut has_rows, mut own_bytes) = (false, false, 0);
         let may_be_shortened = commit.len() > RECORD_BYTES_MAX;
         while !reader.rest().is_empty() {
             let (Ok(record_kind), Ok(length)) = (reader.u8(), reader.varint_len()) else { return };
@@ -111,15 +121,19 @@ impl Repetition {
                 _ if is_definition(record_kind) => records.extend_from_slice(record()),
                 _ => {}
             }
+            has_rows |= record_kind == row::KIND && row::is_set(fields);
             (has_lasting, own_bytes) = (has_lasting || is_lasting(record_kind, fields), end);
         }
         let is_whole = has_lasting && own_bytes <= RECORD_BYTES_MAX;
+        let own = commit.get(..own_bytes).unwrap_or_default();
         if is_whole {
-            records = commit.get(..own_bytes).unwrap_or_default().to_vec();
+            records = own.to_vec();
         }
-        if !records.is_empty() {
-            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, records }).encode(&mut self.record);
-            self.is_lasting = has_lasting;
+        let parity = (!is_whole && (has_rows || own_bytes > UNPROTECTED_BYTES_MAX)).then(|| Parity::of(own));
+        if !records.is_empty() || parity.is_some() {
+            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, parity, records })
+                .encode(&mut self.record);
+            self.is_lasting = has_lasting || (has_rows && own_bytes > BLOCK_BYTES);
         }
     }
 }
@@ -127,7 +141,8 @@ impl Repetition {
 impl fmt::Debug for PreviousCommit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let what = if self.is_whole { "all records" } else { "the definitions" };
-        write!(f, "{what} of the previous commit, {} bytes", self.records.len())
+        let parity = if self.parity.is_some() { ", and its parity" } else { "" };
+        write!(f, "{what} of the previous commit, {} bytes{parity}", self.records.len())
     }
 }
 
@@ -136,13 +151,19 @@ impl Attribute for PreviousCommit {
     const NAME: &'static str = "previousCommit";
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.is_whole.into());
+        out.push(if self.parity.is_some() { WITH_PARITY } else { self.is_whole.into() });
+        self.parity.iter().for_each(|parity| parity.encode(out));
         out.extend_from_slice(&self.records);
     }
 
     fn decode(bytes: &[u8]) -> Result<PreviousCommit, DecodeError> {
         let mut reader = FieldReader::new(Self::NAME, bytes);
-        Ok(PreviousCommit { is_whole: reader.flag("flags")?, records: reader.rest().to_vec() })
+        let (is_whole, parity) = match reader.u8()? {
+            WITH_PARITY => (false, Some(Parity::decode(&mut reader)?)),
+            form @ (0 | WHOLE) => (form == WHOLE, None),
+            other => return Err(reader.field("flags", other.into())),
+        };
+        Ok(PreviousCommit { is_whole, parity, records: reader.rest().to_vec() })
     }
 }
 

@@ -1,8 +1,9 @@
 //! What `combctl salvage` needs to find the entries that follow damage.
 
-use super::{CRC_AT, ENTRY_MIN_BYTES, MASK_FACTOR, PREFIX_BYTES, RESERVED, crc_mask, skip};
+use super::{CRC_AT, Entry, MASK_FACTOR, PREFIX_BYTES, RESERVED, crc_mask, skip};
+use crate::format::id_hash;
 use crate::format::wire::crc_of;
-use crate::types::{Offset, PartitionId};
+use crate::types::{LogId, Offset, PartitionId};
 
 /// The mask with which the checksum of the first entry in `bytes` is valid. It is 0 for an entry that is not bound.
 #[must_use]
@@ -24,21 +25,33 @@ pub fn bound_offset(mask: u32, partition: PartitionId) -> Offset {
     Offset(mask.wrapping_sub(crc_mask(partition, Offset(0))).wrapping_mul(inverse).into())
 }
 
+/// The position of the first entry in `bytes` that has the hash of its id. A stored message `is_bound`, and a timer is not.
+#[must_use]
+pub fn find_entry(bytes: &[u8], log: LogId, is_bound: bool) -> Option<usize> {
+    let is_entry = |rest: &[u8]| {
+        let offset = bound_offset(entry_mask(rest).filter(|mask| (*mask != 0) == is_bound)?, PartitionId(0));
+        let (entry, _) = Entry::decode_at(rest, PartitionId(0), offset).ok()?;
+        Some(entry.hash == id_hash(log, &entry.transaction_id))
+    };
+    (0..bytes.len()).find(|at| bytes.get(*at..).and_then(is_entry) == Some(true))
+}
+
 /// The beginning of an entry of this size that a reader can pass over, but never decode. Its hash is its offset.
+#[cfg(feature = "unstable")]
 #[must_use]
 pub fn invalid_entry(bytes: usize, offset: Offset) -> Vec<u8> {
     let mut entry = (bytes.saturating_sub(PREFIX_BYTES) as u32).to_le_bytes().to_vec();
     entry.resize(PREFIX_BYTES, 0);
     entry.push(RESERVED);
     entry.extend_from_slice(&offset.0.to_le_bytes());
-    entry.resize(ENTRY_MIN_BYTES, 0);
+    entry.resize(super::ENTRY_MIN_BYTES, 0);
     entry
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::entry::{Entry, bind};
+    use crate::format::entry::bind;
     use crate::types::{IdHash, MessageId};
 
     #[test]

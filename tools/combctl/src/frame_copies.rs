@@ -11,18 +11,22 @@ use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, MessageRef, frame_bytes, mark};
+use comb::format::record::Record;
 use comb::format::superblock::Superblock;
 use comb::io::{BLOCK_BYTES, Fs as _, OpenMode, ReadAt as _};
 use comb::log::walk::{Found, Walk};
 use comb::types::{FileNumber, LogId, Seq};
-use comb::unstable::{Redo, frame_copy};
+use comb::unstable::{Parity, Redo, find_entry, frame_copy, repeated_records};
 
 use crate::messages::Messages;
 use crate::scan::Scan;
 use crate::view::View;
 
 /// No cursor frame has a larger copy.
-const STRETCH_BYTES_MAX: u64 = 1 << 20;
+const COPY_BYTES_MAX: u64 = 32 << 10;
+
+/// No record ends in more zeros.
+const TRAILING_ZEROS_MAX: usize = 64;
 
 /// Calls `each` with every valid frame of the cursor files, also after damage.
 fn each_frame(view: &View, layout: &Layout, log: LogId, each: &mut dyn FnMut(&Found)) -> io::Result<()> {
@@ -109,12 +113,52 @@ pub(crate) fn patches(
     Ok(patches)
 }
 
+/// The records of the damaged commit before `next`, if its parity can repair them.
+pub(crate) fn repaired_records(
+    (view, layout, log): (&View, &Layout, LogId),
+    next: &Found,
+    parity: &Parity,
+) -> io::Result<Option<Vec<u8>>> {
+    if let Some(records) = parity.copy() {
+        return Ok(Some(records.to_vec()));
+    }
+    // The last damaged stretch before `next`, which can end the previous file.
+    let (mut frame, numbers) = (Bytes::new(), FileNumber(next.header.file.0 - 1)..=next.header.file);
+    for number in layout.numbers(view, FileKind::Cursor)?.0.into_iter().filter(|it| numbers.contains(it)) {
+        let open = || view.open(&layout.path(FileKind::Cursor, number), OpenMode::Read);
+        let Ok(mut scan) = Walk::open(open()?, log, FileKind::Cursor, number).map(Scan::new) else {
+            continue;
+        };
+        while scan.next()?.is_some_and(|found| found.header.seq < next.header.seq) {}
+        if let Some((from, to)) = scan.damaged.pop().filter(|(from, to)| from < to) {
+            frame = open()?.read_at(from, (to - from) as usize)?;
+        }
+    }
+    if frame.is_empty() {
+        return Ok(None);
+    }
+    let (first, blocks) = (FRAME_HEADER_BYTES + MessageRef::BYTES, frame.len().div_ceil(BLOCK_BYTES) + 1);
+    let copy_bytes = frame.get(FRAME_HEADER_BYTES..).and_then(frame_copy).map_or(0, |(_, copy)| copy.len());
+    // If the first block is the damaged one, the size of a copy before the records is unknown. Their end shows it: they are
+    // followed by the frame's own repetition, or by its padding.
+    let padding = frame.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let may_start = |start: &usize| {
+        let end = start + parity.bytes();
+        let next = frame.get(end..).and_then(|mut rest| Record::decode(&mut rest).ok());
+        (padding..padding + TRAILING_ZEROS_MAX).contains(&end)
+            || next.is_some_and(|it| repeated_records(&it).is_some())
+    };
+    let mut starts = (first..first + COPY_BYTES_MAX as usize).filter(may_start);
+    let repaired = parity.repair(&frame, first + copy_bytes, 0..blocks);
+    Ok(repaired.or_else(|| starts.find_map(|start| parity.repair(&frame, start, 0..1))))
+}
+
 /// A segment, and a position in it.
 type Place = (FileNumber, u64);
 
 /// The copies in damaged cursor frames whose message frames were never written. The checksums of their messages show what is intact.
 ///
-/// If the reference of such a frame is damaged too, its copy belongs between the message frames of its neighbours.
+/// If the reference of such a frame is damaged too, its copy belongs after the previous message frame.
 fn damaged_copies(view: &View, layout: &Layout, log: LogId) -> io::Result<Vec<(Place, Bytes)>> {
     // Each damaged stretch with the end of the messages before it, and the start of those after it.
     let (mut stretches, mut end) = (Vec::<(Bytes, Option<Place>, Option<Place>)>::new(), None);
@@ -126,7 +170,7 @@ fn damaged_copies(view: &View, layout: &Layout, log: LogId) -> io::Result<Vec<(P
             let found = scan.next()?;
             for (from, to) in scan.damaged.drain(..).filter(|(from, to)| from < to) {
                 stretches.push((
-                    open()?.read_at(from, (to - from).min(STRETCH_BYTES_MAX) as usize)?,
+                    open()?.read_at(from, (to - from).min(COPY_BYTES_MAX) as usize)?,
                     end.take(),
                     None,
                 ));
@@ -158,11 +202,14 @@ fn damaged_copies(view: &View, layout: &Layout, log: LogId) -> io::Result<Vec<(P
         let (place, size) = match frame_copy(&body).filter(is_own) {
             Some((at, copy)) => ((at.segment, at.position), copy.len() as u64),
             None => {
-                let (mut place, next) = previous.zip(next).filter(|(previous, next)| previous.0 == next.0)?;
+                let mut place = previous.filter(|previous| next.is_none_or(|next| previous.0 == next.0))?;
                 while kind_at(place) == Ok(Some(FrameKind::Noop)) {
                     place.1 += BLOCK_BYTES as u64;
                 }
-                (place, next.1.checked_sub(place.1)?)
+                // The records after the copy can have timers, which must not pass for messages.
+                let copy = body.get(MessageRef::BYTES..).filter(|it| find_entry(it, log, true).is_some())?;
+                let size = find_entry(copy, log, false).unwrap_or(copy.len()) as u64;
+                (place, next.map_or(Some(size), |next| Some(size.min(next.1.checked_sub(place.1)?)))?)
             }
         };
         let fits =

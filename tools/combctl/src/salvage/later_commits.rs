@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
-use comb::format::delta::{Cause, Delta};
+use comb::format::delta::{Cause, Delta, Deltas};
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
@@ -19,11 +19,11 @@ use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, IdHash, LogId, MessageId, PartitionId, Seq};
-use comb::unstable::{GapRepairs, GapReplay, repeated_records};
+use comb::unstable::{GapRepairs, GapReplay, previous_parity, repeated_records};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
-use crate::frame_copies::{each_commit, last_durable, redo};
+use crate::frame_copies::{each_commit, last_durable, redo, repaired_records};
 use crate::messages::Messages;
 use crate::scan::{frame_headers, headed};
 use crate::view::{Horizon, View};
@@ -185,14 +185,20 @@ fn each_record(
     seqs: RangeInclusive<Seq>,
     each: &mut dyn FnMut(&Record<'_>),
 ) -> Result<(Vec<RangeInclusive<u64>>, Vec<String>), Failure> {
-    let (mut lost, mut recovered, mut next) = (Vec::new(), Vec::new(), *seqs.start());
+    let (mut lost, mut recovered, mut next, mut failure) = (Vec::new(), Vec::new(), *seqs.start(), None);
     each_commit(view, layout, log, |found| {
         let (seq, body) = (found.header.seq, read_body(&found.body));
         let Some((_, deltas)) = body.ok().filter(|_| (next..=*seqs.end()).contains(&seq)) else { return };
         let records = deltas.records().map_while(Result::ok);
         let mut damaged = next.0..=seq.0 - 1;
         let last = if damaged.is_empty() { None } else { records.clone().last() };
-        if let Some((repeated, is_whole)) = last.as_ref().and_then(repeated_records) {
+        let parity = last.as_ref().and_then(previous_parity);
+        let repaired = parity.and_then(|it| {
+            repaired_records((view, layout, log), found, it)
+                .unwrap_or_else(|error| failure.replace(error).and(None))
+        });
+        let repaired = repaired.as_deref().map(|records| (Deltas::new(records).records(), true));
+        if let Some((repeated, is_whole)) = repaired.or_else(|| repeated_records(last.as_ref()?)) {
             repeated.map_while(Result::ok).for_each(|record| each(&record));
             if is_whole {
                 recovered.push(damaged.end().to_string());
@@ -203,7 +209,7 @@ fn each_record(
         next = seq.next();
         records.for_each(|record| each(&record));
     })?;
-    Ok((lost, recovered))
+    failure.map_or(Ok((lost, recovered)), |error| Err(error.into()))
 }
 
 type EachRun<'a> = &'a mut dyn FnMut(&RunHeader, &[(IdHash, MessageId)], Place);

@@ -171,7 +171,8 @@ async fn dead_letters_of_a_damaged_commit_do_not_return_after_their_removal() {
         let line = lines.iter().find(|line| line["kind"] == "deadLetter").unwrap();
         let (file, position) = (line["file"].as_str().unwrap(), line["position"].as_u64().unwrap());
         match has_copy {
-            true => write(&data, file, position, &[0; 4096]),
+            // A parity would repair a single block.
+            true => write(&data, file, position, &[0; 8192]),
             false => damage_with_copy(&data, file, position),
         }
         let report = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json();
@@ -209,5 +210,31 @@ async fn a_new_message_does_not_get_the_offset_of_a_lost_replay_to_another_group
         lane.push(&["new"]).await;
         lane.complete(&lane.pop(1).await).await;
         assert_eq!(lane.pop(1).await.ids(), ["new"], "{}", lane.partition);
+    }
+}
+
+#[tokio::test]
+async fn any_damaged_block_of_a_commit_with_many_timers_is_repaired_from_its_parity() {
+    for has_message in [false, true] {
+        let (daemon, lane) = small("delayed");
+        lane.push(&["first"]).await;
+        let timer = |id: u32| json!({"op": "push", "queue": "later", "txn": format!("t{id}"), "data": "x".repeat(400), "delayMs": 3_600_000});
+        // The copy of a message frame precedes the records in their frame.
+        let item = json!({"queue": lane.queue, "partition": lane.partition, "payload": "y".repeat(5_000)});
+        let pushes = Vec::from_iter(has_message.then(|| json!({"type": "push", "items": [item]})));
+        let body = json!({"operations": pushes, "timers": (0..30).map(timer).collect::<Vec<_>>()});
+        assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
+        daemon.terminate(Duration::from_secs(20));
+        let (data, lines) = (daemon.data(), ctl(&daemon.data(), &["--json", "dump"]).lines());
+        let last = lines.iter().rfind(|line| line.to_string().contains("push:t29")).unwrap();
+        let tables = |data: &Path| ctl(data, &["--json", "inspect"]).json()["tables"].take();
+        let first = last["position"].as_u64().unwrap() / 4096;
+        for block in first..first + 4 {
+            let (damaged, (_home, saved)) = (crate::ctl::copy(&data), target());
+            write(damaged.path(), last["file"].as_str().unwrap(), block * 4096, &[0xAB; 4096]);
+            let said = ctl(damaged.path(), &["salvage", saved.to_str().unwrap()]);
+            assert!(said.out.contains("a copy of all its changes"), "block {block}: {said:?}");
+            assert_eq!(tables(&saved), tables(&data), "block {block}");
+        }
     }
 }

@@ -225,7 +225,7 @@ async fn a_salvage_keeps_the_commits_after_a_damaged_log_object() {
 }
 
 #[tokio::test]
-async fn a_damaged_block_of_a_log_object_costs_only_the_commits_that_it_holds() {
+async fn a_damaged_block_of_a_log_object_costs_only_the_messages_that_it_holds() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
     let read = |name: &String| fs::read(archive.path().join(name)).unwrap();
@@ -250,7 +250,7 @@ async fn a_damaged_block_of_a_log_object_costs_only_the_commits_that_it_holds() 
         let kept = ctl(&saved, &["export", "large"]).lines().len()
             + said.json()["messages"].as_u64().unwrap() as usize;
         // The last block has only checksums.
-        let (status, lost_max) = if block + 1 == blocks { (0, 0) } else { (1, 6) };
+        let (status, lost_max) = if block + 1 == blocks { (0, 0) } else { (1, 4) };
         assert!(
             said.status == status && (pushed - lost_max..=pushed).contains(&kept),
             "block {block} keeps {kept}: {said:?}"
