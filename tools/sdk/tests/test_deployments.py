@@ -121,15 +121,15 @@ async def test_a_field_that_outlives_its_option_is_logged(shop: Shop) -> None:
 
 
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
-    results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "17"}
+    results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "done", "e": "1", "f": "17"}
     shop.provider.script |= {order: [DECLINED] for order in results}
     shop.provider.cancel_script = {order: [(200, text)] for order, text in results.items()}
-    await shop.push("abcd")
+    await shop.push("abcdef")
     shop.worker(failed=True)
-    await until(lambda: len(shop.provider.cancellations) == 4)
+    await until(lambda: len(shop.provider.cancellations) == 6)
     await shop.drained()
     verdicts = [(await shop.client.operation(shop.provider.keys[order]))["verdict"] for order in results]
-    assert verdicts == ["failed", "failed", "failed", "compensated"]
+    assert verdicts == ["failed"] * 5 + ["compensated"]
 
 
 @pytest.mark.parametrize("language", ["python"])

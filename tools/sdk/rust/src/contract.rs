@@ -395,7 +395,7 @@ impl Terms {
         let command = text.trim_end_matches(|each: char| each.is_ascii_digit() || each == ' ');
         let has_count = text.get(command.len()..).is_some_and(|rest| rest.starts_with(' '));
         let is_tag = has_count && matches!(command, "INSERT" | "UPDATE" | "DELETE" | "MERGE" | "SELECT");
-        if is_tag || matches!(text.as_str(), "OK" | "TRUE") {
+        if is_tag || matches!(text.as_str(), "OK" | "TRUE" | "DONE" | "SUCCESS" | "0" | "1") {
             return Err(format!(
                 "{result_id:?} looks like a row count or a status; return a compensation's id"
             ));

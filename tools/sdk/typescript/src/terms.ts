@@ -5,7 +5,7 @@ import { show, truncate } from "./log.js";
 import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
 
-const WRITE_STATUS = /^(ok|true|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+)$/i;
+const WRITE_STATUS = /^(ok|true|done|success|[01]|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+)$/i;
 
 export type Contract = {
   operationKey: string;
