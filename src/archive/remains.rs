@@ -10,12 +10,10 @@ use bytes::Bytes;
 
 use super::batch::{HEADER_BYTES, next_group};
 use super::block_sums::Intact;
-use crate::engine::rebuild::{RawCommit, Rebuild, Remains};
+use crate::engine::rebuild::{Rebuild, Remains, Stretch};
 use crate::format::delta::Deltas;
-use crate::format::entry::repair::find_entry;
-use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
 use crate::io::OsFs;
-use crate::types::{LogId, Seq};
+use crate::types::Seq;
 
 struct Object<'a> {
     bytes: &'a Bytes,
@@ -48,20 +46,10 @@ impl Object<'_> {
     }
 }
 
-/// The end of some bytes, from their first run header on, or from where the header of their first message would be.
-fn runs_in(bytes: &Bytes, log: LogId) -> Bytes {
-    let message = find_entry(bytes, log, true).map(|at| at.saturating_sub(RUN_HEADER_BYTES));
-    let end = message.unwrap_or(bytes.len());
-    let header = (0..end).find(|at| bytes.get(*at..).is_some_and(|rest| RunHeader::decode(rest).is_ok()));
-    bytes.slice(header.unwrap_or(end)..)
-}
-
 pub(super) fn append(rebuild: &mut Rebuild<OsFs>, name: &str, bytes: &Bytes) -> io::Result<()> {
     let object = Object { bytes, intact: Intact::check(name, bytes) };
     let (mut at, mut end, mut last) = (0, 0, Seq(0));
-    let append_skipped = |rebuild: &mut Rebuild<OsFs>, range, next: Option<&RawCommit>| {
-        rebuild.append_orphans(runs_in(&bytes.slice(range), rebuild.log()), next)
-    };
+    let stretch = |range| Stretch { source: bytes.clone(), range, header_bytes: HEADER_BYTES };
     while at < object.intact.bytes() {
         let is_chained = at > 0 && at == end;
         let found = object.read(at).filter(|it| it.0.commit.seq > last);
@@ -72,14 +60,14 @@ pub(super) fn append(rebuild: &mut Rebuild<OsFs>, name: &str, bytes: &Bytes) -> 
         };
         last = remains.commit.seq;
         if last > rebuild.seq {
-            append_skipped(rebuild, end..at, Some(&remains.commit))?;
-            rebuild.append_remains(&remains)?;
+            rebuild.append_headless(stretch(end..at));
+            rebuild.append_remains(remains, stretch(at..after))?;
         }
         (at, end) = (after, after);
     }
     // Without a header, only the sums show that this is the object. The snapshot may already have its commits.
-    match object.intact.has_any() && (last == Seq(0) || last == rebuild.seq) {
-        true => append_skipped(rebuild, end..at, None),
-        false => Ok(()),
+    if object.intact.has_any() && (last == Seq(0) || last == rebuild.seq) {
+        rebuild.append_headless(stretch(end..at));
     }
+    Ok(())
 }

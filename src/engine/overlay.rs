@@ -54,6 +54,8 @@ pub struct Horizon {
     /// Files that appear with the given header and the size that it states, even if they are missing or corrupt on
     /// disk.
     pub made_up: HashMap<PathBuf, FileHeader>,
+    /// Files that have this size and only zeros, apart from their patches, whatever is on disk.
+    pub replaced: HashMap<PathBuf, u64>,
     /// Frames that replace the contents of a file at the given positions, unless they start at or after its entry in
     /// `ends`.
     pub patches: HashMap<PathBuf, Vec<(u64, Bytes)>>,
@@ -134,7 +136,11 @@ impl View {
             let on_disk = path.is_file().then(|| path.clone());
             (path.clone(), Some(Arc::new(OverlayFile { on_disk, changes })))
         });
-        let nodes = Mutex::new(made_up.collect());
+        let replaced = horizon.replaced.iter().map(|(path, bytes)| {
+            let changes = Mutex::new(FileChanges { bytes: *bytes, blocks: SortedMap::new() });
+            (path.clone(), Some(Arc::new(OverlayFile { on_disk: None, changes })))
+        });
+        let nodes = Mutex::new(made_up.chain(replaced).collect());
         let shared = Arc::new(ViewState {
             horizon,
             nodes,
@@ -160,6 +166,34 @@ impl View {
     #[must_use]
     pub fn unchanged(&self) -> View {
         View::new(self.shared.horizon.clone())
+    }
+
+    /// Returns a horizon with which every new view starts with this one's changes to the files in `dirs`.
+    ///
+    /// # Errors
+    /// A changed file cannot be read.
+    #[cfg(feature = "unstable")]
+    pub fn horizon_with_changes(&self, dirs: &[PathBuf]) -> io::Result<Horizon> {
+        let (mut horizon, nodes) = (self.shared.horizon.clone(), self.shared.nodes.lock().clone());
+        for (path, node) in nodes.into_iter().filter(|(path, _)| dirs.iter().any(|dir| path.starts_with(dir)))
+        {
+            let Some(node) = node else { continue };
+            let (file, is_new) = (self.open(&path, OpenMode::Read)?, node.on_disk.is_none());
+            if is_new {
+                horizon.replaced.insert(path.clone(), file.bytes()?);
+            }
+            let blocks: Vec<_> =
+                node.changes.lock().blocks.iter().map(|(at, it)| (at * BLOCK, it.clone())).collect();
+            for (position, block) in blocks {
+                let bytes = match block {
+                    ChangedBlock::Zeros if is_new => continue,
+                    ChangedBlock::InMemory(bytes) => bytes,
+                    _ => file.read_at(position, BLOCK_BYTES)?,
+                };
+                horizon.patches.entry(path.clone()).or_default().push((position, bytes));
+            }
+        }
+        Ok(horizon)
     }
 
     /// Whether a file was written to in this view.

@@ -4,11 +4,14 @@
 //! The result is a temporary working directory. It keeps the log id of the source, and has none of the safeguards that
 //! a restore adds.
 
+mod remains;
+
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use self::remains::Deferred;
 use crate::engine::export::{ImageFile, invalid, open_walk};
 use crate::engine::{Layout, superblock};
 use crate::format::delta::{Delta, Deltas};
@@ -20,7 +23,9 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::appender::{Appender, Frame, Resume, Stamp, empty_body};
 use crate::log::content::expand;
 use crate::log::files::{Blank, prepare_as};
-use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
+use crate::types::{Epoch, FileNumber, LogTime, Seq};
+
+pub(crate) use self::remains::{Remains, Stretch};
 
 /// Frames are buffered and written in chunks of about this size.
 const WRITE_BYTES: usize = 1 << 20;
@@ -37,13 +42,6 @@ pub(crate) struct RawCommit {
     pub(crate) record_count: u32,
     pub(crate) records: Bytes,
     pub(crate) messages: Option<Messages>,
-}
-
-/// A commit from a damaged source, and which of its parts are intact.
-pub(crate) struct Remains {
-    pub(crate) commit: RawCommit,
-    pub(crate) has_records: bool,
-    pub(crate) has_runs: bool,
 }
 
 /// The runs of a commit, and the segment that holds them.
@@ -111,6 +109,7 @@ pub(crate) struct Rebuild<F: Fs> {
     pub(crate) seq: Seq,
     /// The stamp of the last appended commit.
     stamp: Option<Stamp>,
+    deferred: Vec<Deferred>,
 }
 
 impl<F: Fs> Rebuild<F> {
@@ -125,6 +124,7 @@ impl<F: Fs> Rebuild<F> {
             last_file: layout.numbers(&fs, FileKind::Segment)?.0.pop().unwrap_or(segment),
             seq: superblock.0.clean_seq,
             stamp: None,
+            deferred: Vec::new(),
             fs,
             layout,
             superblock,
@@ -141,46 +141,17 @@ impl<F: Fs> Rebuild<F> {
         }
     }
 
-    /// Appends a commit, which must be the one after `self.seq`.
+    /// Appends a commit, which must be the one after `self.seq`, unless the result is for a salvage.
     pub(crate) fn append(&mut self, group: &RawCommit) -> io::Result<()> {
         self.append_parts(group, true, true)
     }
 
-    /// Appends what is left of a later commit. Only a salvage can read the result: damaged records are left out, and damaged runs
-    /// get an invalid frame, in which their own checksums show what is readable.
-    pub(crate) fn append_remains(&mut self, remains: &Remains) -> io::Result<()> {
-        self.seq = Seq(remains.commit.seq.0 - 1);
-        self.append_parts(&remains.commit, remains.has_records, remains.has_runs)
-    }
-
-    pub(crate) fn log(&self) -> LogId {
-        self.superblock.0.log
-    }
-
-    /// Appends the last runs of a commit whose header is lost, as an invalid frame. `next` is the commit after it. They are no larger
-    /// than their original frame, so they leave room for the later commits of their segment.
-    pub(crate) fn append_orphans(&mut self, runs: Bytes, next: Option<&RawCommit>) -> io::Result<()> {
-        let seq = next.map_or(self.seq.next(), |next| Seq(next.seq.0 - 1));
-        let time = next.map(|it| (it.epoch, it.log_time)).or(self.stamp.map(|it| (it.epoch, it.log_time)));
-        let (header, bytes) = (self.segment.header, frame_bytes(runs.len()));
-        let is_wanted = !runs.is_empty() && seq > self.seq && bytes <= header.max_frame_bytes;
-        let Some((epoch, log_time)) = time.filter(|_| is_wanted) else { return Ok(()) };
-        let messages = Some(Messages {
-            segment: if self.segment.appender.takes(bytes) { header.number } else { header.number.next() },
-            segment_bytes: header.file_bytes as u32,
-            max_frame_bytes: header.max_frame_bytes as u32,
-            run_count: 1,
-            runs,
-        });
-        let commit = RawCommit { seq, log_time, epoch, record_count: 0, records: Bytes::new(), messages };
-        self.append_remains(&Remains { commit, has_records: false, has_runs: false })
-    }
-
     fn append_parts(&mut self, group: &RawCommit, has_records: bool, has_runs: bool) -> io::Result<()> {
+        self.append_deferred(Some(group))?;
         let stamp = Stamp {
             log: self.superblock.0.log,
             epoch: group.epoch,
-            watermark: self.seq,
+            watermark: Seq(group.seq.0.saturating_sub(1)),
             log_time: group.log_time,
         };
         self.stamp = Some(stamp);
@@ -293,6 +264,7 @@ impl<F: Fs> Rebuild<F> {
     /// Writes the buffered frames, and records the last seq in the superblock, so that recovery fails if any commit is
     /// missing.
     pub(crate) fn finish(mut self) -> io::Result<()> {
+        self.append_deferred(None)?;
         self.segment.flush()?;
         self.cursors.flush()?;
         superblock::write(&self.fs, &self.layout, &mut self.superblock, |block| block.clean_seq = self.seq)

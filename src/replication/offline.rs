@@ -6,10 +6,10 @@ use std::io;
 use std::path::Path;
 
 use super::api::NodeId;
-use super::log::Place;
+use super::log::{Found, Place};
 use super::membership::Geometry;
 use super::wire::{Entry, Payload};
-use crate::engine::rebuild::{Messages, RawCommit, Rebuild};
+use crate::engine::rebuild::{Messages, RawCommit, Rebuild, Stretch};
 use crate::engine::replicated::Commit;
 use crate::engine::{EngineSettings, Layout};
 use crate::format::delta::Deltas;
@@ -30,17 +30,15 @@ pub struct RaftTail {
     pub last_seq: Seq,
     /// Why later commits that the member had may be missing.
     pub problem: Option<String>,
+    /// Whether the last batch is incomplete. A crash can tear it, and then this member never confirmed it.
+    pub is_torn: bool,
     /// Something unreadable precedes an entry.
-    #[cfg(feature = "unstable")]
     pub(crate) has_corruption: bool,
     /// Each with its term.
     commits: Vec<(u64, Commit)>,
+    /// The commits after a corrupt one, each with what is left of the entries before it.
+    later: Vec<(Vec<Stretch>, u64, Commit)>,
     geometry: Option<Geometry>,
-}
-
-struct Found {
-    entry: Entry,
-    follows_corruption: bool,
 }
 
 impl RaftTail {
@@ -52,24 +50,22 @@ impl RaftTail {
         let ids = IdSource::system(Clock::system());
         let place = Place { fs: OsFs::uncached(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
         let (mut found, mut tail) = (Vec::<Found>::new(), RaftTail { last_seq: seq, ..RaftTail::default() });
-        let scanned = place.scan(|mut entry, follows_corruption| {
-            #[cfg(feature = "unstable")]
-            {
-                tail.has_corruption |= follows_corruption;
-            }
-            if let Payload::Commit(commit) = &mut entry.payload
+        let scanned = place.scan(&mut |mut next| {
+            tail.has_corruption |= next.follows_corruption;
+            if let Payload::Commit(commit) = &mut next.entry.payload
                 && commit.mark.seq <= seq
             {
                 *commit = Commit { mark: commit.mark, ..Commit::default() };
             }
-            found.truncate(found.partition_point(|earlier| earlier.entry.index < entry.index));
-            found.push(Found { entry, follows_corruption });
+            found.truncate(found.partition_point(|earlier| earlier.entry.index < next.entry.index));
+            found.push(next);
         });
         let Some(log) = scanned.map_err(io::Error::other)? else {
             let problem = Some("no file of the Raft log is readable".to_owned());
             return Ok(RaftTail { problem, ..tail });
         };
         (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
+        (tail.is_torn, tail.has_corruption) = (log.is_torn, tail.has_corruption || log.has_corrupt_header);
         found.retain(|found| found.entry.index > log.base.index);
         tail.last_term = (log.base.mark.seq == seq).then_some(log.base.term);
         let last = found.iter().rev().find_map(|found| match &found.entry.payload {
@@ -77,7 +73,9 @@ impl RaftTail {
             _ => None,
         });
         let last = last.unwrap_or(log.base.mark.seq);
-        tail.follow(found, (log.base.index, log.base.term), log.hard.commit, log_time);
+        let used = tail.follow(&found, (log.base.index, log.base.term), log.hard.commit, log_time);
+        let term = found.iter().take(used).next_back().map_or(log.base.term, |last| last.entry.term);
+        tail.keep_later(found.split_off(used), term, log.hard.commit);
         if tail.last_seq < last {
             let next = tail.last_seq.next();
             tail.problem =
@@ -90,10 +88,18 @@ impl RaftTail {
         Ok(tail)
     }
 
-    /// Takes the entries that provably continue the data. `previous` is the index and the term before the first.
-    fn follow(&mut self, found: Vec<Found>, mut previous: (u64, u64), committed: u64, log_time: LogTime) {
+    /// Takes the entries that provably continue the data, and returns the position of the first that does not. `previous` is the
+    /// index and the term before the first.
+    fn follow(
+        &mut self,
+        found: &[Found],
+        mut previous: (u64, u64),
+        committed: u64,
+        log_time: LogTime,
+    ) -> usize {
         let data_seq = self.last_seq;
-        for Found { entry: Entry { index, term, payload }, follows_corruption } in found {
+        for (position, Found { entry, follows_corruption, .. }) in found.iter().enumerate() {
+            let Entry { index, term, ref payload } = *entry;
             // An unreadable batch may have replaced the previous entry, unless both entries are from one leader.
             let is_next = index == previous.0 + 1 && (!follows_corruption || term == previous.1);
             previous = (index, term);
@@ -108,17 +114,52 @@ impl RaftTail {
                     let is_first_committed = self.commits.is_empty() && index <= committed;
                     let is_connected = (is_next && self.last_term.is_some()) || is_first_committed;
                     if !is_connected || commit.mark.seq != self.last_seq.next() {
-                        return;
+                        return position;
                     }
                     self.last_seq = commit.mark.seq;
-                    self.commits.push((term, commit));
+                    self.commits.push((term, commit.clone()));
                     true
                 }
-                _ if !is_next && !self.commits.is_empty() => return,
+                _ if !is_next && !self.commits.is_empty() => return position,
                 _ => is_next && self.last_term.is_some(),
             };
             self.last_term = is_connected.then_some(term);
         }
+        found.len()
+    }
+
+    /// Keeps the commits after corruption, as long as they belong to the same history. `term` is that of the entry before `rest`.
+    ///
+    /// A leader never replaces its own entries, so one term on both sides of the corruption proves that. The data itself has only
+    /// committed entries, which every later leader continues.
+    fn keep_later(&mut self, rest: Vec<Found>, mut term: u64, committed: u64) {
+        let is_connected = |first: &Found| self.last_term.is_some() || first.entry.index <= committed;
+        if !rest.first().is_some_and(is_connected) {
+            return;
+        }
+        let (mut stretches, mut last_seq) = (Vec::new(), self.last_seq);
+        for Found { entry, follows_corruption, skipped } in rest {
+            if follows_corruption && entry.term != term && !(self.commits.is_empty() && self.later.is_empty())
+            {
+                return;
+            }
+            term = entry.term;
+            stretches.extend(skipped);
+            match entry.payload {
+                Payload::Commit(commit) if commit.mark.seq <= last_seq => return,
+                Payload::Commit(commit) => {
+                    last_seq = commit.mark.seq;
+                    self.later.push((std::mem::take(&mut stretches), term, commit));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether the log continues after a corrupt entry that the data lacks.
+    #[must_use]
+    pub fn has_later_commits(&self) -> bool {
+        !self.later.is_empty()
     }
 
     /// The seq, the log time and the records of each usable commit.
@@ -128,6 +169,8 @@ impl RaftTail {
 
     /// Appends the commits up to `until` to recovered data whose active segment is `segment`. The next recovery replays
     /// them. `fs` must be a private copy or overlay, because a member's own files may hold only committed entries.
+    ///
+    /// If `until` is after `last_seq`, the result also has what follows a corrupt entry, and only a salvage can read it.
     ///
     /// # Errors
     /// The files cannot be read or written, or the commits do not fit them.
@@ -142,7 +185,9 @@ impl RaftTail {
         self.geometry.iter().for_each(|geometry| geometry.impose(&mut settings));
         let mut rebuild = Rebuild::open(fs.clone(), layout.clone(), segment)?;
         rebuild.seq = Seq(self.last_seq.0 - self.commits.len() as u64);
-        for (term, commit) in self.commits.into_iter().take_while(|(_, commit)| commit.mark.seq <= until) {
+        let all = self.commits.into_iter().map(|(term, commit)| (Vec::new(), term, commit)).chain(self.later);
+        for (skipped, term, commit) in all.take_while(|(.., commit)| commit.mark.seq <= until) {
+            skipped.into_iter().for_each(|stretch| rebuild.append_headless(stretch));
             let messages = (commit.runs > 0).then(|| Messages {
                 segment: commit.mark.segment,
                 segment_bytes: settings.segment_bytes as u32,
@@ -171,9 +216,9 @@ mod tests {
     use crate::replication::log::{Hard, RaftLog};
     use crate::replication::membership::Base;
 
-    /// Writes one batch for each term and seq, corrupts one block, and reads the log for data that ends at `seq`.
+    /// Writes one batch for each term and seq, erases one of them, counted from 1, and reads the log for data that ends at `seq`.
     /// An entry's index is its seq, and its log time is its term. Only the first entry is known to be committed.
-    fn read(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> (Option<u64>, u64, bool) {
+    fn tail(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> RaftTail {
         let data = tempfile::tempdir().unwrap();
         let (layout, ids) = (Layout::new(data.path()), IdSource::system(Clock::system()));
         let place = Place { fs: OsFs::buffered(), layout, ids, retained_bytes: u64::MAX };
@@ -187,9 +232,13 @@ mod tests {
         }
         let path = data.path().join("raft/0000000000000001.log");
         let mut contents = std::fs::read(&path).unwrap();
-        corrupt.iter().for_each(|block| contents[block * 4096] ^= 1);
+        corrupt.iter().for_each(|batch| contents[(batch + 1) * 4096..][..4096].fill(0));
         std::fs::write(path, contents).unwrap();
-        let tail = RaftTail::read(data.path(), Seq(seq), LogTime(time)).unwrap();
+        RaftTail::read(data.path(), Seq(seq), LogTime(time)).unwrap()
+    }
+
+    fn read(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> (Option<u64>, u64, bool) {
+        let tail = tail(batches, corrupt, seq, time);
         (tail.last_term, tail.last_seq.0, tail.problem.is_some())
     }
 
@@ -204,7 +253,15 @@ mod tests {
         let batches = [(1, 1), (1, 2), (1, 3), (1, 4)];
         assert_eq!(read(&batches, Some(1), 2, 1), (Some(1), 4, false));
         assert_eq!(read(&batches, Some(3), 1, 1), (Some(1), 2, true));
-        assert_eq!(read(&batches, Some(0), 1, 1), (None, 1, true));
+        // The copy of the header.
+        assert_eq!(read(&batches, Some(0), 1, 1), (Some(1), 4, false));
+    }
+
+    #[test]
+    fn a_salvage_gets_the_commits_after_corruption_only_from_the_same_history() {
+        assert!(tail(&[(1, 1), (1, 2), (1, 3), (1, 4)], Some(3), 1, 1).has_later_commits());
+        assert!(tail(&[(1, 1), (1, 2), (2, 2), (2, 3)], Some(3), 1, 1).later.is_empty());
+        assert!(tail(&[(1, 1), (1, 2), (1, 3)], None, 2, 7).later.is_empty());
     }
 
     #[test]

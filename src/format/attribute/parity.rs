@@ -41,7 +41,6 @@ impl Parity {
     }
 
     /// The size of the records.
-    #[cfg(feature = "unstable")]
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes as usize
@@ -55,7 +54,6 @@ impl Parity {
     }
 
     /// The records that start at `start` in a frame, if only one of these blocks of it is damaged.
-    #[cfg(any(test, feature = "unstable"))]
     #[must_use]
     pub fn repair(&self, frame: &[u8], start: usize, mut blocks: std::ops::Range<usize>) -> Option<Vec<u8>> {
         let mut frame = frame.get(..frame.len().min(start + self.bytes as usize))?.to_vec();

@@ -19,10 +19,18 @@ const MAGIC: &[u8; 4] = b"CbRf";
 const FIRST_VERSION: u32 = 1;
 
 /// The version of the files at a later format version, which precedes the header's fields as a `u16`.
-const VERSION: u32 = 2;
+const SECOND_VERSION: u32 = 2;
+
+/// The version of the files from [`COPY_SINCE_FORMAT`] on. A copy follows the header, because no batch is readable without its salt.
+const VERSION: u32 = 3;
+const COPY_SINCE_FORMAT: u16 = 6;
 
 /// A record is a hash (8 bytes), the length of its contents (4 bytes) and the contents.
-const RECORD_HEADER_BYTES: usize = 12;
+pub(super) const RECORD_HEADER_BYTES: usize = 12;
+
+/// The size of the first record of a batch.
+#[cfg(feature = "unstable")]
+pub(super) const BATCH_HEADER_BYTES: usize = RECORD_HEADER_BYTES + 3 * 8 + 4;
 
 /// Magic and version, before the record of a file header.
 const PREFIX_BYTES: usize = 8;
@@ -134,14 +142,22 @@ impl Header {
     pub(super) fn to_blocks(&self, format: u16) -> AlignedBuf {
         let mut out = AlignedBuf::with_capacity(BLOCK_BYTES);
         out.extend_from_slice(MAGIC);
-        let is_first = format == FIRST_CLUSTER_VERSION;
-        out.extend_from_slice(&if is_first { FIRST_VERSION } else { VERSION }.to_le_bytes());
+        let version = match format {
+            FIRST_CLUSTER_VERSION => FIRST_VERSION,
+            COPY_SINCE_FORMAT.. => VERSION,
+            _ => SECOND_VERSION,
+        };
+        out.extend_from_slice(&version.to_le_bytes());
         let seed = xxh3_64(out.as_slice());
-        match is_first {
-            true => put_record(&mut out, seed, self),
-            false => put_record(&mut out, seed, &VersionedHeader { format, header: self.clone() }),
+        match version {
+            FIRST_VERSION => put_record(&mut out, seed, self),
+            _ => put_record(&mut out, seed, &VersionedHeader { format, header: self.clone() }),
         }
         out.pad_to_block();
+        if version == VERSION {
+            let copy = out.as_slice().to_vec();
+            out.extend_from_slice(&copy);
+        }
         out
     }
 
@@ -156,7 +172,7 @@ impl Header {
         let end = (PREFIX_BYTES + RECORD_HEADER_BYTES + contents.len()) as u64;
         let format = match version {
             FIRST_VERSION => FIRST_CLUSTER_VERSION,
-            VERSION => u16::take(&mut contents).map_err(|error| corrupt(path, error))?,
+            SECOND_VERSION | VERSION => u16::take(&mut contents).map_err(|error| corrupt(path, error))?,
             _ => {
                 return Err(newer(
                     path,
@@ -170,7 +186,16 @@ impl Header {
             );
             return Err(newer(path, problem));
         }
-        Ok((decode(path, PREFIX_BYTES as u64, contents)?, format, end.next_multiple_of(BLOCK)))
+        let copies = if version == VERSION { 2 } else { 1 };
+        Ok((decode(path, PREFIX_BYTES as u64, contents)?, format, copies * end.next_multiple_of(BLOCK)))
+    }
+
+    /// The same from the header's copy, if there is a valid one.
+    #[cfg(feature = "unstable")]
+    pub(super) fn parse_copy(path: &Path, bytes: &Bytes) -> Option<(Header, u16, u64)> {
+        (BLOCK..bytes.len() as u64).step_by(BLOCK_BYTES).find_map(|position| {
+            Header::parse(path, &from(bytes, position)).ok().filter(|(.., end)| *end == 2 * position)
+        })
     }
 }
 
@@ -272,14 +297,20 @@ impl<File: FsFile> LogFile<File> {
         Some((BatchHeader::decode(header).ok()?, end))
     }
 
+    /// The entry at this position of the file's contents, if its hash matches.
+    pub(super) fn entry(&self, contents: &Bytes, position: u64) -> Result<Option<(Entry, Extent)>, LogError> {
+        let Some(entry) = record(&from(contents, position), self.seed(position)) else { return Ok(None) };
+        let extent = Extent { position, bytes: (RECORD_HEADER_BYTES + entry.len()) as u64 };
+        Ok(Some((decode(self.file.path(), position, entry)?, extent)))
+    }
+
     /// The batch at this position of the file's contents, if it is complete.
     pub(super) fn batch(&self, contents: &Bytes, position: u64) -> Result<Option<Batch>, LogError> {
         let Some((header, mut position)) = self.batch_header(contents, position) else { return Ok(None) };
         let mut entries = Vec::new();
         for _ in 0..header.entries {
-            let Some(entry) = record(&from(contents, position), self.seed(position)) else { return Ok(None) };
-            let extent = Extent { position, bytes: (RECORD_HEADER_BYTES + entry.len()) as u64 };
-            entries.push((decode(self.file.path(), position, entry)?, extent));
+            let Some((entry, extent)) = self.entry(contents, position)? else { return Ok(None) };
+            entries.push((entry, extent));
             position = extent.end();
         }
         Ok(Some(Batch { hard: header.hard, entries, end: position.next_multiple_of(BLOCK) }))

@@ -30,6 +30,8 @@ use crate::types::FileNumber;
 
 pub(super) use self::entries::Entries;
 pub(super) use self::file::{Hard, LogError};
+#[cfg(feature = "unstable")]
+pub(super) use self::recovery::scan::Found;
 
 /// The retained entries are spread over about this many files.
 const FILES: u64 = 8;

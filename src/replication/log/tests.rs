@@ -164,6 +164,15 @@ fn version_2_is_read_and_written_as_in_its_fixture() {
 }
 
 #[test]
+fn version_3_is_read_and_written_as_in_its_fixture() {
+    const FIXTURE: &[u8] = include_bytes!("../../../tests/fixtures/raft/v3/0000000000000001.log");
+    let (header, format, end) =
+        Header::parse(Path::new("fixture"), &bytes::Bytes::from_static(FIXTURE)).unwrap();
+    assert_eq!((format, header.base.members.0.len(), end), (6, 1, FIXTURE.len() as u64));
+    assert!(header.to_blocks(format).as_slice() == FIXTURE, "the format changed; raise its version");
+}
+
+#[test]
 fn a_raised_format_version_survives_a_power_cut() {
     let disk = SimDisk::new(1, Faults::none());
     let mut log = RaftLog::create(place(&disk, 1), 3, base).unwrap();

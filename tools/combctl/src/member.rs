@@ -3,8 +3,11 @@
 use std::path::Path;
 
 use comb::config::Config;
+use comb::engine::Layout;
 use comb::format::attribute::Owner;
 use comb::format::attribute::timeline::Timeline;
+use comb::format::file_header::FileKind;
+use comb::format::superblock::Superblock;
 use comb::replication::{RaftTail, is_member};
 use comb::types::{Epoch, Seq, WallTime};
 use comb::wiring::broker_settings;
@@ -14,6 +17,7 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::timeline::timeline_in;
+use crate::view::Horizon;
 
 pub(crate) const REMOVED: &str =
     "this member was removed from its cluster, so it lacks the later writes; use a current member";
@@ -75,6 +79,28 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
         note_removal(&mut directory);
     }
     Ok(directory)
+}
+
+/// A horizon in which the data files continue with a Raft log that has a corrupt entry, so that a salvage passes that entry as it
+/// would a damaged commit. `None` unless the data is intact and lacks that entry.
+pub(crate) fn with_later_commits(
+    layout: &Layout,
+    block: &Superblock,
+    known: &Horizon,
+) -> Result<Option<(Horizon, String)>, Failure> {
+    let recover = || Directory::recover(layout.clone(), *block, None, Some(known.clone())).ok();
+    let Some(data) = is_member(layout.root()).then(recover).flatten() else { return Ok(None) };
+    // The salvage reports a Raft log that it cannot read.
+    let Some(mut tail) = tail(&data).ok().flatten().filter(RaftTail::has_later_commits) else {
+        return Ok(None);
+    };
+    let (problem, settings) = (tail.problem.take(), broker_settings(&Config::defaults()).engine);
+    if let Err(error) = tail.append_to(&data.view, layout, settings, data.segment_end.0, Seq(u64::MAX)) {
+        warn(&format!("cannot use the Raft log after its corrupt entry: {error}"));
+        return Ok(None);
+    }
+    let dirs = [FileKind::Segment, FileKind::Cursor].map(|kind| layout.dir(kind));
+    Ok(Some((data.view.horizon_with_changes(&dirs)?, problem.unwrap_or_default())))
 }
 
 /// Records that a removed member lacks whatever its cluster has confirmed since.

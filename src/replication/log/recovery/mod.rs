@@ -1,7 +1,9 @@
 //! Reads the Raft log at startup, and tells a torn last batch from corruption.
 
 #[cfg(feature = "unstable")]
-mod scan;
+mod remains;
+#[cfg(feature = "unstable")]
+pub(in crate::replication) mod scan;
 
 use std::collections::VecDeque;
 use std::io;

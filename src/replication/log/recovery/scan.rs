@@ -1,9 +1,12 @@
 //! Reads what is left of a Raft log for the offline tools. It changes nothing, and continues after corruption.
 
 use std::io;
+use std::mem::take;
 
 use bytes::Bytes;
 
+use super::remains::{Piece, pieces};
+use crate::engine::rebuild::Stretch;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::replication::api::NodeId;
 use crate::replication::log::file::{BLOCK, Header, LogFile};
@@ -18,48 +21,100 @@ pub(in crate::replication) struct Scanned {
     pub(in crate::replication) hard: Hard,
     /// Whether something unreadable follows the last entry.
     pub(in crate::replication) ends_corrupt: bool,
+    /// Whether the header of a file was read from its copy.
+    pub(in crate::replication) has_corrupt_header: bool,
+    /// Whether the last batch is incomplete, as it can be after a crash.
+    pub(in crate::replication) is_torn: bool,
 }
 
-type Opened<File> = (Header, LogFile<File>, Bytes);
+pub(in crate::replication) struct Found {
+    pub(in crate::replication) entry: Entry,
+    /// Whether something unreadable precedes it.
+    pub(in crate::replication) follows_corruption: bool,
+    /// What is left of that.
+    pub(in crate::replication) skipped: Vec<Stretch>,
+}
+
+struct Opened<File> {
+    header: Header,
+    is_from_copy: bool,
+    file: LogFile<File>,
+    contents: Bytes,
+}
+
+/// Collects the corruption before each entry.
+struct Visitor<'a> {
+    visit: &'a mut dyn FnMut(Found),
+    is_corrupt: bool,
+    skipped: Vec<Stretch>,
+}
+
+impl Visitor<'_> {
+    fn entry(&mut self, entry: Entry) {
+        let (follows_corruption, skipped) = (take(&mut self.is_corrupt), take(&mut self.skipped));
+        (self.visit)(Found { entry, follows_corruption, skipped });
+    }
+
+    /// Passes the bytes between the last valid batch of a file and the position at which the next one is known to start.
+    fn skip_to<File: FsFile>(&mut self, opened: &Opened<File>, end: u64, hard: Hard) -> Result<(), LogError> {
+        if opened.file.end == end {
+            return Ok(());
+        }
+        self.is_corrupt = true;
+        for piece in pieces((&opened.file, &opened.contents), opened.file.end..end, hard.commit)? {
+            match piece {
+                Piece::Entry(entry) => self.entry(entry),
+                Piece::Corrupt(stretch) => {
+                    self.is_corrupt = true;
+                    self.skipped.push(stretch);
+                }
+            }
+        }
+        // Erased entries look like padding.
+        self.is_corrupt = true;
+        Ok(())
+    }
+}
 
 impl<F: Fs> Place<F> {
-    /// Visits the readable entries in the order of writing, including those that later ones replace. The flag says that
-    /// something unreadable precedes the entry. `None` if no file is readable.
+    /// Visits the readable entries in the order of writing, including those that later ones replace. `None` if no file is readable.
     pub(in crate::replication) fn scan(
         &self,
-        mut visit: impl FnMut(Entry, bool),
+        visit: &mut dyn FnMut(Found),
     ) -> Result<Option<Scanned>, LogError> {
         let numbers = self.layout.raft_files(&self.fs)?;
         let newest = numbers.iter().rev().find_map(|number| self.read_only(*number).transpose());
-        let Some(newest) = newest.transpose()?.map(|(header, ..)| header) else { return Ok(None) };
+        let Some(newest) = newest.transpose()?.map(|opened| opened.header) else { return Ok(None) };
         let Header { node, first_file, mut hard, base, .. } = newest;
-        let (mut is_corrupt, mut previous_end) = (false, None);
+        let mut visitor = Visitor { visit, is_corrupt: false, skipped: Vec::new() };
+        let (mut previous, mut has_corrupt_header) = (None, false);
         for number in first_file.0..=numbers.last().map_or(0, |last| last.0) {
-            let opened = self.read_only(FileNumber(number))?.filter(|(header, ..)| header.node == node);
-            let Some((header, mut file, contents)) = opened else {
-                is_corrupt = true;
+            let Some(mut opened) = self.read_only(FileNumber(number))?.filter(|it| it.header.node == node)
+            else {
+                (visitor.is_corrupt, previous) = (true, None);
                 continue;
             };
-            is_corrupt |= previous_end.is_some_and(|end| end != header.previous_end);
-            hard = header.hard;
-            let mut position = file.end;
-            while position < file.file_bytes {
-                let Some(batch) = file.batch(&contents, position)? else {
+            if let Some(previous) = &previous {
+                visitor.skip_to(previous, opened.header.previous_end, hard)?;
+            }
+            (hard, has_corrupt_header) = (opened.header.hard, has_corrupt_header || opened.is_from_copy);
+            let mut position = opened.file.end;
+            while position < opened.file.file_bytes {
+                let Some(batch) = opened.file.batch(&opened.contents, position)? else {
                     position += BLOCK;
                     continue;
                 };
-                is_corrupt |= position > file.end;
-                for (entry, _) in batch.entries {
-                    visit(entry, std::mem::take(&mut is_corrupt));
-                }
-                (hard, file.end, position) = (batch.hard, batch.end, batch.end);
+                visitor.skip_to(&opened, position, hard)?;
+                batch.entries.into_iter().for_each(|(entry, _)| visitor.entry(entry));
+                (hard, opened.file.end, position) = (batch.hard, batch.end, batch.end);
             }
-            previous_end = Some(file.end);
+            previous = Some(opened);
         }
-        Ok(Some(Scanned { node, base, hard, ends_corrupt: is_corrupt }))
+        let is_torn = previous.is_some_and(|last| last.file.starts_batch(&last.contents, last.file.end));
+        Ok(Some(Scanned { node, base, hard, ends_corrupt: visitor.is_corrupt, has_corrupt_header, is_torn }))
     }
 
-    /// `None` if the file is missing or its header is invalid.
+    /// `None` if the file is missing, or has no valid header.
     fn read_only(&self, number: FileNumber) -> Result<Option<Opened<F::File>>, LogError> {
         let file = match self.fs.open(&self.path(number), OpenMode::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -67,11 +122,16 @@ impl<F: Fs> Place<F> {
         };
         let file_bytes = file.bytes()?;
         let contents = file.read_at(0, file_bytes as usize)?;
-        let (header, _, end) = match Header::parse(file.path(), &contents) {
-            Err(LogError::Corrupt { .. }) => return Ok(None),
-            parsed => parsed?,
+        let is_own = |(header, ..): &(Header, u16, u64)| header.number == number;
+        let first = match Header::parse(file.path(), &contents) {
+            Err(LogError::Corrupt { .. }) => None,
+            parsed => Some(parsed?).filter(is_own),
         };
-        let file = LogFile { number, file, salt: header.salt, end, file_bytes };
-        Ok((header.number == number).then_some((header, file, contents)))
+        let is_from_copy = first.is_none();
+        let parsed = first.or_else(|| Header::parse_copy(file.path(), &contents).filter(is_own));
+        Ok(parsed.map(|(header, _, end)| {
+            let file = LogFile { number, file, salt: header.salt, end, file_bytes };
+            Opened { header, is_from_copy, file, contents }
+        }))
     }
 }

@@ -77,6 +77,8 @@ pub(crate) fn run(
     name_newest(&layout, &mut block);
     crate::copy::require_empty(target)?;
     let (mended, plain) = mend_files(&layout, &block)?;
+    let (with_raft_log, corrupt_entry) = member::with_later_commits(&layout, &block, &plain)?.unzip();
+    let plain = with_raft_log.unwrap_or(plain);
     let mut repair = FrameRepair::new(&View::new(plain.clone()), &layout, block.log)?;
     let recover =
         |repair: &FrameRepair| recover(&layout, &block, repair.applied_to(plain.clone()), !mended.is_empty());
@@ -85,7 +87,7 @@ pub(crate) fn run(
     {
         repair.identify(&mut without_them)?;
     }
-    let Recovered { mut found, mut gap, known, raft_problem } = recover(&repair)?;
+    let Recovered { mut found, mut gap, known, raft_problem, is_raft_log_torn } = recover(&repair)?;
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
     {
@@ -93,7 +95,8 @@ pub(crate) fn run(
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
         );
     }
-    let doubt = found.as_ref().ok().and_then(|directory| Doubt::about(directory, block.clean_seq));
+    let doubt =
+        found.as_ref().ok().and_then(|directory| Doubt::about(directory, block.clean_seq, is_raft_log_torn));
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;
@@ -167,7 +170,7 @@ pub(crate) fn run(
         // The Raft log has replaced the corrupt commits.
         rest.lost.truncate(lost_in_copy);
     }
-    if let Some(problem) = raft_problem {
+    if let Some(problem) = corrupt_entry.or(raft_problem) {
         rest.lacks_commits = true;
         rest.lose(&path.join("raft"), 0, 0, &format!("{problem}; compare the other members"));
     }

@@ -22,6 +22,7 @@ pub(super) struct Recovered {
     /// The stand-ins with which it was recovered.
     pub(super) known: Horizon,
     pub(super) raft_problem: Option<String>,
+    pub(super) is_raft_log_torn: bool,
 }
 
 /// `plain` has the stand-ins for everything but indexes.
@@ -42,10 +43,10 @@ pub(super) fn recover(
     {
         (data, known) = (Ok(directory), covered);
     }
-    let raft_problem = data.as_ref().ok().and_then(|data| match member::tail(data) {
-        Ok(tail) => tail?.problem,
-        Err(error) => Some(error.to_string()),
-    });
+    let (raft_problem, is_raft_log_torn) = match data.as_ref().map_or(Ok(None), member::tail) {
+        Ok(tail) => tail.map_or((None, false), |tail| (tail.problem, tail.is_torn)),
+        Err(error) => (Some(error.to_string()), false),
+    };
     let mut found = match data.map(|data| member::extend(data, Until::End)) {
         Ok(Ok(directory)) => Ok(directory),
         Ok(Err(error)) => {
@@ -71,5 +72,5 @@ pub(super) fn recover(
     {
         (found, gap) = (Ok(empty), Some(passed));
     }
-    Ok(Recovered { found, gap, known, raft_problem })
+    Ok(Recovered { found, gap, known, raft_problem, is_raft_log_torn })
 }

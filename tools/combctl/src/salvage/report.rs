@@ -27,10 +27,11 @@ pub(super) enum Doubt {
 
 impl Doubt {
     /// `clean_seq` is that of the superblock on disk.
-    pub(super) fn about(directory: &Directory, clean_seq: Seq) -> Option<Doubt> {
+    pub(super) fn about(directory: &Directory, clean_seq: Seq, is_raft_log_torn: bool) -> Option<Doubt> {
         let is_member = comb::replication::is_member(directory.layout.root());
         match directory.report.cut.filter(|cut| *cut > directory.last_seq) {
             Some(cut) => Some(Doubt::Discarded(cut)),
+            None if is_raft_log_torn => Some(Doubt::Discarded(directory.last_seq.next())),
             None if is_member => Some(Doubt::Member),
             None => (clean_seq < directory.last_seq).then_some(Doubt::Crash),
         }

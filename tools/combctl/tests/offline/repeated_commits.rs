@@ -218,11 +218,10 @@ async fn any_damaged_block_of_a_commit_with_many_timers_is_repaired_from_its_par
     for has_message in [false, true] {
         let (daemon, lane) = small("delayed");
         lane.push(&["first"]).await;
-        let timer = |id: u32| json!({"op": "push", "queue": "later", "txn": format!("t{id}"), "data": "x".repeat(400), "delayMs": 3_600_000});
         // The copy of a message frame precedes the records in their frame.
         let item = json!({"queue": lane.queue, "partition": lane.partition, "payload": "y".repeat(5_000)});
         let pushes = Vec::from_iter(has_message.then(|| json!({"type": "push", "items": [item]})));
-        let body = json!({"operations": pushes, "timers": (0..30).map(timer).collect::<Vec<_>>()});
+        let body = json!({"operations": pushes, "timers": crate::setups::many_timers()});
         assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
         daemon.terminate(Duration::from_secs(20));
         let (data, lines) = (daemon.data(), ctl(&daemon.data(), &["--json", "dump"]).lines());

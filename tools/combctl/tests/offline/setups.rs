@@ -117,3 +117,9 @@ pub(crate) fn cut_records(data: &Path, line: &Value) {
     let bytes = fs::metadata(data.join(file)).unwrap().len() - position;
     write(data, file, position, &vec![0; bytes as usize]);
 }
+
+/// Thirty timers for a transaction, whose records take four blocks.
+pub(crate) fn many_timers() -> Value {
+    let timer = |id: u32| json!({"op": "push", "queue": "delayed-jobs", "txn": format!("t{id}"), "data": "x".repeat(400), "delayMs": 3_600_000});
+    (0..30).map(timer).collect()
+}

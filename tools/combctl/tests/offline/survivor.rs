@@ -1,7 +1,7 @@
 //! Copies of a cluster member whose Raft log is ahead of its data files.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use testkit::{Daemon, SMALL_FILES};
 
 use crate::ctl::{copy, ctl, ctl_still};
 use crate::point_in_time::now;
-use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, cluster, hundred, lane_on, target, write};
+use crate::setups::{FIRST_SEGMENT, SECOND_PAYLOAD, cluster, hundred, lane_on, many_timers, target, write};
 
 fn inspect(data: &Path) -> Value {
     ctl(data, &["--json", "inspect"]).json()
@@ -88,6 +88,73 @@ async fn copies_include_the_commits_of_the_raft_log() {
     write(current.path(), FIRST_SEGMENT, SECOND_PAYLOAD + 300_000, &[7; 8192]);
     assert_eq!(ctl(current.path(), &["inspect"]).status, 1);
     assert!(copied(current.path(), "salvage", &[], &lane.queue) == expected);
+}
+
+#[tokio::test]
+async fn a_damaged_block_of_the_raft_log_does_not_cost_the_commits_after_it() {
+    let cluster = cluster(1, &[]).await;
+    let node = &cluster.nodes[0];
+    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+    lane.push(&["applied"]).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let behind = copy(&node.daemon.data());
+    node.rejoin().await;
+    lane.api = node.api();
+    let item = |id: u32| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": format!("m{id}"), "payload": "x".repeat(1_000)});
+    lane.api.push_items((0..12).map(item).collect()).await;
+    let pushes = [json!({"type": "push", "items": (12..20).map(item).collect::<Vec<_>>()})];
+    let body = json!({"operations": pushes, "timers": many_timers()});
+    assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
+    for id in ["later", "last"] {
+        lane.push(&[id]).await;
+    }
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let tables = inspect(&node.daemon.data())["tables"].take();
+    fs::remove_dir_all(behind.path().join("raft")).unwrap();
+    fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
+    let logs = testkit::fixtures::children(&behind.path().join("raft"));
+    let find =
+        |path: &PathBuf, text: &[u8]| fs::read(path).unwrap().windows(text.len()).position(|it| it == text);
+    let (log, end) = logs.iter().find_map(|path| Some((path, find(path, b"later")?))).unwrap();
+    let original = fs::read(log).unwrap();
+    assert!(end / 4096 > 10);
+    for block in 0..end as u64 / 4096 {
+        write(behind.path(), log.to_str().unwrap(), block * 4096, &[0xAB; 4096]);
+        let (_home, saved) = target();
+        let said = ctl(behind.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+        let kept = ctl(&saved, &["export", &lane.queue]).lines();
+        let lost = 23 - kept.len() - said.json()["messages"].as_u64().unwrap() as usize;
+        assert!(lost <= 5 && (lost == 0 || said.status == 1), "block {block} loses {lost}: {said:?}");
+        assert_eq!(kept.last().unwrap()["transactionId"], "last", "block {block}: {said:?}");
+        assert_eq!(inspect(&saved)["tables"], tables, "block {block}: {said:?}");
+        fs::write(log, &original).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_last_batch_of_the_raft_log_is_reported() {
+    let cluster = cluster(1, &[]).await;
+    let node = &cluster.nodes[0];
+    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+    lane.push(&["applied"]).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let behind = copy(&node.daemon.data());
+    node.rejoin().await;
+    lane.api = node.api();
+    lane.push(&["findable-entry"]).await;
+    node.daemon.kill();
+    fs::remove_dir_all(behind.path().join("raft")).unwrap();
+    fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
+    for path in testkit::fixtures::children(&behind.path().join("raft")) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(14).position(|it| it == b"findable-entry") {
+            bytes[at..].fill(0);
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    let (_home, saved) = target();
+    let said = ctl(behind.path(), &["salvage", saved.to_str().unwrap()]);
+    assert!(said.status == 1 && said.out.contains("is incomplete, and is left out"), "{said:?}");
 }
 
 #[tokio::test]

@@ -260,6 +260,29 @@ async fn a_damaged_block_of_a_log_object_costs_only_the_messages_that_it_holds()
 }
 
 #[tokio::test]
+async fn the_timers_in_a_damaged_block_of_a_log_object_are_repaired_from_their_parity() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    let body = serde_json::json!({"operations": [], "timers": crate::setups::many_timers()});
+    assert_eq!(lane.api.post("/api/v1/transaction", &body).await.json()["success"], true);
+    // The parity is in the next commit, which can be in the next object.
+    lane.push(&["later"]).await;
+    archived(&lane).await;
+    daemon.kill();
+    let tables = |data: &std::path::Path| ctl(data, &["--json", "inspect"]).json()["tables"].take();
+    let read = |name: &String| fs::read(archive.path().join(name)).unwrap();
+    let name = archive.objects("log").into_iter().max_by_key(|name| read(name).len()).unwrap();
+    let original = read(&name);
+    for block in 0..3 {
+        write(&archive.path(), &name, block * 4096, &[0xAB; 4096]);
+        let (_home, saved) = target();
+        let said = archive.ctl(&["salvage", saved.to_str().unwrap()]);
+        assert_eq!(tables(&saved), tables(&daemon.data()), "block {block}: {said:?}");
+        fs::write(archive.path().join(&name), &original).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_new_archive_survives_damage_to_any_object_of_a_snapshot() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
