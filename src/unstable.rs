@@ -27,6 +27,7 @@ pub use crate::format::entry::repair::{bound_offset, entry_mask, find_entry, inv
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};
+pub use crate::service::groups::NEW_GROUP_HINT;
 
 /// Partition tables, for offline commands.
 pub mod tables {

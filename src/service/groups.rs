@@ -20,6 +20,9 @@ pub(crate) use crate::format::attribute::former_name::FormerName;
 use crate::sorted::SortedMap;
 use crate::types::WallTime;
 
+/// The warning about a new group whose name resembles no other.
+pub const NEW_GROUP_HINT: &str = "is new, so none of the queue's other groups has moved; if one of them was meant, seek it and delete the new one";
+
 /// Warns that a seek or a position has registered the group `name` beside `others`. `field` is where the request names it.
 pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
     // Numbered groups are not misspellings of each other.
@@ -38,10 +41,7 @@ pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
             "is new, but resembles another group of the queue, which has not moved; if that one was meant, seek it and delete the new one",
         );
     } else if !others.is_empty() {
-        hint(
-            field,
-            "is new, so none of the queue's other groups has moved; if one of them was meant, seek it and delete the new one",
-        );
+        hint(field, NEW_GROUP_HINT);
     }
 }
 

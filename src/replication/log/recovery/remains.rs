@@ -43,8 +43,9 @@ pub(super) fn pieces<File: FsFile>(
         let stretch = |range| Stretch { source: contents.clone(), range, header_bytes: COMMIT_HEADER_BYTES };
         [start..middle, middle..end].into_iter().filter(|it| !it.is_empty()).map(stretch).map(Piece::Corrupt)
     };
-    let (mut pieces, mut start) = (Vec::new(), range.start as usize + BATCH_HEADER_BYTES);
-    for at in start..end {
+    let first = range.start as usize + BATCH_HEADER_BYTES;
+    let (mut pieces, mut start) = (Vec::new(), first);
+    for at in first..end {
         let Some(next) = stated_end(at).filter(|_| at >= start) else { continue };
         if !file.starts_batch(contents, at as u64)
             && let Some((entry, _)) = file.entry(contents, at as u64)?

@@ -98,6 +98,10 @@ fn decode(text: &str) -> String {
 fn print_warning(header: &HeaderValue) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let text = String::from_utf8_lossy(header.as_bytes());
+    // A command creates a group only if it was told to.
+    if text.ends_with(comb::unstable::NEW_GROUP_HINT) {
+        return;
+    }
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     if printed.len() < WARNINGS_MAX && printed.insert(text.to_string()) {
         warn(&format!("the daemon warns: {text}"));

@@ -70,18 +70,16 @@ async fn copies_keep_keys_and_never_reuse_a_version() {
 
     let (_home, backup) = target();
     assert_eq!(ctl(&data, &["backup", backup.to_str().unwrap()]).status, 0);
-    let corrupt = copy(&data);
-    write(
-        corrupt.path(),
-        dumped[2]["file"].as_str().unwrap(),
-        dumped[2]["position"].as_u64().unwrap(),
-        b"corrupt",
-    );
+    let (corrupt, without_copy) = (copy(&data), copy(&data));
+    let (file, position) = (dumped[2]["file"].as_str().unwrap(), dumped[2]["position"].as_u64().unwrap());
+    write(corrupt.path(), file, position, b"corrupt");
+    crate::repeated_commits::damage_with_copy(without_copy.path(), file, position);
     let rewind = format!("--to-seq={}", dumped[1]["seq"]);
     for (source, command, version) in [
         (&*backup, &["restore"][..], second),
         (&data, &["restore", &rewind], first),
-        (corrupt.path(), &["salvage"], first),
+        (corrupt.path(), &["salvage"], second),
+        (without_copy.path(), &["salvage"], first),
     ] {
         let (_home, path) = target();
         let made = ctl(source, &[command, &[path.to_str().unwrap()]].concat());

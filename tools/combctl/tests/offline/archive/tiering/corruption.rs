@@ -209,9 +209,15 @@ async fn a_salvage_keeps_as_much_of_a_corrupt_object_as_a_backup() {
     let [backup, restored, salvaged] =
         ["backup", "restore", "salvage"].map(|it| make_copy(&daemon.data(), &[it]));
     assert!(named(&backup.0).len() < named(&restored.0).len(), "{:?}", restored.0);
-    assert_eq!((salvaged.0.status, named(&salvaged.0)), (1, named(&backup.0)), "{:?}", salvaged.0);
-    assert_eq!(salvaged.0.json()["lostMessages"], named(&backup.0).len());
-    assert_eq!(unexported(&salvaged.2, &lane), named(&backup.0));
+    // It keeps more if the bit is in a length, which only a salvage repairs.
+    let lost = named(&salvaged.0);
+    assert!(
+        salvaged.0.status == 1 && !lost.is_empty() && lost.is_subset(&named(&backup.0)),
+        "{:?}",
+        salvaged.0
+    );
+    assert_eq!(salvaged.0.json()["lostMessages"], lost.len());
+    assert_eq!(unexported(&salvaged.2, &lane), lost);
 }
 
 #[tokio::test]
