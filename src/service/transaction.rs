@@ -147,6 +147,12 @@ impl<'a> TransactionBatch<'a> {
         };
         misdirection.iter().for_each(super::ack::warn_if_misdirected);
         if let Ok((_, Some(results))) = &reply {
+            if results.misses_partitions {
+                super::ignored::hint(
+                    "partition",
+                    "of a position does not exist, so no cursor has moved there; check its spelling. Without one, a position means \"Default\"",
+                );
+            }
             for (queue, name) in &results.new_groups {
                 // The transaction has committed, so a failed check must not fail it.
                 if let Ok(found) = Box::pin(service.find_group(queue, name)).await {

@@ -190,6 +190,32 @@ async fn a_seek_of_one_partition_is_warned_if_its_group_starts_in_the_future() {
 }
 
 #[tokio::test]
+async fn a_position_in_an_unknown_partition_is_warned() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    for (partition, is_warned) in [(&*lane.partition, false), ("misspelled", true)] {
+        let position = json!({"queue": "q", "partition": partition, "consumerGroup": "g", "offset": 0});
+        let warnings = probe.warnings("post", "/api/v1/transaction", &json!({"positions": [position]})).await;
+        assert_eq!(warnings.concat().contains("no cursor has moved"), is_warned, "{partition}");
+    }
+}
+
+#[tokio::test]
+async fn a_shorter_deduplication_window_is_warned_before_a_timer_has_created_the_queue() {
+    let (probe, _) = fresh();
+    let delayed = ["a", "b"]
+        .map(|queue| json!({"op": "push", "queue": queue, "txn": "x", "delayMs": 600_000, "data": 1}));
+    probe.api.ask("/api/v1/timers", &json!({"operations": delayed})).await;
+    let options = json!({"dedupWindowSeconds": 0});
+    for said in [
+        probe.api.put("/api/v1/policies/short", &json!({"queues": ["b*"], "options": options})).await.text,
+        probe.api.post("/api/v1/configure", &json!({"queue": "a", "options": options})).await.text,
+    ] {
+        assert!(said.contains("while timers are pending"), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn a_shorter_deduplication_window_is_warned_only_while_timers_are_pending() {
     let (probe, _) = fresh();
     let is_warned = async |seconds: u32| {
@@ -571,6 +597,7 @@ async fn a_cancellation_is_warned_if_its_name_belongs_to_the_other_kind_of_timer
     for (op, field, name, is_warned) in [
         ("cancel", "timerKey", "delayed:1", true),
         ("withdraw", "txn", "keyed:1", true),
+        ("withdraw", "txn", "x", true),
         ("cancel", "timerKey", "delayed", false),
         ("withdraw", "txn", "keyed", false),
     ] {

@@ -57,6 +57,11 @@ pub(in crate::broker) struct Move {
 }
 
 impl Move {
+    /// Whether it moves nothing, because an existing group's partition is unknown.
+    pub(in crate::broker) fn misses_partition(&self) -> bool {
+        self.group.is_some() && self.target.is_none()
+    }
+
     pub(in crate::broker) fn cursor(&self) -> Option<(CursorKey, Offset)> {
         let (partition, next) = self.target?;
         Some(((partition, self.group?), next))

@@ -14,7 +14,7 @@ use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
 use crate::broker::rules::create::{options_on_use, own_on_use};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
-use crate::broker::rules::repeated_ids::shortens_window;
+use crate::broker::rules::repeated_ids::{queues_with_timers, shortens_window};
 use crate::broker::staging::Staging;
 use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
@@ -75,7 +75,7 @@ impl PolicyEffect {
             self.retention_changed += 1;
             self.limited.extend(is_limited(&new.base).then(|| (queue.id, new.base.clone())));
         }
-        if shortens_window(cx, queue, &new.base) {
+        if shortens_window(cx, &queue.name, &new.base) {
             self.exposed_timers.get_or_insert_with(|| (0, queue.name.clone())).0 += 1;
         }
         self.queues_changed += u64::from(old != *new);
@@ -203,6 +203,14 @@ impl ChangePolicies {
     }
 }
 
+/// The queues that only their pending timers will create, and whose deduplication window these rules shorten.
+fn exposed_new_queues(cx: &Staging<'_>, rules: &[Rule]) -> Vec<String> {
+    let new = |name: &str| Forcing::new(rules.iter(), name).over(own_on_use(cx, name)).base;
+    queues_with_timers(cx)
+        .filter(|it| cx.state.queue_named(it).is_none() && shortens_window(cx, it, &new(it)))
+        .collect()
+}
+
 impl Task for ChangePolicies {
     type Output = PolicyEffect;
     type Uses<'a> = &'a mut PolicyUpkeep;
@@ -213,7 +221,11 @@ impl Task for ChangePolicies {
             self.examine_queues(cx, &rules)?;
             let examined = self.effect.distinct.len();
             self.examine_patterns(cx, &rules);
+            let exposed = exposed_new_queues(cx, &rules);
             self.stage(cx, &rules).inspect_err(|_| self.effect.distinct.truncate(examined))?;
+            for name in exposed {
+                self.effect.exposed_timers.get_or_insert_with(|| (0, name.into())).0 += 1;
+            }
             self.is_staged = true;
             upkeep.wake(cx.now);
         }

@@ -195,7 +195,7 @@ pub(in crate::broker) fn plan_change(
     let (new, none) = ((label(&change.namespace, &old.0), label(&change.task, &old.1)), Default::default());
     let planned = QueueChange {
         forced: forced.collect(),
-        exposes_timers: known.is_some_and(|queue| shortens_window(cx, queue, &resolved.effective.base)),
+        exposes_timers: shortens_window(cx, &change.queue, &resolved.effective.base),
         before: known.map(|queue| labelled(&old, options_of(cx.state, queue))),
         after: labelled(&new, resolved.effective.clone()),
         defaults: labelled(&none, defaults),

@@ -46,6 +46,8 @@ pub(crate) struct RiderResults {
     pub(crate) timers: Vec<TimerOutcome>,
     /// The queue and the name of the first few groups that the positions have registered.
     pub(crate) new_groups: Vec<(Arc<str>, Arc<str>)>,
+    /// Whether a position names a partition that does not exist.
+    pub(crate) misses_partitions: bool,
 }
 
 pub(crate) enum RiderRejection {
@@ -151,11 +153,17 @@ impl<'a> Rider for Combined<'a> {
     }
 
     fn stage(self, cx: &mut Staging<'_>, (moves, kv, timers): Self::Plan) -> RiderResults {
+        let misses_partitions = moves.iter().any(Move::misses_partition);
         *self.registered = positions::stage(cx, self.positions, moves);
         let names = |(queue, group): &(QueueId, GroupId)| {
             Some((cx.state.queues.get(queue)?.name.clone(), cx.state.groups.get(group)?.name.clone()))
         };
         let new_groups = self.registered.iter().take(NEW_GROUPS_MAX).filter_map(names).collect();
-        RiderResults { kv: kv.stage(cx), timers: self.timers.stage(cx, timers), new_groups }
+        RiderResults {
+            kv: kv.stage(cx),
+            timers: self.timers.stage(cx, timers),
+            new_groups,
+            misses_partitions,
+        }
     }
 }

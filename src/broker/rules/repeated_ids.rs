@@ -2,13 +2,16 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::create::options_on_use;
 use crate::broker::staging::Staging;
-use crate::broker::state::Queue;
 use crate::format::entry::Entry;
 use crate::format::headers::split_headers;
 use crate::format::row::Space;
-use crate::format::timer::row_key;
+use crate::format::timer::{Timer, row_key};
 use crate::types::{IdHash, QueueOptions};
+
+/// Limits the work of one step.
+const TIMER_QUEUES_MAX: usize = 1024;
 
 /// A hash of what deduplication compares: queue, partition and transaction id.
 pub(in crate::broker) fn message_identity(queue: &str, partition: &str, id: IdHash) -> u64 {
@@ -16,9 +19,26 @@ pub(in crate::broker) fn message_identity(queue: &str, partition: &str, id: IdHa
 }
 
 /// Whether a change of a queue's options shortens the window on which its pending timers may rely.
-pub(in crate::broker) fn shortens_window(cx: &Staging<'_>, queue: &Queue, new: &QueueOptions) -> bool {
-    new.dedup_window_seconds < queue.options.dedup_window_seconds
-        && cx.state.rows(Space::Timers).scan(&row_key(&queue.name, ""), None).next().is_some()
+pub(in crate::broker) fn shortens_window(cx: &Staging<'_>, queue: &str, new: &QueueOptions) -> bool {
+    cx.state.rows(Space::Timers).scan(&row_key(queue, ""), None).next().is_some()
+        && u64::from(new.dedup_window_seconds) < window_seconds(cx, queue)
+}
+
+/// The deduplication window of a queue, which need not exist yet.
+pub(in crate::broker) fn window_seconds(cx: &Staging<'_>, queue: &str) -> u64 {
+    let stored = cx.state.queue_named(queue).map(|queue| queue.options.dedup_window_seconds);
+    stored.unwrap_or_else(|| options_on_use(cx, queue).base.dedup_window_seconds).into()
+}
+
+/// The names of the first few queues that have timers. Those queues need not exist yet.
+pub(in crate::broker) fn queues_with_timers(cx: &Staging<'_>) -> impl Iterator<Item = String> {
+    let after = |key: Option<&[u8]>| {
+        let row = cx.state.rows(Space::Timers).scan(&[], key).next()?;
+        Some(Timer::decode(row.key(), row.value()).ok()?.queue.to_owned())
+    };
+    // The key of a timer is UTF-8, which does not have the highest byte.
+    let next = move |queue: &String| after(Some(&[row_key(queue, ""), vec![u8::MAX]].concat()));
+    std::iter::successors(after(None), next).take(TIMER_QUEUES_MAX)
 }
 
 /// Whether any consumer group of the queue has a contract.

@@ -8,8 +8,7 @@ use super::timer_of;
 use crate::broker::delivery::repeats::GROUPS_MAX;
 use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::rules::auto_partitions::Siblings;
-use crate::broker::rules::create::options_on_use;
-use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity};
+use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity, window_seconds};
 use crate::broker::staging::Staging;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::rows::Row;
@@ -65,9 +64,19 @@ pub(super) fn report_outlasting(cx: &mut Staging<'_>, agenda: &Agenda) {
     }
 }
 
-fn window_seconds(cx: &Staging<'_>, queue: &str) -> u64 {
-    let stored = cx.state.queue_named(queue).map(|queue| queue.options.dedup_window_seconds);
-    stored.unwrap_or_else(|| options_on_use(cx, queue).base.dedup_window_seconds).into()
+/// Whether a timer and a stored message would have been duplicates if the timer had fired `late_us` ago. `partition` is its
+/// destination, and must be loaded. If this adds lookups to `asked`, the result is incomplete.
+pub(super) fn was_duplicate(
+    cx: &Staging<'_>,
+    (timer, partition): (&Timer<'_>, &str),
+    late_us: u64,
+    asked: &mut Vec<Lookup>,
+) -> bool {
+    let Some(queue) = cx.state.queue_named(timer.queue).filter(|_| !timer.repeats_id) else { return false };
+    let (window, due) =
+        (u64::from(queue.options.dedup_window_seconds), cx.now.minus_seconds(late_us / 1_000_000));
+    let mut is_stored = |since| cx.find_named((queue, partition), id_of(timer), since, asked).is_some();
+    window > 0 && is_stored(due.minus_seconds(window)) && !is_stored(due.plus_seconds(window))
 }
 
 /// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.

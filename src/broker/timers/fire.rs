@@ -5,13 +5,14 @@ use std::sync::Arc;
 use hashbrown::{HashMap, HashSet};
 
 use super::agenda::Agenda;
+use super::duplicates::was_duplicate;
 use super::recurring::{Turn, take_turn};
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
-use crate::broker::queue::append::append_due_timers;
+use crate::broker::queue::append::{append_due_timers, need_partitions};
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::destination;
@@ -23,6 +24,7 @@ use crate::encryption::{EncryptionError, KeyId};
 use crate::format::attribute::policy_definition::Quota;
 use crate::format::entry;
 use crate::format::row::Space;
+use crate::format::timer::{DELAYED_PREFIX, Timer};
 use crate::sorted::SortedSet;
 use crate::types::WallTime;
 
@@ -111,7 +113,16 @@ impl Task for Fire {
                 }
                 None => {
                     cx.note_firing(&name, queue.next_batch(now_us, count).take(batch.timers))?;
-                    batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
+                    let late = queue.next_batch(now_us, count).take(batch.timers).filter_map(timer_of);
+                    batch
+                        .drop_earlier_duplicates(
+                            cx,
+                            late.filter(|timer| queue.was_blocked(timer)),
+                            (count, timers.opened_us),
+                        )
+                        .and_then(|()| batch.append(cx, keeper, retention))
+                        .map(|done| done.map(|()| None))
+                        .map_err(Into::into)
                 }
             };
             let suspend = |interrupt: &Interrupt| {
@@ -221,6 +232,49 @@ impl Batch {
         batch
     }
 
+    /// Leaves out the messages of these timers that were duplicates at their due time. Waiting must not make them arrive twice.
+    fn drop_earlier_duplicates<'a>(
+        &mut self,
+        cx: &Staging<'_>,
+        blocked: impl Iterator<Item = Timer<'a>>,
+        (auto_partitions, opened_us): (u32, u64),
+    ) -> Result<(), Wait> {
+        // A push removes a delayed push with its id at once.
+        let mut keyed = blocked.filter(|timer| !timer.key.starts_with(DELAYED_PREFIX)).peekable();
+        if keyed.peek().is_none() {
+            return Ok(());
+        }
+        need_partitions(cx, &self.partitions)?;
+        let mut asked = Vec::new();
+        let is_duplicate = |timer: &Timer<'_>| {
+            // The window does not pass while the daemon is down.
+            let late_us = cx.stamps.steady.timer_us().saturating_sub(timer.due_us.max(opened_us));
+            was_duplicate(
+                cx,
+                (timer, &destination(timer.partition, timer.entry, auto_partitions)),
+                late_us,
+                &mut asked,
+            )
+        };
+        let dropped: HashSet<_> =
+            keyed.filter(is_duplicate).filter_map(|it| Some(entry::peek(it.entry).ok()?.1)).collect();
+        if !asked.is_empty() {
+            return Err(Wait::Index(asked));
+        }
+        for group in
+            self.partitions.iter_mut().filter(|it| it.items.iter().any(|item| dropped.contains(&item.id)))
+        {
+            let (mut entries, mut items) = (Vec::new(), Vec::new());
+            for (item, entry) in group.messages().filter(|(item, _)| !dropped.contains(&item.id)) {
+                entries.extend_from_slice(entry);
+                items.push(PushItem { end: entries.len() as u32, ..*item });
+            }
+            (group.entries, group.items) = (entries, items);
+        }
+        self.duplicates = dropped.len() as u64;
+        Ok(())
+    }
+
     /// Stages all messages, leaving capacity for the removals, or returns why the queue takes none.
     pub(super) fn append(
         &mut self,
@@ -237,6 +291,7 @@ impl Batch {
         let record_bytes = self.record_bytes + self.restored.len() as u64 * DELTA_BYTES;
         match append_due_timers(cx, keeper, retention, &mut self.partitions, record_bytes) {
             Ok(duplicates) => {
+                let duplicates = self.duplicates + duplicates;
                 for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {
                     doubt_fired_timers(cx, &group.queue, &group.partition);
                 }

@@ -2,15 +2,15 @@
 
 use hashbrown::HashSet;
 
-use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
-use super::duplicates::{Collision, check_payloads, collision, is_leased, repeats_id, stored_copy};
+use super::agenda::{Agenda, QUEUE_BYTES, TIMER_BYTES};
+use super::duplicates::{Collision, check_payloads, collision, id_of, is_leased, repeats_id, stored_copy};
 use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{BrokerError, PushGroup, RequestError};
 use crate::broker::queue::append::backlog::check_size;
 use crate::broker::queue::append::need_partitions;
 use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
-use crate::broker::rules::repeated_ids::has_contract;
+use crate::broker::rules::repeated_ids::{has_contract, message_identity};
 use crate::broker::staging::Staging;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
@@ -19,10 +19,14 @@ use crate::broker::state::State;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::rows::{self, Row};
 use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
+use crate::format::id_hash;
 use crate::format::row::Space;
 use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key};
-use crate::types::{MessageId, WallTime};
+use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key, split_delayed_key};
+use crate::types::{DEFAULT_PARTITION, MessageId, WallTime};
+
+/// Maximum number of timers in other partitions that a cancellation examines for its warning.
+const EXAMINED_MAX: usize = 64;
 
 /// A change to one timer. Only `by_id` operations may name a timer that is already in their list.
 pub(crate) struct TimerOp {
@@ -42,15 +46,20 @@ impl TimerOp {
     }
 
     /// The outcome of a cancellation that names no pending timer.
-    fn absence(&self, state: &State) -> TimerOutcome {
+    fn absence(&self, state: &State, agenda: &Agenda) -> TimerOutcome {
         let prefix = self.key.rfind(':').and_then(|end| self.key.get(..=end)).filter(|_| self.by_id);
         let waits = |prefix: &str| {
             state.rows(Space::Timers).scan(&row_key(&self.queue, prefix), None).next().is_some()
         };
-        let has_other_kind = match prefix.and_then(|it| it.strip_prefix(DELAYED_PREFIX)?.strip_suffix(':')) {
-            Some(id) => {
-                let key = row_key(&self.queue, &id.replace("%3A", ":").replace("%25", "%"));
-                state.rows(Space::Timers).get(&key).is_some()
+        let has_other_kind = match split_delayed_key(&self.key).filter(|_| self.by_id) {
+            Some((id, partition)) => {
+                let (hash, table) = (id_hash(state.log(), &id), state.rows(Space::Timers));
+                let partition = if partition.is_empty() { DEFAULT_PARTITION } else { &partition };
+                let known = agenda.due_after(&self.queue, message_identity(&self.queue, partition, hash), 0);
+                let prefix = row_key(&self.queue, "");
+                let mut timers =
+                    known.chain(table.scan(&prefix, None).take(EXAMINED_MAX)).filter_map(timer_of);
+                table.get(&row_key(&self.queue, &id)).is_some() || timers.any(|it| id_of(&it) == hash)
             }
             None => waits(&delayed_key(&self.key, None)),
         };
@@ -204,7 +213,7 @@ impl Rider for TimerRider<'_> {
                     agenda.remove(row);
                     cx.remove_row(Space::Timers, row.key());
                 }
-                return named.pop().map_or_else(|| op.absence(cx.state), TimerOutcome::Cancelled);
+                return named.pop().map_or_else(|| op.absence(cx.state, agenda), TimerOutcome::Cancelled);
             };
             let current = match (named.pop(), stored) {
                 (Some(row), _) if op.by_id => return TimerOutcome::Pending(row),

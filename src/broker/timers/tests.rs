@@ -109,6 +109,25 @@ fn deduplication_follows_the_queue_and_reaches_sealed_segments() {
 }
 
 #[test]
+fn a_timer_that_had_to_wait_is_deduplicated_as_at_its_due_time() {
+    for (pushed_after, stored) in [(0, 1), (20, 2)] {
+        let mut bench = Bench::new();
+        bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+        schedule(&mut bench, "q", "first", "other", 0);
+        schedule(&mut bench, "q", "k", "t", SECOND);
+        bench.pass_us(pushed_after * SECOND);
+        bench.push_named("q", "p", &["t"]);
+        bench.core.journal.inner.full_above = Some(0);
+        assert_eq!([pending_after(&mut bench, 2 * SECOND), pending_after(&mut bench, 30 * SECOND)], [2, 2]);
+        bench.core.journal.inner.full_above = None;
+        for _ in 0..2 {
+            pending_after(&mut bench, SECOND);
+        }
+        assert_eq!((pending_after(&mut bench, SECOND), messages(&bench, "q")), (0, 1 + stored));
+    }
+}
+
+#[test]
 fn a_full_disk_delays_timers_and_allows_only_cancels() {
     let mut bench = Bench::new();
     ["a", "b"].into_iter().for_each(|key| schedule(&mut bench, "q", key, key, 1));
