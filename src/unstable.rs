@@ -9,7 +9,8 @@ pub use crate::archive::tiering::sim::{SimStore, SimTiering};
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::gap_replay::{
-    GapRepairs, GapReplay, previous_parity, repeated_records, restricted_messages,
+    GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records, restricted_messages,
+    timers_by_message,
 };
 pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_auto_partitions, has_retries, has_reused_name, is_matched, only_recipient,

@@ -45,6 +45,12 @@ pub(super) fn encode_as(
     body
 }
 
+/// Where the body starts, without any check.
+pub(super) fn body_start(object: &[u8]) -> Option<usize> {
+    let mut header_length = object.get(ENVELOPE_BYTES - size_of::<u32>()..ENVELOPE_BYTES)?;
+    Some(ENVELOPE_BYTES + header_length.get_u32_le() as usize)
+}
+
 /// Verifies an object and returns its header and body.
 pub(super) fn decode<H: DeserializeOwned>(name: &str, object: &Bytes) -> Result<(H, Bytes)> {
     let corrupt = |problem: &str| ArchiveError::corrupt(name, problem);

@@ -541,7 +541,9 @@ impl Archive {
         let mut rebuild = Rebuild::open(fs, layout, FileNumber(manifest.last_segment))
             .map_err(|error| last_damaged.and_then(|_| damaged.pop()).unwrap_or_else(|| error.into()))?;
         if last_damaged.is_some() {
-            manifest.files.iter().for_each(|file| rebuild.keep(&file.image_file()));
+            for file in manifest.files.iter().map(StoredFile::image_file) {
+                rebuild.keep(file.identity(), file.bytes);
+            }
         }
         Ok((rebuild, manifest))
     }

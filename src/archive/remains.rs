@@ -1,8 +1,8 @@
 //! Appends what is intact of a damaged log object, for a salvage.
 //!
-//! Each commit's header gives the place of the next. At the start and after a damaged header, every position is tried. A header counts
-//! there if its commit is well formed, and is followed by the next seq, by the end, or by more damage. Messages before it are those of a
-//! commit whose own header is lost.
+//! The object's header and each commit's header give the place of the next. After a damaged one, every position is tried. A header counts
+//! there only if something that it points to confirms it: the next seq, a valid run header, or the right number of records. Messages
+//! before it are those of a commit whose own header is lost.
 
 use std::io;
 
@@ -10,8 +10,10 @@ use bytes::Bytes;
 
 use super::batch::{HEADER_BYTES, next_group};
 use super::block_sums::Intact;
+use super::object::body_start;
 use crate::engine::rebuild::{Rebuild, Remains, Stretch};
 use crate::format::delta::Deltas;
+use crate::format::run::RunHeader;
 use crate::io::OsFs;
 use crate::types::Seq;
 
@@ -34,21 +36,24 @@ impl Object<'_> {
     }
 
     fn is_plausible(&self, (Remains { commit, has_records, .. }, end): &(Remains, usize), near: Seq) -> bool {
-        let rest = self.bytes.get(*end..self.intact.bytes()).unwrap_or_default();
         let count =
             || Deltas::new(&commit.records).records().try_fold(0, |count, it| it.map(|_| count + 1)).ok();
+        let is_confirmed = || match &commit.messages {
+            Some(messages) => RunHeader::decode(&messages.runs).is_ok(),
+            None => *has_records && commit.record_count > 0,
+        };
         commit.seq.0.abs_diff(near.0) <= self.bytes.len() as u64
             && commit.log_time.0 > 0
-            && (!self.intact.has(*end..end + HEADER_BYTES)
-                || self.read(*end).is_some_and(|(next, _)| next.commit.seq == commit.seq.next())
-                || rest.iter().all(|byte| *byte == 0))
+            && (self.read(*end).is_some_and(|(next, _)| next.commit.seq == commit.seq.next())
+                || is_confirmed())
             && (!has_records || count() == Some(commit.record_count))
     }
 }
 
 pub(super) fn append(rebuild: &mut Rebuild<OsFs>, name: &str, bytes: &Bytes) -> io::Result<()> {
     let object = Object { bytes, intact: Intact::check(name, bytes) };
-    let (mut at, mut end, mut last) = (0, 0, Seq(0));
+    let start = body_start(bytes).filter(|start| object.intact.has(0..1) && *start <= object.intact.bytes());
+    let (mut at, mut end, mut last) = (start.unwrap_or(0), start.unwrap_or(0), Seq(0));
     let stretch = |range| Stretch { source: bytes.clone(), range, header_bytes: HEADER_BYTES };
     while at < object.intact.bytes() {
         let is_chained = at > 0 && at == end;
@@ -70,4 +75,25 @@ pub(super) fn append(rebuild: &mut Rebuild<OsFs>, name: &str, bytes: &Bytes) -> 
         rebuild.append_headless(stretch(end..at));
     }
     Ok(())
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_that_only_resemble_a_header_are_not_a_commit() {
+        // A header of one record that is read one byte too early has numbers that are 256 times too large.
+        let header = [
+            [1u64, 1, 1, 0].map(u64::to_le_bytes).concat(),
+            [0u32, 0, 1, 20, 0, 0].map(u32::to_le_bytes).concat(),
+        ];
+        let mut parts = vec![Bytes::from([&[0][..], &header.concat(), &[7; 3 * 4096]].concat())];
+        super::super::block_sums::append("name", &mut parts);
+        let mut bytes = parts.concat();
+        *bytes.get_mut(5_000).unwrap() ^= 1;
+        let object = Object { intact: Intact::check("name", &bytes), bytes: &bytes.into() };
+        assert!(!object.is_plausible(&object.read(0).unwrap(), Seq(0)));
+    }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::remains::Deferred;
-use crate::engine::export::{ImageFile, invalid, open_walk};
+use crate::engine::export::{invalid, open_walk};
 use crate::engine::{Layout, superblock};
 use crate::format::delta::{Delta, Deltas};
 use crate::format::file_header::{FileHeader, FileKind};
@@ -131,11 +131,11 @@ impl<F: Fs> Rebuild<F> {
         })
     }
 
-    /// Moves past the contents of an imported file. After an invalid frame in it, appends would overwrite the later ones.
-    pub(crate) fn keep(&mut self, file: &ImageFile) {
+    /// Moves past the first `bytes` of a file. After an invalid frame in it, appends would overwrite the later ones.
+    pub(crate) fn keep(&mut self, file: Option<(FileKind, FileNumber)>, bytes: u64) {
         for Output { header, appender, .. } in [&mut self.segment, &mut self.cursors] {
-            if file.identity() == Some((header.kind, header.number)) && appender.position() < file.bytes {
-                let resume = Resume { position: file.bytes, chain: 0, frames: 0, last_seq: self.seq };
+            if file == Some((header.kind, header.number)) && appender.position() < bytes {
+                let resume = Resume { position: bytes, chain: 0, frames: 0, last_seq: self.seq };
                 *appender = Appender::new(header, Vec::new(), resume);
             }
         }
@@ -144,6 +144,12 @@ impl<F: Fs> Rebuild<F> {
     /// Appends a commit, which must be the one after `self.seq`, unless the result is for a salvage.
     pub(crate) fn append(&mut self, group: &RawCommit) -> io::Result<()> {
         self.append_parts(group, true, true)
+    }
+
+    /// Sets the stamp for what is left of a commit that no other follows.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn continue_at(&mut self, epoch: Epoch, log_time: LogTime) {
+        self.stamp = Some(Stamp { log: self.superblock.0.log, epoch, watermark: self.seq, log_time });
     }
 
     fn append_parts(&mut self, group: &RawCommit, has_records: bool, has_runs: bool) -> io::Result<()> {

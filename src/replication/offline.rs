@@ -13,8 +13,9 @@ use crate::engine::rebuild::{Messages, RawCommit, Rebuild, Stretch};
 use crate::engine::replicated::Commit;
 use crate::engine::{EngineSettings, Layout};
 use crate::format::delta::Deltas;
+use crate::format::file_header::FileKind;
 use crate::io::{Clock, Fs, IdSource, OsFs};
-use crate::types::{Epoch, FileNumber, LogTime, Seq};
+use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
 /// The part of a member's Raft log that continues its data. It is held in memory.
 #[derive(Debug, Default)]
@@ -38,6 +39,12 @@ pub struct RaftTail {
     commits: Vec<(u64, Commit)>,
     /// The commits after a corrupt one, each with what is left of the entries before it.
     later: Vec<(Vec<Stretch>, u64, Commit)>,
+    /// What follows the last complete batch, and the messages in it that a salvage should get.
+    rest: Option<Stretch>,
+    incomplete: Option<Stretch>,
+    /// Where the valid frames of damaged data files end.
+    ends: Vec<(FileKind, FileNumber, u64)>,
+    log_time: LogTime,
     geometry: Option<Geometry>,
 }
 
@@ -49,7 +56,8 @@ impl RaftTail {
     pub fn read(data: &Path, seq: Seq, log_time: LogTime) -> io::Result<RaftTail> {
         let ids = IdSource::system(Clock::system());
         let place = Place { fs: OsFs::uncached(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
-        let (mut found, mut tail) = (Vec::<Found>::new(), RaftTail { last_seq: seq, ..RaftTail::default() });
+        let (mut found, mut tail) =
+            (Vec::<Found>::new(), RaftTail { last_seq: seq, log_time, ..RaftTail::default() });
         let scanned = place.scan(&mut |mut next| {
             tail.has_corruption |= next.follows_corruption;
             if let Payload::Commit(commit) = &mut next.entry.payload
@@ -66,6 +74,7 @@ impl RaftTail {
         };
         (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
         (tail.is_torn, tail.has_corruption) = (log.is_torn, tail.has_corruption || log.has_corrupt_header);
+        tail.rest = log.rest;
         found.retain(|found| found.entry.index > log.base.index);
         tail.last_term = (log.base.mark.seq == seq).then_some(log.base.term);
         let last = found.iter().rev().find_map(|found| match &found.entry.payload {
@@ -97,22 +106,26 @@ impl RaftTail {
         committed: u64,
         log_time: LogTime,
     ) -> usize {
-        let data_seq = self.last_seq;
+        let (data_seq, mut has_skipped) = (self.last_seq, false);
         for (position, Found { entry, follows_corruption, .. }) in found.iter().enumerate() {
             let Entry { index, term, ref payload } = *entry;
             // An unreadable batch may have replaced the previous entry, unless both entries are from one leader.
             let is_next = index == previous.0 + 1 && (!follows_corruption || term == previous.1);
-            previous = (index, term);
+            (previous, has_skipped) = ((index, term), has_skipped || *follows_corruption);
             let is_connected = match payload {
                 Payload::Commit(commit) if commit.mark.seq <= data_seq => {
                     // Data from a snapshot can be newer than uncommitted entries, and differ from them.
                     let is_same = index <= committed || commit.mark.log_time == log_time;
                     self.last_term = (commit.mark.seq == data_seq && is_same).then_some(term);
+                    has_skipped = false;
                     continue;
                 }
                 Payload::Commit(commit) => {
-                    let is_first_committed = self.commits.is_empty() && index <= committed;
-                    let is_connected = (is_next && self.last_term.is_some()) || is_first_committed;
+                    // If the entry of the data's last commit is unreadable, only the time shows that the data is not newer.
+                    let follows_data =
+                        index <= committed || (has_skipped && commit.mark.log_time >= log_time);
+                    let is_connected =
+                        (is_next && self.last_term.is_some()) || (self.commits.is_empty() && follows_data);
                     if !is_connected || commit.mark.seq != self.last_seq.next() {
                         return position;
                     }
@@ -133,7 +146,10 @@ impl RaftTail {
     /// A leader never replaces its own entries, so one term on both sides of the corruption proves that. The data itself has only
     /// committed entries, which every later leader continues.
     fn keep_later(&mut self, rest: Vec<Found>, mut term: u64, committed: u64) {
-        let is_connected = |first: &Found| self.last_term.is_some() || first.entry.index <= committed;
+        let is_connected = |Found { entry, follows_corruption, .. }: &Found| {
+            let is_newer = matches!(&entry.payload, Payload::Commit(it) if it.mark.log_time >= self.log_time);
+            self.last_term.is_some() || entry.index <= committed || (*follows_corruption && is_newer)
+        };
         if !rest.first().is_some_and(is_connected) {
             return;
         }
@@ -162,6 +178,18 @@ impl RaftTail {
         !self.later.is_empty()
     }
 
+    /// Looks for the messages of an incomplete last batch, which show it even if its header is lost. `data_time` is that of the data's
+    /// last change; a reused file has only older messages.
+    pub fn find_incomplete(&mut self, log: LogId, data_time: WallTime) {
+        self.incomplete = self.rest.take().and_then(|rest| rest.newer_than(data_time, log));
+        self.is_torn |= self.incomplete.is_some();
+    }
+
+    /// Has `append_to` keep a file up to `end`, although it has an invalid frame before that.
+    pub fn keep(&mut self, kind: FileKind, number: FileNumber, end: u64) {
+        self.ends.push((kind, number, end));
+    }
+
     /// The seq, the log time and the records of each usable commit.
     pub fn commits(&self) -> impl Iterator<Item = (Seq, LogTime, Deltas<'_>)> {
         self.commits.iter().map(|(_, it)| (it.mark.seq, it.mark.log_time, Deltas::new(&it.deltas)))
@@ -170,7 +198,7 @@ impl RaftTail {
     /// Appends the commits up to `until` to recovered data whose active segment is `segment`. The next recovery replays
     /// them. `fs` must be a private copy or overlay, because a member's own files may hold only committed entries.
     ///
-    /// If `until` is after `last_seq`, the result also has what follows a corrupt entry, and only a salvage can read it.
+    /// If `until` is after `last_seq`, the result also has what follows a corrupt entry and what is left of an incomplete one, and only a salvage can read it.
     ///
     /// # Errors
     /// The files cannot be read or written, or the commits do not fit them.
@@ -185,6 +213,8 @@ impl RaftTail {
         self.geometry.iter().for_each(|geometry| geometry.impose(&mut settings));
         let mut rebuild = Rebuild::open(fs.clone(), layout.clone(), segment)?;
         rebuild.seq = Seq(self.last_seq.0 - self.commits.len() as u64);
+        self.ends.into_iter().for_each(|(kind, number, end)| rebuild.keep(Some((kind, number)), end));
+        rebuild.continue_at(Epoch(2 * self.term), self.log_time);
         let all = self.commits.into_iter().map(|(term, commit)| (Vec::new(), term, commit)).chain(self.later);
         for (skipped, term, commit) in all.take_while(|(.., commit)| commit.mark.seq <= until) {
             skipped.into_iter().for_each(|stretch| rebuild.append_headless(stretch));
@@ -204,6 +234,10 @@ impl RaftTail {
                 messages,
             })?;
         }
+        self.incomplete
+            .into_iter()
+            .filter(|_| until > self.last_seq)
+            .for_each(|stretch| rebuild.append_headless(stretch));
         rebuild.finish()
     }
 }
@@ -253,6 +287,7 @@ mod tests {
         let batches = [(1, 1), (1, 2), (1, 3), (1, 4)];
         assert_eq!(read(&batches, Some(1), 2, 1), (Some(1), 4, false));
         assert_eq!(read(&batches, Some(3), 1, 1), (Some(1), 2, true));
+        assert_eq!(read(&batches, Some(3), 3, 1), (Some(1), 4, false));
         // The copy of the header.
         assert_eq!(read(&batches, Some(0), 1, 1), (Some(1), 4, false));
     }

@@ -15,12 +15,13 @@
 //!
 //! All commits are applied like a single one: first their records, then their runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
 use super::State;
 use super::key_ranges::change_at;
 use super::ledger::archive_options;
+use super::rows::Row;
 use super::store::offline::load_named;
 use crate::engine::machine::Machine as _;
 use crate::format::attribute::catalog::ContractVersion;
@@ -42,6 +43,7 @@ use crate::format::record::{Record, Records};
 use crate::format::row::{RowRecord, Space};
 use crate::format::run::{Packing, RunForm, RunHeader};
 use crate::format::stream::{Query, StateId, name_key, query_key};
+use crate::format::timer::Timer;
 use crate::index::runs::Place;
 use crate::types::{
     BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
@@ -106,6 +108,8 @@ pub struct GapReplay<'a> {
     lost_letters: BTreeMap<GroupId, (Vec<DeadLetterId>, usize)>,
     /// The queues that have later pushes in partitions that are named like automatic ones.
     spread: BTreeSet<QueueId>,
+    /// The timers that are pending after all records.
+    timers: Option<HashMap<MessageId, Vec<u8>>>,
     repairs: GapRepairs,
 }
 
@@ -121,6 +125,22 @@ pub fn repeated_records<'a>(record: &'a Record<'_>) -> Option<(Records<'a>, bool
 pub fn previous_parity<'a>(record: &'a Record<'_>) -> Option<&'a Parity> {
     let Record::Attribute(attribute) = record else { return None };
     attribute.value::<PreviousCommit>()?.parity.as_ref()
+}
+
+/// Whether this record says that the previous commit has stored messages.
+#[must_use]
+pub fn follows_messages(record: &Record<'_>) -> bool {
+    matches!(record, Record::Attribute(it) if it.value::<PreviousCommit>().is_some_and(|it| it.has_messages))
+}
+
+/// The row keys of the pending timers, by the id of their message. A schedule has none.
+#[must_use]
+pub fn timers_by_message(state: &State) -> HashMap<MessageId, Vec<u8>> {
+    let pair = |row: &Row| {
+        let timer = Timer::decode(row.key(), row.value()).ok().filter(|it| it.recurrence.is_none())?;
+        Some((Entry::decode(timer.entry).ok()?.0.id, row.key().to_vec()))
+    };
+    state.rows(Space::Timers).scan(&[], None).filter_map(pair).collect()
 }
 
 /// The replayed messages that this record restricts to one group, and that group.
@@ -157,6 +177,7 @@ impl<'a> GapReplay<'a> {
             uncontracted: BTreeSet::new(),
             copies: BTreeSet::new(),
             spread: BTreeSet::new(),
+            timers: None,
             repairs: GapRepairs::default(),
         }
     }
@@ -479,8 +500,20 @@ impl<'a> GapReplay<'a> {
             let partition = self.state.resident(run.partition).filter(|it| is_automatic(&it.name));
             self.spread.extend(partition.map(|it| it.queue));
         }
-        self.repairs.skipped += u64::from(self.state.apply_run(run, ids, place).is_err());
+        match self.state.apply_run(run, ids, place) {
+            Ok(_) if run.form == RunForm::Pushed => self.remove_fired(ids),
+            Ok(_) => {}
+            Err(_) => self.repairs.skipped += 1,
+        }
         self.state.forget_notes();
+    }
+
+    /// Removes the timers of these messages, which a lost commit has fired.
+    fn remove_fired(&mut self, ids: &[(IdHash, MessageId)]) {
+        let timers = self.timers.get_or_insert_with(|| timers_by_message(self.state));
+        for key in ids.iter().filter_map(|(_, id)| timers.remove(id)).collect::<Vec<_>>() {
+            self.record(&Record::Row(RowRecord::remove(Space::Timers, &key)));
+        }
     }
 
     /// Records the encryption key of a run after the run itself, because the lost commit may have changed the key.

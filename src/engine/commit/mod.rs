@@ -406,7 +406,7 @@ impl<R: Ring> Engine<R> {
             self.pipeline.open_mut().add_record().extend_from_slice(&self.cursors.repetition.record);
         }
         let (seq, mut commit) = self.pipeline.take_open();
-        self.cursors.repetition.set(&commit.deltas);
+        self.cursors.repetition.set(&commit.deltas, commit.runs > 0);
         let bytes_before = self.checkpointing.bytes();
         self.advance_frame_time();
         let stamp = self.stamp();

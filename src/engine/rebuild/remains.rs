@@ -12,12 +12,15 @@ use super::{Messages, RawCommit, Rebuild};
 use crate::format::attribute::parity::Parity;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::delta::Deltas;
-use crate::format::entry::repair::find_entry;
+use crate::format::entry::{self, repair::find_entry};
 use crate::format::frame::frame_bytes;
 use crate::format::record::Record;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
 use crate::io::{BLOCK_BYTES, Fs};
-use crate::types::{LogId, Seq};
+use crate::types::{LogId, Seq, WallTime};
+
+/// How far the search for the next message of an incomplete commit reads.
+const GAP_BYTES_MAX: usize = 4 << 20;
 
 /// A commit whose header is intact, and which of its other parts are.
 pub(crate) struct Remains {
@@ -58,6 +61,19 @@ impl Stretch {
             .or_else(|| (first..first + BLOCK_BYTES + self.header_bytes).find_map(|start| at(start, 1)))
     }
 
+    /// Shortens it to the messages that are newer than `time`, because older contents of a reused file can follow them.
+    pub(crate) fn newer_than(mut self, time: WallTime, log: LogId) -> Option<Stretch> {
+        let next = |at: usize| {
+            let rest = self.source.get(at..self.range.end)?;
+            let start = find_entry(rest.get(..GAP_BYTES_MAX).unwrap_or(rest), log, true)?;
+            let (_, id, bytes) = entry::peek(rest.get(start..)?).ok()?;
+            // The id is a UUIDv7.
+            ((id.0 >> 80) as u64 > time.0 / 1000).then_some(at + start + bytes)
+        };
+        self.range.end = std::iter::successors(next(self.range.start), |end| next(*end)).last()?;
+        Some(self)
+    }
+
     /// Its end after `start`, from the first run header on, or from where the header of the first message would be.
     fn runs(&self, start: usize, log: LogId) -> Bytes {
         let bytes = self.source.slice(start..self.range.end);
@@ -68,10 +84,12 @@ impl Stretch {
     }
 }
 
-/// The parity of the records before this commit. A salvage finds a parity of one block by itself, because that is a copy.
-fn parity_in(commit: &RawCommit) -> Option<Parity> {
+/// The parity of the commit before this one, and whether that has messages. A salvage finds a parity of one block by itself, because
+/// that is a copy.
+fn parity_in(commit: &RawCommit) -> Option<(Parity, bool)> {
     let Record::Attribute(last) = Deltas::new(&commit.records).records().last()?.ok()? else { return None };
-    last.value::<PreviousCommit>()?.parity.clone().filter(|parity| parity.bytes() > BLOCK_BYTES)
+    let previous = last.value::<PreviousCommit>()?;
+    Some((previous.parity.clone().filter(|parity| parity.bytes() > BLOCK_BYTES)?, previous.has_messages))
 }
 
 impl<F: Fs> Rebuild<F> {
@@ -101,10 +119,17 @@ impl<F: Fs> Rebuild<F> {
         }
         let (reached, parity, mut last) = (self.seq, next.and_then(parity_in), Seq(0));
         for Deferred { stretch, remains, after } in std::mem::take(&mut self.deferred) {
-            let (records, end) = parity.as_ref().and_then(|parity| stretch.repair(parity)).unzip();
+            let (records, end) = parity.as_ref().and_then(|(parity, _)| stretch.repair(parity)).unzip();
             let remains = remains.or_else(|| {
                 let seq = next.filter(|_| records.is_some()).map(|next| Seq(next.seq.0 - 1));
-                let runs = stretch.runs(end.unwrap_or(stretch.range.start), self.superblock.0.log);
+                let mut runs = stretch.runs(end.unwrap_or(stretch.range.start), self.superblock.0.log);
+                if runs.is_empty()
+                    && seq.is_some()
+                    && parity.as_ref().is_some_and(|(_, has_messages)| *has_messages)
+                {
+                    // An invalid frame shows the salvage that these records have lost their messages.
+                    runs = Bytes::from_static(&[0xFF]);
+                }
                 self.made_up(seq.or((!runs.is_empty()).then(|| after.max(last).next()))?, runs, next)
             });
             let is_between = |it: &Remains| {

@@ -717,6 +717,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             let error = format!("{records} records where the header says {}", found.header.records);
             return Err(impossible(path, found, &error));
         }
+        self.repetition.set(encoded, messages.is_some());
         if let Some((path, segment, messages)) = messages {
             self.count(messages.body.len() as u64);
             self.message_bytes += messages.header.frame_bytes();
@@ -726,7 +727,6 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             }
         }
         self.machine.forget_notes();
-        self.repetition.set(encoded);
         self.last_seq = seq;
         self.end_catching_up();
         self.cursor_bytes += found.header.frame_bytes();

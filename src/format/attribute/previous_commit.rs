@@ -36,6 +36,7 @@ const UNPROTECTED_BYTES_MAX: usize = 4 * BLOCK_BYTES;
 
 const WHOLE: u8 = 1;
 const WITH_PARITY: u8 = 2;
+const WITH_MESSAGES: u8 = 4;
 
 /// The capacity that the buffer keeps.
 const KEPT_BYTES: usize = 64 << 10;
@@ -44,6 +45,8 @@ const KEPT_BYTES: usize = 64 << 10;
 pub(crate) struct PreviousCommit {
     /// Whether these are all of its records.
     pub(crate) is_whole: bool,
+    /// Whether it has stored messages, without which its records are only half of a transaction.
+    pub(crate) has_messages: bool,
     /// Of all its records but this one.
     pub(crate) parity: Option<Parity>,
     pub(crate) records: Vec<u8>,
@@ -100,7 +103,7 @@ impl PreviousCommit {
 
 impl Repetition {
     /// Makes this the repetition of a commit with these valid records.
-    pub(crate) fn set(&mut self, commit: &[u8]) {
+    pub(crate) fn set(&mut self, commit: &[u8], has_messages: bool) {
         self.record.clear();
         self.record.shrink_to(KEPT_BYTES);
         self.is_lasting = false;
@@ -131,7 +134,7 @@ impl Repetition {
         }
         let parity = (!is_whole && (has_rows || own_bytes > UNPROTECTED_BYTES_MAX)).then(|| Parity::of(own));
         if !records.is_empty() || parity.is_some() {
-            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, parity, records })
+            AttributeRecord::set(Owner::Log, PreviousCommit { is_whole, has_messages, parity, records })
                 .encode(&mut self.record);
             self.is_lasting = has_lasting || (has_rows && own_bytes > BLOCK_BYTES);
         }
@@ -151,19 +154,22 @@ impl Attribute for PreviousCommit {
     const NAME: &'static str = "previousCommit";
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.push(if self.parity.is_some() { WITH_PARITY } else { self.is_whole.into() });
+        let form = if self.parity.is_some() { WITH_PARITY } else { self.is_whole.into() };
+        out.push(form | if self.has_messages { WITH_MESSAGES } else { 0 });
         self.parity.iter().for_each(|parity| parity.encode(out));
         out.extend_from_slice(&self.records);
     }
 
     fn decode(bytes: &[u8]) -> Result<PreviousCommit, DecodeError> {
         let mut reader = FieldReader::new(Self::NAME, bytes);
-        let (is_whole, parity) = match reader.u8()? {
+        let flags = reader.u8()?;
+        let (is_whole, parity) = match flags & !WITH_MESSAGES {
             WITH_PARITY => (false, Some(Parity::decode(&mut reader)?)),
             form @ (0 | WHOLE) => (form == WHOLE, None),
-            other => return Err(reader.field("flags", other.into())),
+            _ => return Err(reader.field("flags", flags.into())),
         };
-        Ok(PreviousCommit { is_whole, parity, records: reader.rest().to_vec() })
+        let has_messages = flags & WITH_MESSAGES != 0;
+        Ok(PreviousCommit { is_whole, has_messages, parity, records: reader.rest().to_vec() })
     }
 }
 
@@ -187,7 +193,7 @@ mod tests {
 
     fn repetition(commit: &[u8]) -> Vec<u8> {
         let mut repetition = Repetition { record: vec![0], is_lasting: true };
-        repetition.set(commit);
+        repetition.set(commit, false);
         repetition.record
     }
 

@@ -3,11 +3,8 @@
 use std::path::Path;
 
 use comb::config::Config;
-use comb::engine::Layout;
 use comb::format::attribute::Owner;
 use comb::format::attribute::timeline::Timeline;
-use comb::format::file_header::FileKind;
-use comb::format::superblock::Superblock;
 use comb::replication::{RaftTail, is_member};
 use comb::types::{Epoch, Seq, WallTime};
 use comb::wiring::broker_settings;
@@ -17,7 +14,6 @@ use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::output::warn;
 use crate::timeline::timeline_in;
-use crate::view::Horizon;
 
 pub(crate) const REMOVED: &str =
     "this member was removed from its cluster, so it lacks the later writes; use a current member";
@@ -25,6 +21,10 @@ pub(crate) const REMOVED: &str =
 /// What no member's files can rule out.
 pub(crate) const MAY_BE_BEHIND: &str =
     "other members can have later commits, if this one was behind or has lost the end of its Raft log";
+
+/// A torn write is normal after a power cut, so only a salvage counts it as a loss.
+const TORN: &str = "the last batch of the Raft log is incomplete, and is left out. If a crash has torn it, this member never \
+    confirmed it; if the disk has damaged it, confirmed changes may be lost, so compare the other members and run `combctl salvage`";
 
 /// The last commit to take from the Raft log.
 #[derive(Clone, Copy)]
@@ -37,7 +37,12 @@ pub(crate) enum Until {
 /// `None` unless the directory is a member's.
 pub(crate) fn tail(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
     let path = directory.layout.root();
-    Ok(is_member(path).then(|| RaftTail::read(path, directory.last_seq, directory.log_time)).transpose()?)
+    let mut tail =
+        is_member(path).then(|| RaftTail::read(path, directory.last_seq, directory.log_time)).transpose()?;
+    if let Some(tail) = tail.as_mut().filter(|_| directory.live.is_none() && !directory.is_rewound) {
+        tail.find_incomplete(directory.log(), directory.state.last_stamp);
+    }
+    Ok(tail)
 }
 
 /// Recovers the state after a commit, which may be only in the Raft log.
@@ -65,6 +70,9 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
         format!("{problem}; confirmed writes after seq {end} may be missing, so compare the other members")
     });
     problem.iter().for_each(|problem| warn(problem));
+    if tail.is_torn && last == end && directory.live.is_none() {
+        warn(TORN);
+    }
     if last > first {
         let settings = broker_settings(&Config::defaults()).engine;
         tail.append_to(&directory.view, &directory.layout, settings, directory.segment_end.0, last)?;
@@ -79,28 +87,6 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
         note_removal(&mut directory);
     }
     Ok(directory)
-}
-
-/// A horizon in which the data files continue with a Raft log that has a corrupt entry, so that a salvage passes that entry as it
-/// would a damaged commit. `None` unless the data is intact and lacks that entry.
-pub(crate) fn with_later_commits(
-    layout: &Layout,
-    block: &Superblock,
-    known: &Horizon,
-) -> Result<Option<(Horizon, String)>, Failure> {
-    let recover = || Directory::recover(layout.clone(), *block, None, Some(known.clone())).ok();
-    let Some(data) = is_member(layout.root()).then(recover).flatten() else { return Ok(None) };
-    // The salvage reports a Raft log that it cannot read.
-    let Some(mut tail) = tail(&data).ok().flatten().filter(RaftTail::has_later_commits) else {
-        return Ok(None);
-    };
-    let (problem, settings) = (tail.problem.take(), broker_settings(&Config::defaults()).engine);
-    if let Err(error) = tail.append_to(&data.view, layout, settings, data.segment_end.0, Seq(u64::MAX)) {
-        warn(&format!("cannot use the Raft log after its corrupt entry: {error}"));
-        return Ok(None);
-    }
-    let dirs = [FileKind::Segment, FileKind::Cursor].map(|kind| layout.dir(kind));
-    Ok(Some((data.view.horizon_with_changes(&dirs)?, problem.unwrap_or_default())))
 }
 
 /// Records that a removed member lacks whatever its cluster has confirmed since.

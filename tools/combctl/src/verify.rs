@@ -341,6 +341,15 @@ impl Check {
         // A running member may have removed a file during the first read.
         let has_corruption = is_corrupt(&tail) && (!self.is_live || is_corrupt(&read()?));
         // A running member may be writing the end, and reports its loss itself.
+        if !self.is_live && tail.as_ref().is_some_and(|tail| tail.is_torn) {
+            let cost = "nothing, unless the disk corrupted it after it was confirmed; the other members then have it";
+            self.find_harmless(
+                &self.layout.raft_dir(),
+                0,
+                "the last batch of the Raft log is incomplete".to_owned(),
+                cost,
+            );
+        }
         if let Some(problem) = tail.filter(|_| !self.is_live).and_then(|tail| tail.problem) {
             let cost = "this member may lack confirmed commits; start it together with all other members, which supply them, or \
                         replace it if it has no Raft log";

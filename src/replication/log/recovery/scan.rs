@@ -25,6 +25,8 @@ pub(in crate::replication) struct Scanned {
     pub(in crate::replication) has_corrupt_header: bool,
     /// Whether the last batch is incomplete, as it can be after a crash.
     pub(in crate::replication) is_torn: bool,
+    /// The last file after its last complete batch.
+    pub(in crate::replication) rest: Option<Stretch>,
 }
 
 pub(in crate::replication) struct Found {
@@ -110,8 +112,22 @@ impl<F: Fs> Place<F> {
             }
             previous = Some(opened);
         }
-        let is_torn = previous.is_some_and(|last| last.file.starts_batch(&last.contents, last.file.end));
-        Ok(Some(Scanned { node, base, hard, ends_corrupt: visitor.is_corrupt, has_corrupt_header, is_torn }))
+        let is_torn =
+            previous.as_ref().is_some_and(|last| last.file.starts_batch(&last.contents, last.file.end));
+        let rest = previous.map(|Opened { file, contents, .. }| Stretch {
+            range: contents.len().min(file.end as usize)..contents.len(),
+            source: contents,
+            header_bytes: 0,
+        });
+        Ok(Some(Scanned {
+            rest,
+            node,
+            base,
+            hard,
+            ends_corrupt: visitor.is_corrupt,
+            has_corrupt_header,
+            is_torn,
+        }))
     }
 
     /// `None` if the file is missing, or has no valid header.

@@ -4,6 +4,7 @@
 //! be a torn write, which was never confirmed.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::ops::RangeInclusive;
 
 use comb::cursor::read_body;
@@ -11,15 +12,16 @@ use comb::engine::Layout;
 use comb::format::delta::{Cause, Delta, Deltas};
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, frame_bytes};
+use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, frame_bytes};
 use comb::format::index::RunRow;
 use comb::format::record::Record;
+use comb::format::row::Space;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, OpenMode};
 use comb::log::sealed::Sealed;
 use comb::types::{FileNumber, IdHash, LogId, MessageId, PartitionId, Seq};
-use comb::unstable::{GapRepairs, GapReplay, previous_parity, repeated_records};
+use comb::unstable::{GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records};
 
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -152,9 +154,8 @@ fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> 
             .max(reference.map_or(end, |at| (at.segment, at.position + frame_bytes(at.body_bytes as usize))));
         let unreadable = reference.filter(|at| !matches!(messages.frame_of(seq, at), Ok(Some(_))));
         damaged.extend(unreadable.map(|at| at.segment));
-        let is_ack =
-            |record| matches!(record, Ok(Record::Delta(Delta::Cursor(it))) if it.cause == Cause::Ack);
-        halved.extend((unreadable.is_some() && deltas.records().any(is_ack)).then_some(seq));
+        let has_ack = || deltas.records().map_while(Result::ok).any(|it| is_ack(&it));
+        halved.extend((unreadable.is_some() && has_ack()).then_some(seq));
         if unreadable.is_none() || seq <= durable {
             last = Some(End {
                 header: found.header,
@@ -179,13 +180,49 @@ fn find_end(view: &View, directory: &Directory) -> Result<Option<End>, Failure> 
     Ok(Some(last))
 }
 
-/// Passes on the readable records of some commits. Returns the commits that have lost records, and those that only the next has saved.
+/// Whether the message frame of a commit is intact. It is in `first` or a later segment.
+fn has_messages(
+    (view, layout, log): (&View, &Layout, LogId),
+    first: FileNumber,
+    seq: Seq,
+) -> io::Result<bool> {
+    for segment in layout.numbers(view, FileKind::Segment)?.0.into_iter().filter(|it| *it >= first) {
+        let headers = frame_headers(
+            &view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?,
+            log,
+            segment,
+        )?;
+        if let Some((position, header)) = headers.into_iter().find(|(_, header)| header.seq >= seq) {
+            let at =
+                MessageRef { segment, position, body_bytes: header.body_bytes, body_hash: header.body_hash };
+            return Ok(matches!(Messages::new(layout, view, log).frame_of(seq, &at), Ok(Some(_))));
+        }
+    }
+    Ok(false)
+}
+
+fn is_ack(record: &Record<'_>) -> bool {
+    matches!(record, Record::Delta(Delta::Cursor(it)) if it.cause == Cause::Ack)
+}
+
+/// What became of the records of the damaged commits.
+#[derive(Default)]
+struct Passed {
+    lost: Vec<RangeInclusive<u64>>,
+    recovered: Vec<String>,
+    halved: Vec<Seq>,
+}
+
+/// Passes on the readable records of some commits, whose messages start in the segment `first`.
+///
+/// Repaired records that have lost their messages would mark work as done whose result is gone. Only their new timers are kept, so
+/// that the work is delivered again. A commit with settings or names is kept all the same, and is reported.
 fn each_record(
     (view, layout, log): (&View, &Layout, LogId),
-    seqs: RangeInclusive<Seq>,
+    (first, seqs): (FileNumber, RangeInclusive<Seq>),
     each: &mut dyn FnMut(&Record<'_>),
-) -> Result<(Vec<RangeInclusive<u64>>, Vec<String>), Failure> {
-    let (mut lost, mut recovered, mut next, mut failure) = (Vec::new(), Vec::new(), *seqs.start(), None);
+) -> Result<Passed, Failure> {
+    let (mut passed, mut next, mut failure) = (Passed::default(), *seqs.start(), None);
     each_commit(view, layout, log, |found| {
         let (seq, body) = (found.header.seq, read_body(&found.body));
         let Some((_, deltas)) = body.ok().filter(|_| (next..=*seqs.end()).contains(&seq)) else { return };
@@ -197,25 +234,39 @@ fn each_record(
             repaired_records((view, layout, log), found, it)
                 .unwrap_or_else(|error| failure.replace(error).and(None))
         });
-        let repaired = repaired.as_deref().map(|records| (Deltas::new(records).records(), true));
+        let previous = Seq(*damaged.end());
+        let lacks_messages = last.as_ref().is_some_and(follows_messages)
+            && !has_messages((view, layout, log), first, previous).unwrap_or_else(|error| {
+                failure = Some(error);
+                false
+            });
+        let mut repaired = repaired.as_deref().map(|records| (Deltas::new(records).records(), true));
+        if let Some((records, _)) = repaired.take_if(|_| lacks_messages) {
+            let is_timer = |it: &Record<'_>| matches!(it, Record::Row(row) if row.space == Space::Timers && row.value.is_some());
+            records.map_while(Result::ok).filter(is_timer).for_each(|record| each(&record));
+        }
         if let Some((repeated, is_whole)) = repaired.or_else(|| repeated_records(last.as_ref()?)) {
-            repeated.map_while(Result::ok).for_each(|record| each(&record));
+            let repeated = repeated.map_while(Result::ok);
+            repeated.clone().for_each(|record| each(&record));
             if is_whole {
-                recovered.push(damaged.end().to_string());
-                damaged = next.0..=seq.0 - 2;
+                passed
+                    .halved
+                    .extend((lacks_messages && repeated.clone().any(|it| is_ack(&it))).then_some(previous));
+                passed.recovered.push(previous.to_string());
+                damaged = next.0..=previous.0 - 1;
             }
         }
-        lost.extend((!damaged.is_empty()).then_some(damaged));
+        passed.lost.extend((!damaged.is_empty()).then_some(damaged));
         next = seq.next();
         records.for_each(|record| each(&record));
     })?;
-    failure.map_or(Ok((lost, recovered)), |error| Err(error.into()))
+    failure.map_or(Ok(passed), |error| Err(error.into()))
 }
 
 type EachRun<'a> = &'a mut dyn FnMut(&RunHeader, &[(IdHash, MessageId)], Place);
 
 /// Passes on the runs from `from` to `to`. A valid index also has those whose headers are corrupt.
-fn each_run(
+pub(super) fn each_run(
     (view, layout, log): (&View, &Layout, LogId),
     (from, to): ((FileNumber, u64), (FileNumber, u64)),
     each: EachRun<'_>,
@@ -282,10 +333,12 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
     horizon.ends.insert(layout.path(FileKind::Segment, end.messages.0), end.messages.1);
     let (shortened, range) = (open(horizon)?, (directory.segment_end, end.messages));
 
-    let (mut replay, files, seqs) =
-        (GapReplay::new(&mut directory.state), (&view, layout, log), before.next()..=end.header.seq);
+    let seqs = (directory.segment_end.0, before.next()..=end.header.seq);
+    let (mut replay, files) = (GapReplay::new(&mut directory.state), (&view, layout, log));
     each_record(files, seqs.clone(), &mut |record| replay.foresee(record))?;
-    let (lost, recovered) = each_record(files, seqs, &mut |record| replay.record(record))?;
+    let Passed { lost, recovered, mut halved } =
+        each_record(files, seqs, &mut |record| replay.record(record))?;
+    halved.extend(end.halved);
     let (mut last_partition, mut messages) = (PartitionId(0), Messages::new(layout, &view, log));
     each_run((&view, layout, log), range, &mut |run, _, place| {
         last_partition = last_partition.max(run.partition);
@@ -300,7 +353,7 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
     })?;
     let repairs = replay.finish(end.messages.0, (!lost.is_empty()).then_some(end.header.log_time));
 
-    let gap = Gap { before: (before, directory.segment_end.0), lost, recovered, halved: end.halved, repairs };
+    let gap = Gap { before: (before, directory.segment_end.0), lost, recovered, halved, repairs };
     directory.with_placeholders.clone_from(&gap.repairs.placeholders);
     // The index file of the last segment can list later runs, so the state supplies a new one.
     let is_damaged =

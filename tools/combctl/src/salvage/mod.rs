@@ -8,9 +8,11 @@
 
 mod later_commits;
 mod newest;
+mod raft_log;
 mod recover;
 mod report;
 mod rest;
+mod strays;
 
 use std::fs;
 use std::path::Path;
@@ -23,13 +25,12 @@ use comb::types::{Epoch, Seq, WallTime};
 use serde_json::json;
 
 use self::newest::{make_up, name_newest, newest};
-use self::recover::{NEVER_WRITTEN, Recovered, recover};
+use self::recover::{NEVER_WRITTEN, Recovered, repair_and_recover};
 use self::report::Doubt;
 use self::rest::Rest;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::Directory;
 use crate::failure::Failure;
-use crate::frame_repair::FrameRepair;
 use crate::keys::KeySource;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member;
@@ -37,7 +38,6 @@ use crate::mend::{Mended, mend_files};
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
 use crate::spool::Spool;
-use crate::view::View;
 
 /// What is known about a directory that was downloaded from an archive.
 #[derive(Default)]
@@ -77,17 +77,16 @@ pub(crate) fn run(
     name_newest(&layout, &mut block);
     crate::copy::require_empty(target)?;
     let (mended, plain) = mend_files(&layout, &block)?;
-    let (with_raft_log, corrupt_entry) = member::with_later_commits(&layout, &block, &plain)?.unzip();
+    let (with_raft_log, corrupt_entry) = raft_log::after_intact_data(&layout, &block, &plain)?.unzip();
     let plain = with_raft_log.unwrap_or(plain);
-    let mut repair = FrameRepair::new(&View::new(plain.clone()), &layout, block.log)?;
-    let recover =
-        |repair: &FrameRepair| recover(&layout, &block, repair.applied_to(plain.clone()), !mended.is_empty());
-    if repair.has_unidentified()
-        && let Ok(mut without_them) = recover(&repair)?.found
+    let (mut repair, mut recovered) = repair_and_recover(&layout, &block, &plain, !mended.is_empty())?;
+    if let (Ok(data), Some(_), None) = (&recovered.found, &recovered.gap, &corrupt_entry)
+        && let Some(plain) = raft_log::after_damaged_data(data, &plain)?
     {
-        repair.identify(&mut without_them)?;
+        drop(recovered);
+        (repair, recovered) = repair_and_recover(&layout, &block, &plain, !mended.is_empty())?;
     }
-    let Recovered { mut found, mut gap, known, raft_problem, is_raft_log_torn } = recover(&repair)?;
+    let Recovered { mut found, mut gap, known, raft_problem, is_raft_log_torn } = recovered;
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
         && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
     {

@@ -8,10 +8,11 @@ use super::later_commits::{self, Gap};
 use super::newest::newest;
 use crate::directory::Directory;
 use crate::failure::Failure;
+use crate::frame_repair::FrameRepair;
 use crate::member::{self, Until};
 use crate::mend::{mend_covered, mend_indexes};
 use crate::output::warn;
-use crate::view::Horizon;
+use crate::view::{Horizon, View};
 
 pub(super) const NEVER_WRITTEN: &str = "nothing was ever written to this log";
 
@@ -25,8 +26,26 @@ pub(super) struct Recovered {
     pub(super) is_raft_log_torn: bool,
 }
 
+/// Repairs the damaged message frames, and recovers with them.
+pub(super) fn repair_and_recover(
+    layout: &Layout,
+    block: &Superblock,
+    plain: &Horizon,
+    has_mended_files: bool,
+) -> Result<(FrameRepair, Recovered), Failure> {
+    let mut repair = FrameRepair::new(&View::new(plain.clone()), layout, block.log)?;
+    let recover =
+        |repair: &FrameRepair| recover(layout, block, repair.applied_to(plain.clone()), has_mended_files);
+    if repair.has_unidentified()
+        && let Ok(mut without_them) = recover(&repair)?.found
+    {
+        repair.identify(&mut without_them)?;
+    }
+    recover(&repair).map(|recovered| (repair, recovered))
+}
+
 /// `plain` has the stand-ins for everything but indexes.
-pub(super) fn recover(
+fn recover(
     layout: &Layout,
     block: &Superblock,
     plain: Horizon,

@@ -18,14 +18,15 @@ use comb::format::superblock::Superblock;
 use comb::index::runs::{Place, Run};
 use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::log::walk::Walk;
-use comb::types::{FileNumber, GroupId, Offset, PartitionId, QueueId, Seq};
-use comb::unstable::restricted_messages;
+use comb::types::{FileNumber, GroupId, MessageId, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
+use comb::unstable::{restricted_messages, timers_by_message};
 use serde_json::{Value, json};
 
 use super::has_contract;
 use super::later_commits::Gap;
 use super::report::Doubt;
+use super::strays::Strays;
 use crate::directory::Directory;
 use crate::export::{Message, mark_recipient};
 use crate::failure::Failure;
@@ -71,6 +72,9 @@ pub(super) struct Rest<'a> {
     pub(super) nameless: BTreeSet<String>,
     /// How many queues and partitions were deleted after the restored state.
     pub(super) deletions: u64,
+    strays: Strays,
+    /// The messages of the restored state's timers. If one was stored later, its timer fires again.
+    pending: HashSet<MessageId>,
     queues: HashMap<QueueId, String>,
     partitions: HashMap<PartitionId, (QueueId, String)>,
     /// The last group that is there or that something vouches for: what those behind the restored moment acknowledged and set is
@@ -111,6 +115,8 @@ impl<'a> Rest<'a> {
             recipients: BTreeMap::new(),
             nameless: BTreeSet::new(),
             deletions: 0,
+            strays: Strays::default(),
+            pending: HashSet::new(),
             queues,
             partitions,
             reached: block.clean_seq.max(block.checkpoint),
@@ -258,7 +264,11 @@ impl<'a> Rest<'a> {
         let is_named = self.queues.contains_key(queue);
         let queue = &self.queues.get(queue).cloned().unwrap_or_else(|| format!("salvaged-{queue}"));
         let (mut text, mut count) = (String::new(), 0);
+        let is_stray = !is_named && restored.is_some() && !self.partitions.contains_key(&run.partition);
         read(&mut |offset, entry| {
+            if self.pending.contains(&entry.id) {
+                return;
+            }
             let is_repeat = self.earlier.as_mut().zip(restored).is_some_and(|(messages, directory)| {
                 !messages.find(&directory.state, run.partition, entry.hash).is_ok_and(|hits| hits.is_empty())
             });
@@ -270,17 +280,25 @@ impl<'a> Rest<'a> {
                 Some((_, (_, group))) => mark_recipient(&mut line, group),
                 None => self.replays += u64::from(entry.transaction_id.starts_with("dlq:")),
             }
+            line.push('\n');
+            if is_stray {
+                return self.strays.add(entry.id, line);
+            }
             text.push_str(&line);
-            text.push('\n');
             count += 1;
         });
         let is_contracted = had_contract || restored.is_some_and(|directory| has_contract(directory, queue));
         let spool = if is_contracted { &mut self.contracted } else { &mut self.saved };
         if count > 0 {
             spool.append(&text, count)?;
-            self.nameless.extend((!is_named).then(|| queue.clone()));
         }
-        Ok(())
+        self.nameless.extend((!is_named && (count > 0 || is_stray)).then(|| queue.clone()));
+        if self.strays.is_full() { self.save_strays(restored) } else { Ok(()) }
+    }
+
+    fn save_strays(&mut self, restored: Option<&Directory>) -> Result<(), Failure> {
+        let Some(restored) = restored else { return Ok(()) };
+        Ok(self.strays.take_missing(restored)?.iter().try_for_each(|line| self.saved.append(line, 1))?)
     }
 
     /// Saves the valid messages in a corrupt range of a segment that the restored state lacks.
@@ -335,6 +353,7 @@ impl<'a> Rest<'a> {
         let first = self.gap.as_ref().map_or(first, |gap| gap.before.1);
         let orphans = self.gap.as_ref().map(|gap| gap.repairs.orphans.clone()).unwrap_or_default();
         self.earlier = restored.map(Directory::messages);
+        self.pending.extend(restored.into_iter().flat_map(|it| timers_by_message(&it.state).into_keys()));
         let progress = Progress::new("reading segments");
         let all = self.layout.numbers(&self.view, FileKind::Segment)?.0;
         let all: Vec<FileNumber> = all.into_iter().filter(|number| *number >= first).collect();
@@ -388,6 +407,8 @@ impl<'a> Rest<'a> {
                 drop(run.messages(entries, run.base, Offset(run.end().0 - 1), each))
             })?;
         }
+        self.save_strays(restored)?;
+        self.nameless.retain(|_| self.saved.messages + self.contracted.messages > 0);
         // Zeros say nothing about what stood there, but the other half of the group does.
         for (seq, path, from, to) in std::mem::take(&mut self.unpaired) {
             if !self.is_named(&path, from, to) {

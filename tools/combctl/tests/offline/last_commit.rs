@@ -169,3 +169,61 @@ async fn a_damaged_copy_of_an_unwritten_message_frame_costs_only_the_messages_in
         assert!(said.status == 1 && (28..43).contains(&kept), "block {block} keeps {kept}: {said:?}");
     }
 }
+
+/// The file and the position of the last cursor frame that `dump` shows with this text.
+fn frame_with(data: &Path, text: &str) -> (String, u64) {
+    let dump = ctl(data, &["--json", "dump"]).lines();
+    let is_wanted = |line: &&Value| {
+        line["file"].as_str().unwrap().starts_with("cursors") && line.to_string().contains(text)
+    };
+    let line = dump.iter().rfind(is_wanted).unwrap();
+    (line["file"].as_str().unwrap().to_owned(), line["position"].as_u64().unwrap())
+}
+
+#[tokio::test]
+async fn the_messages_of_a_lost_last_commit_are_not_exported_if_the_state_delivers_them_again() {
+    for is_timer in [false, true] {
+        let (daemon, lane) = small("repeated");
+        let item = json!({"queue": lane.queue, "partition": lane.partition, "payload": "x".repeat(40_000)});
+        if is_timer {
+            let timer =
+                json!({"op": "push", "queue": lane.queue, "txn": "a", "data": item["payload"], "delayMs": 1});
+            lane.api.ask("/api/v1/timers", &json!({"operations": [timer]})).await;
+            testkit::wait::until(async || !pop_all(&lane, "g").await.is_empty()).await;
+        } else {
+            lane.api.push_items(json!([item])).await;
+            let operations = [ack(&pop_all(&lane, "g").await[0], "dlq")];
+            lane.api.ask("/api/v1/transaction", &json!({"operations": operations})).await;
+        }
+        daemon.kill();
+        let (data, (_home, saved)) = (daemon.data(), target());
+        let (file, position) = frame_with(&data, if is_timer { "rowRemoved" } else { "\"deadLetter\"" });
+        let bytes = std::fs::metadata(data.join(&file)).unwrap().len();
+        write(&data, &file, position, &vec![0; (bytes - position) as usize]);
+        let said = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]);
+        assert!(said.status == 1 && said.json()["messages"] == 0, "{said:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_that_has_lost_its_message_and_its_records_is_not_restored_by_half() {
+    let (daemon, lane) = small("inputs");
+    lane.push(&["order"]).await;
+    let push = json!({"type": "push", "items": [{"queue": lane.queue, "partition": lane.partition, "payload": "findable-output"}]});
+    let operations = [ack(&pop_all(&lane, "g").await[0], "completed"), push];
+    let key = json!({"op": "put", "ns": "n", "key": "invoiced", "value": 1, "forever": true});
+    lane.api.ask("/api/v1/transaction", &json!({"operations": operations, "kv": [key]})).await;
+    lane.api.push_items(items("later")).await;
+    daemon.terminate(Duration::from_secs(20));
+    let (data, (_home, saved)) = (daemon.data(), target());
+    for path in ["segments", "cursors"].iter().flat_map(|it| testkit::fixtures::children(&data.join(it))) {
+        if let Some(at) = std::fs::read(&path).unwrap().windows(15).position(|it| it == b"findable-output") {
+            write(&data, path.to_str().unwrap(), at as u64 / 4096 * 4096, &[0; 4096]);
+        }
+    }
+    let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
+    assert!(said.status == 1 && !said.out.contains("a copy of all its changes"), "{said:?}");
+    let restored = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
+    assert_eq!(restored.api.get("/api/v1/kv/n/invoiced").await.json()["found"], false);
+    assert_eq!(pop_all(&restored, "g").await[0]["transactionId"], "order");
+}

@@ -141,20 +141,61 @@ async fn a_damaged_last_batch_of_the_raft_log_is_reported() {
     let behind = copy(&node.daemon.data());
     node.rejoin().await;
     lane.api = node.api();
-    lane.push(&["findable-entry"]).await;
+    let item = |id: u32| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": format!("findable-{id}"), "payload": "x".repeat(1_000)});
+    lane.api.push_items((0..20).map(item).collect()).await;
     node.daemon.kill();
     fs::remove_dir_all(behind.path().join("raft")).unwrap();
     fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
     for path in testkit::fixtures::children(&behind.path().join("raft")) {
         let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(14).position(|it| it == b"findable-entry") {
-            bytes[at..].fill(0);
+        if let Some(at) = bytes.windows(10).position(|it| it == b"findable-0") {
+            // The first block has the batch's header, and an empty batch may follow its sixth.
+            bytes[at / 4096 * 4096..][..4096].fill(0);
+            bytes[(at / 4096 + 6) * 4096..].fill(0);
             fs::write(path, bytes).unwrap();
+        }
+    }
+    let ((_home, saved), (_other, restored)) = (target(), target());
+    let said = ctl(behind.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+    assert!(said.status == 1 && said.json()["messages"] == 16, "{said:?}");
+    for command in [&["verify"][..], &["restore", restored.to_str().unwrap()]] {
+        let said = ctl(behind.path(), command);
+        assert!(
+            [&said.out, &said.error].iter().any(|it| it.contains("the Raft log is incomplete")),
+            "{said:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_raft_log_continues_data_whose_damage_it_cannot_replace() {
+    let cluster = cluster(1, &[]).await;
+    let node = &cluster.nodes[0];
+    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+    for id in ["findable-entry", "applied"] {
+        lane.push(&[id]).await;
+    }
+    lane.api.push_items(hundred(&lane)).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let behind = copy(&node.daemon.data());
+    node.rejoin().await;
+    lane.api = node.api();
+    lane.push(&["last"]).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    fs::remove_dir_all(behind.path().join("raft")).unwrap();
+    fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
+    for path in ["raft", "segments", "cursors"]
+        .iter()
+        .flat_map(|it| testkit::fixtures::children(&behind.path().join(it)))
+    {
+        if let Some(at) = fs::read(&path).unwrap().windows(14).position(|it| it == b"findable-entry") {
+            write(behind.path(), path.to_str().unwrap(), at as u64, b"damage");
         }
     }
     let (_home, saved) = target();
     let said = ctl(behind.path(), &["salvage", saved.to_str().unwrap()]);
-    assert!(said.status == 1 && said.out.contains("is incomplete, and is left out"), "{said:?}");
+    let kept = ctl(&saved, &["export", &lane.queue]).lines();
+    assert!(said.status == 1 && kept.len() == 102 && kept[1]["transactionId"] == "last", "{said:?}");
 }
 
 #[tokio::test]
