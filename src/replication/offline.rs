@@ -178,11 +178,16 @@ impl RaftTail {
         !self.later.is_empty()
     }
 
-    /// Looks for the messages of an incomplete last batch, which show it even if its header is lost. `data_time` is that of the data's
+    /// Looks for the messages and timers of an incomplete last batch, which show it even if its header is lost. `data_time` is that of the data's
     /// last change; a reused file has only older messages.
     pub fn find_incomplete(&mut self, log: LogId, data_time: WallTime) {
-        self.incomplete = self.rest.take().and_then(|rest| rest.newer_than(data_time, log));
-        self.is_torn |= self.incomplete.is_some();
+        let Some(rest) = self.rest.take() else { return };
+        let ends: Vec<_> = rest.newer_entries(data_time, log, true).collect();
+        self.is_torn |= !ends.is_empty() || rest.newer_entries(data_time, log, false).next().is_some();
+        // A single one can be a damaged timer or message, because any checksum fits some offset.
+        if let [_, .., end] = *ends {
+            self.incomplete = Some(Stretch { range: rest.range.start..end, ..rest });
+        }
     }
 
     /// Has `append_to` keep a file up to `end`, although it has an invalid frame before that.

@@ -12,14 +12,15 @@ use super::{Messages, RawCommit, Rebuild};
 use crate::format::attribute::parity::Parity;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::delta::Deltas;
-use crate::format::entry::{self, repair::find_entry};
+use crate::format::entry::repair::find_entry;
 use crate::format::frame::frame_bytes;
 use crate::format::record::Record;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
 use crate::io::{BLOCK_BYTES, Fs};
-use crate::types::{LogId, Seq, WallTime};
+use crate::types::{LogId, Seq};
 
 /// How far the search for the next message of an incomplete commit reads.
+#[cfg(feature = "unstable")]
 const GAP_BYTES_MAX: usize = 4 << 20;
 
 /// A commit whose header is intact, and which of its other parts are.
@@ -61,17 +62,22 @@ impl Stretch {
             .or_else(|| (first..first + BLOCK_BYTES + self.header_bytes).find_map(|start| at(start, 1)))
     }
 
-    /// Shortens it to the messages that are newer than `time`, because older contents of a reused file can follow them.
-    pub(crate) fn newer_than(mut self, time: WallTime, log: LogId) -> Option<Stretch> {
-        let next = |at: usize| {
+    /// The ends of its first messages or timers that are newer than `time`. Older contents of a reused file can follow them.
+    #[cfg(feature = "unstable")]
+    pub(crate) fn newer_entries(
+        &self,
+        time: crate::types::WallTime,
+        log: LogId,
+        is_bound: bool,
+    ) -> impl Iterator<Item = usize> {
+        let next = move |at: usize| {
             let rest = self.source.get(at..self.range.end)?;
-            let start = find_entry(rest.get(..GAP_BYTES_MAX).unwrap_or(rest), log, true)?;
-            let (_, id, bytes) = entry::peek(rest.get(start..)?).ok()?;
+            let start = find_entry(rest.get(..GAP_BYTES_MAX).unwrap_or(rest), log, is_bound)?;
+            let (_, id, bytes) = crate::format::entry::peek(rest.get(start..)?).ok()?;
             // The id is a UUIDv7.
             ((id.0 >> 80) as u64 > time.0 / 1000).then_some(at + start + bytes)
         };
-        self.range.end = std::iter::successors(next(self.range.start), |end| next(*end)).last()?;
-        Some(self)
+        std::iter::successors(next(self.range.start), move |end| next(*end))
     }
 
     /// Its end after `start`, from the first run header on, or from where the header of the first message would be.

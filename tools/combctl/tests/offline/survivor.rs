@@ -133,37 +133,48 @@ async fn a_damaged_block_of_the_raft_log_does_not_cost_the_commits_after_it() {
 
 #[tokio::test]
 async fn a_damaged_last_batch_of_the_raft_log_is_reported() {
-    let cluster = cluster(1, &[]).await;
-    let node = &cluster.nodes[0];
-    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
-    lane.push(&["applied"]).await;
-    node.daemon.terminate(std::time::Duration::from_secs(60));
-    let behind = copy(&node.daemon.data());
-    node.rejoin().await;
-    lane.api = node.api();
-    let item = |id: u32| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": format!("findable-{id}"), "payload": "x".repeat(1_000)});
-    lane.api.push_items((0..20).map(item).collect()).await;
-    node.daemon.kill();
-    fs::remove_dir_all(behind.path().join("raft")).unwrap();
-    fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
-    for path in testkit::fixtures::children(&behind.path().join("raft")) {
-        let mut bytes = fs::read(&path).unwrap();
-        if let Some(at) = bytes.windows(10).position(|it| it == b"findable-0") {
-            // The first block has the batch's header, and an empty batch may follow its sixth.
-            bytes[at / 4096 * 4096..][..4096].fill(0);
-            bytes[(at / 4096 + 6) * 4096..].fill(0);
+    // Whether it has timers, which of its blocks is erased, and how many messages can be saved.
+    for (has_timers, block, saved_messages) in [(false, 0, 16), (true, 0, 0), (true, 1, 0)] {
+        let cluster = cluster(1, &[]).await;
+        let node = &cluster.nodes[0];
+        let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+        lane.push(&["applied"]).await;
+        node.daemon.terminate(std::time::Duration::from_secs(60));
+        let behind = copy(&node.daemon.data());
+        node.rejoin().await;
+        lane.api = node.api();
+        let item = |id: u32| json!({"queue": lane.queue, "partition": lane.partition, "transactionId": format!("m{id}"), "payload": "x".repeat(1_000)});
+        let pushes = Vec::from_iter(
+            (!has_timers).then(|| json!({"type": "push", "items": (0..20).map(item).collect::<Vec<_>>()})),
+        );
+        let timers = if has_timers { many_timers() } else { json!([]) };
+        lane.api.ask("/api/v1/transaction", &json!({"operations": pushes, "timers": timers})).await;
+        node.daemon.kill();
+        fs::remove_dir_all(behind.path().join("raft")).unwrap();
+        fs::rename(node.daemon.data().join("raft"), behind.path().join("raft")).unwrap();
+        for path in testkit::fixtures::children(&behind.path().join("raft")) {
+            let mut bytes = fs::read(&path).unwrap();
+            let is_payload = |it: &[u8]| it == [b'x'; 400];
+            let (Some(first), Some(last)) =
+                (bytes.windows(400).position(is_payload), bytes.windows(400).rposition(is_payload))
+            else {
+                continue;
+            };
+            bytes[(first / 4096 + block) * 4096..][..4096].fill(0);
+            // Another batch may follow it.
+            bytes[(last + 400).next_multiple_of(4096)..].fill(0);
             fs::write(path, bytes).unwrap();
         }
-    }
-    let ((_home, saved), (_other, restored)) = (target(), target());
-    let said = ctl(behind.path(), &["--json", "salvage", saved.to_str().unwrap()]);
-    assert!(said.status == 1 && said.json()["messages"] == 16, "{said:?}");
-    for command in [&["verify"][..], &["restore", restored.to_str().unwrap()]] {
-        let said = ctl(behind.path(), command);
-        assert!(
-            [&said.out, &said.error].iter().any(|it| it.contains("the Raft log is incomplete")),
-            "{said:?}"
-        );
+        let ((_home, saved), (_other, restored)) = (target(), target());
+        let said = ctl(behind.path(), &["--json", "salvage", saved.to_str().unwrap()]);
+        assert!(said.status == 1 && said.json()["messages"] == saved_messages, "{said:?}");
+        for command in [&["verify"][..], &["restore", restored.to_str().unwrap()]] {
+            let said = ctl(behind.path(), command);
+            assert!(
+                [&said.out, &said.error].iter().any(|it| it.contains("the Raft log is incomplete")),
+                "{said:?}"
+            );
+        }
     }
 }
 
