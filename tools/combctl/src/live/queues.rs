@@ -194,6 +194,22 @@ pub(super) fn optional_options() -> [(&'static str, Value); 8] {
     ]
 }
 
+/// Warns about each option that `defaults` turn on and `options` lack, because an export omits the options that are off.
+pub(super) fn inherited_options(options: &Value, defaults: &Value) -> impl Iterator<Item = String> {
+    // A `retryDelay` in a file is enforced unless the file says otherwise.
+    let is_set = |key: &str| {
+        !options[key].is_null() || (key == "retryDelayEnforced" && !options["retryDelay"].is_null())
+    };
+    let unset = optional_options().into_iter().filter(move |(key, _)| !is_set(key));
+    unset.filter(|(key, off)| !defaults[key].is_null() && defaults[key] != *off).map(|(key, off)| {
+        format!(
+            "new queues get {key} = {} from the daemon's queues.defaults unless the file sets it; if they had no such option \
+             where the file was exported, add {key} = {off}",
+            defaults[key]
+        )
+    })
+}
+
 /// Adds the labels that a push infers from the dotted name, unless the queue has others. Resetting them would hide the
 /// queue from pops by namespace or task.
 pub(super) fn keep_inferred_labels(queue: &str, current: &Value, options: &mut Value) {

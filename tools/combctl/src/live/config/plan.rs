@@ -226,7 +226,7 @@ impl Planner<'_> {
     pub(super) fn plan(&self) -> Result<Planned, Failure> {
         let stored = Config::outline(self.session)?;
         let uneven = &differences::find(&self.session.client)?;
-        let (mut batch, mut bodies) = (Batch::default(), BTreeMap::new());
+        let (mut batch, mut bodies, mut inherited) = (Batch::default(), BTreeMap::new(), BTreeSet::new());
         for (item, old, new) in pairs(&stored, &self.wanted) {
             if item.kind == "policy"
                 && (new.is_some() || self.prune)
@@ -234,7 +234,7 @@ impl Planner<'_> {
             {
                 batch.policies.insert(item.name, json!(new));
             } else if item.kind == "queue" && new.is_some() {
-                let body = self.queue_request(&item.name, json!(new));
+                let body = self.queue_request(&item.name, json!(new), &mut inherited);
                 bodies.insert(
                     item.name.clone(),
                     body.map_err(|failure| failure.note(format!("check {item}")))?,
@@ -242,11 +242,13 @@ impl Planner<'_> {
             }
         }
         batch.queues.extend(bodies.values().cloned());
-        match batch.preview(&self.session.client) {
+        let mut planned = match batch.preview(&self.session.client) {
             Ok(effect) => self.compare(&stored, uneven, &bodies, effect),
             // Separate previews name the invalid item.
             Err(failure) => self.compare(&stored, uneven, &bodies, None).and(Err(failure)),
-        }
+        }?;
+        planned.warnings.extend(inherited);
+        Ok(planned)
     }
 
     /// `bodies` has the request of each queue. Items that `effect` lacks are previewed separately.
@@ -339,8 +341,17 @@ impl Planner<'_> {
         Ok(Change { phase: Phase::Policy, affects_discarding, ..change })
     }
 
-    fn queue_request(&self, queue: &str, mut options: Value) -> Result<Value, Failure> {
+    /// It adds to `inherited` the warnings about options that a new queue takes from the daemon.
+    fn queue_request(
+        &self,
+        queue: &str,
+        mut options: Value,
+        inherited: &mut BTreeSet<String>,
+    ) -> Result<Value, Failure> {
         let stored: Value = self.session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+        if stored["current"].is_null() {
+            inherited.extend(queues::inherited_options(&options, &stored["ownDefaults"]));
+        }
         queues::keep_inferred_labels(queue, &stored["current"], &mut options);
         // Only an explicit `false` turns encryption off.
         if options["encryptionEnabled"].is_null() && stored["options"]["encryptionEnabled"] == true {

@@ -53,6 +53,25 @@ async fn half_consumed() -> Lane {
 }
 
 #[tokio::test]
+async fn a_moved_configuration_names_the_options_that_the_target_turns_on() {
+    let (source, cli) = fresh();
+    source.push(&["a"]).await;
+    let file = cli.text("config export");
+    let flags = [SMALL_FILES, &[r#"--queues-defaults={"autoPartitions":4,"maxDeliveries":2}"#]].concat();
+    let target = Cli::of(&Lane::on(Arc::new(Daemon::start(&flags)), "unused"));
+    let said = target.feed("config diff -", &file, 1).error;
+    assert!(said.contains("get autoPartitions = 4") && said.contains("add maxDeliveries = 0"), "{said}");
+    let said = target.feed("config apply - --yes", format!("{file}\nautoPartitions = 0\n"), 0).error;
+    assert!(!said.contains("autoPartitions") && said.contains("get maxDeliveries = 2"), "{said}");
+    assert!(
+        !target
+            .feed("config diff -", format!("{file}\nautoPartitions = 0\n"), 0)
+            .error
+            .contains("new queues")
+    );
+}
+
+#[tokio::test]
 async fn a_moved_group_gets_what_it_had_not_finished() {
     let (source, (moved, cli)) = (half_consumed().await, fresh());
     // An interrupted run has stored the first message.
