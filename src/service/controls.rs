@@ -71,7 +71,7 @@ pub(crate) struct GroupLimits {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GroupStatus {
     /// False until the group first pops this queue.
-    registered: bool,
+    pub(crate) registered: bool,
     pub(crate) paused: bool,
     paused_until: Option<Timestamp>,
     /// The subject of the token that paused it.

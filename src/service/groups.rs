@@ -23,8 +23,8 @@ use crate::types::WallTime;
 /// The warning about a new group whose name resembles no other.
 pub const NEW_GROUP_HINT: &str = "is new, so none of the queue's other groups has moved; if one of them was meant, seek it and delete the new one";
 
-/// Warns that a seek or a position has registered the group `name` beside `others`. `field` is where the request names it.
-pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
+/// Whether `name` is probably a misspelling of one of `others`.
+fn resembles<'a>(name: &str, mut others: impl Iterator<Item = &'a Arc<str>>) -> bool {
     // Numbered groups are not misspellings of each other.
     let letters = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
     let wanted = letters(name);
@@ -35,7 +35,22 @@ pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
             && strsim::osa_distance(&other.to_lowercase(), &wanted.to_lowercase())
                 <= usize::from(other.len() > 4)
     };
-    if others.iter().any(|it| is_near(letters(it))) {
+    others.any(|it| is_near(letters(it)))
+}
+
+/// Warns that a request found nothing to change in the group `name`, if it probably meant one of `others`.
+pub(crate) fn warn_of_missed_group<'a>(name: &str, others: impl Iterator<Item = &'a Arc<str>>) {
+    if resembles(name, others) {
+        advise(
+            "group",
+            "has no cursor, but resembles another group, which is unchanged; if that one was meant, repeat the request with its name",
+        );
+    }
+}
+
+/// Warns that a seek or a position has registered the group `name` beside `others`. `field` is where the request names it.
+pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
+    if resembles(name, others.iter()) {
         advise(
             field,
             "is new, but resembles another group of the queue, which has not moved; if that one was meant, seek it and delete the new one",

@@ -153,6 +153,23 @@ async fn a_seek_is_warned_if_it_creates_the_misspelling_of_a_group() {
 }
 
 #[tokio::test]
+async fn resuming_or_deleting_the_misspelling_of_a_group_is_warned() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    pop(&probe, "consumerGroup=billing&subscriptionMode=all").await;
+    for (method, ending) in [("post", "/queues/q/resume"), ("delete", "/queues/q"), ("delete", "")] {
+        for (group, is_warned) in [("biling", true), ("mail", false)] {
+            let route = format!("/api/v1/consumer-groups/{group}{ending}");
+            let warnings = probe.warnings(method, &route, &json!(null)).await.concat();
+            assert_eq!(warnings.contains("resembles another group"), is_warned, "{route}");
+        }
+    }
+    let real = "/api/v1/consumer-groups/billing/queues/q";
+    assert_eq!(probe.warnings("post", &format!("{real}/resume"), &json!(null)).await, [""; 0]);
+    assert_eq!(probe.warnings("delete", real, &json!(null)).await, [""; 0]);
+}
+
+#[tokio::test]
 async fn a_seek_or_a_position_says_when_it_creates_a_group_beside_others() {
     let (probe, lane) = fresh();
     lane.push(&["a"]).await;

@@ -427,6 +427,12 @@ async fn delete(request: &mut Request) -> Reply {
     let reply = app
         .change_group(GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
         .await?;
+    if reply.changed == 0
+        && let Ok(survey) =
+            app.survey(SurveyQuery { queue: queue.clone(), groups: true, ..SurveyQuery::default() }).await
+    {
+        crate::service::groups::warn_of_missed_group(&group, survey.groups.iter().map(|row| &row.name));
+    }
     Ok(json_value(&GroupDeleted {
         success: true,
         consumer_group: group,

@@ -202,8 +202,16 @@ fn reason(field: &Option<Option<Text<'_>>>) -> Result<Option<String>, Error> {
 
 async fn on_group(request: &mut Request, change: Option<ControlChange>) -> Reply {
     let (group, queue) = (request.param("group")?, request.param("queue")?);
+    let is_change = change.is_some();
     let status = request.app.control_group(&queue, &group, change).await?;
     let warnings = status.warnings(&queue, &group);
+    if is_change
+        && !status.registered
+        && warnings.is_empty()
+        && let Ok(found) = request.app.find_group(&queue, &group).await
+    {
+        crate::service::groups::warn_of_missed_group(&group, found.others.iter());
+    }
     Ok(json_value(&GroupControlled { success: true, queue, consumer_group: group, status, warnings }))
 }
 

@@ -226,6 +226,12 @@ fn remedy(
             "an ack without a status completes the message, so use \"status\" to report a failure".to_owned(),
         );
     }
+    if is_ack && is_in("requeue* redeliver", name) {
+        return Some(
+            "\"status\" alone decides whether the message returns, so use failed to retry it, or dlq to dead-letter it"
+                .to_owned(),
+        );
+    }
     if HARMLESS.iter().any(|(objects, names)| is_one_of(objects) && is_in(names, name)) {
         return None;
     }

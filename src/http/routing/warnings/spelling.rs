@@ -70,7 +70,7 @@ pub(super) fn is_delay(name: &str) -> bool {
     let name = plain(name);
     let mut endings = DELIVERY_WORDS.split(' ').filter_map(|word| name.strip_prefix(word));
     name.contains("delay")
-        || is_in("at eta notbefore countdown* defer* postpone* schedul* visib*", &name)
+        || is_in("at in when after eta notbefore countdown* defer* postpone* schedul* visib*", &name)
         || endings.any(|ending| is_in(TIME_WORDS, ending))
 }
 

@@ -199,7 +199,7 @@ impl Timer {
 
     fn missing(&self) -> Failure {
         Failure::NotFound(format!(
-            "there is no {}; it may have fired. See `combctl timers list`",
+            "there is no {}; it may have fired, or be a delayed message, which has an id instead of a key. See `combctl timers list`",
             self.describe()
         ))
     }
@@ -297,8 +297,11 @@ fn withdraw(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let message = format!("delayed message {id:?} of queue {queue:?}");
-    let missing =
-        || Failure::NotFound(format!("there is no {message}; it may have fired. See `combctl timers list`"));
+    let missing = || {
+        Failure::NotFound(format!(
+            "there is no {message}; it may have fired, or be a timer, which is cancelled by its key. See `combctl timers list`"
+        ))
+    };
     let prefix = delayed_prefix(id);
     let (mut pending, responding) =
         (Vec::new(), Session { client: session.client.skipping(), output: session.output });
