@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import subprocess
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
 from typing import Any
@@ -135,6 +136,8 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
             lambda: asyncio.gather(asyncio.to_thread(divmod, 1, 0), return_exceptions=True)
         ),
         "nested futures": returning(lambda: asyncio.wait([asyncio.create_task(asyncio.sleep(0))])),
+        "a failed process": returning(lambda: subprocess.CompletedProcess([], 1)),
+        "a failed HTTP response": returning(type("Response", (), {"status_code": 500})),
         "model": returning(Model),
         "models": returning(lambda: [Model()]),
     }
@@ -144,7 +147,7 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
     async with worker.running():
         for number in range(len(handlers)):
             await shop.drained(queue=f"q{number}")
-    assert [caplog.text.count(text) for text in handlers] == [1] * 9 + [0, 0]
+    assert [caplog.text.count(text) for text in handlers] == [1] * 11 + [0, 0]
     assert not await shop.dead_letters()
 
 

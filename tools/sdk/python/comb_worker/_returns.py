@@ -7,6 +7,7 @@ import dis
 import functools
 import inspect
 import itertools
+import subprocess
 import types
 from collections.abc import Awaitable, Collection, Iterator
 from typing import Any
@@ -97,6 +98,10 @@ def doubt_about(result: object) -> str | None:
         return f"returned a {name}, which is not run and counts as success; do the work before returning"
     if inspect.isroutine(result) or isinstance(result, functools.partial):
         return "returned a function, which is not called and counts as success; check its decorators for a missing ()"
+    if isinstance(result, subprocess.CompletedProcess) and result.returncode:
+        return "returned a failed process, which counts as success; run it with check=True"
+    if kind.__name__ == "Response" and getattr(result, "status_code", None) in range(400, 600):
+        return "returned a failed HTTP response, which counts as success; call its raise_for_status()"
     for part in _parts(result):
         if isinstance(part, BaseException):
             name = type(part).__name__

@@ -62,6 +62,10 @@ export function doubtAbout(result: unknown): string | undefined {
   if (members(result).some(isRejection))
     return "returned a list that contains an error, which counts as success; throw it to report a failure";
   const parts = Object.getPrototypeOf(result) === Object.prototype ? Object.values(result) : members(result);
+  if (parts.some(isError))
+    return "returned an object that contains an error, which counts as success; throw it to report a failure";
+  if (result instanceof Response && result.status >= 400)
+    return "returned a failed HTTP response, which counts as success; throw an error to report a failure";
   if (parts.some((part) => part instanceof Promise || (Array.isArray(part) && part[0] instanceof Promise)))
     return "returned nested promises, which are not awaited; return them in a flat list";
   return undefined;

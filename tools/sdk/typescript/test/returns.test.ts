@@ -20,6 +20,8 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
     settled: () => Promise.allSettled([Promise.resolve(), Promise.reject(new Error("lost"))]),
     fulfilled: () => Promise.allSettled([Promise.resolve()]),
     caught: () => [Promise.resolve(new Error("lost"))],
+    pair: () => ({ data: null, error: new Error("lost") }),
+    response: () => new Response("", { status: 500 }),
     nested: () => ({ mails: [Promise.resolve()] }),
     lazy: () => ({ [Symbol.toStringTag]: "Iterator Helper" }), // Node 20 lacks `Iterator.prototype.map`
     error: () => new RangeError("swallowed"),
@@ -55,6 +57,8 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
   assert.match(log(), /'errorClass' returned the error TypeError/);
   assert.match(log(), /'settled' returned a list that contains an error/);
   assert.match(log(), /'caught' returned a list that contains an error/);
+  assert.match(log(), /'pair' returned an object that contains an error/);
+  assert.match(log(), /'response' returned a failed HTTP response/);
   assert.match(log(), /'nested' returned nested promises/);
   assert.match(log(), /'lazy' returned a lazy iterator/);
   assert.doesNotMatch(log(), /'fulfilled' returned/);
