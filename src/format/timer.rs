@@ -79,6 +79,9 @@ pub(crate) fn split_delayed_key(key: &str) -> Option<(String, String)> {
     Some((unescaped(transaction_id), unescaped(partition)))
 }
 
+/// The longest partition name that a salvage recognizes before a damaged entry.
+const NAME_BYTES_SEARCHED: usize = 1024;
+
 impl<'a> Timer<'a> {
     /// The size of a row's value without the partition name and the entry.
     pub(crate) const FIXED_BYTES: usize = 29;
@@ -98,6 +101,16 @@ impl<'a> Timer<'a> {
         out.extend_from_slice(self.entry);
         self.recurrence.inspect(|recurrence| recurrence.encode(&mut out));
         out
+    }
+
+    /// Whether `bytes` end like the fields before a timer's entry: its flags, and a partition name with its length.
+    pub(crate) fn precedes_entry(bytes: &[u8]) -> bool {
+        bytes.windows(5).rev().enumerate().take(NAME_BYTES_SEARCHED).skip(1).any(|(length, fields)| {
+            matches!(fields, [..4, size @ ..] if size == (length as u32).to_le_bytes())
+                && bytes
+                    .get(bytes.len() - length..)
+                    .is_some_and(|name| str::from_utf8(name).is_ok_and(|it| !it.contains('\0')))
+        })
     }
 
     /// Decodes a row of the timers table.

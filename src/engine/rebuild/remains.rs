@@ -12,10 +12,11 @@ use super::{Messages, RawCommit, Rebuild};
 use crate::format::attribute::parity::Parity;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::delta::Deltas;
-use crate::format::entry::repair::find_entry;
+use crate::format::entry::repair::{entry_at, find_entry};
 use crate::format::frame::frame_bytes;
 use crate::format::record::Record;
 use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
+use crate::format::timer::Timer;
 use crate::io::{BLOCK_BYTES, Fs};
 use crate::types::{LogId, Seq};
 
@@ -82,12 +83,31 @@ impl Stretch {
 
     /// Its end after `start`, from the first run header on, or from where the header of the first message would be.
     fn runs(&self, start: usize, log: LogId) -> Bytes {
-        let bytes = self.source.slice(start..self.range.end);
+        let bytes = without_timers(&self.source.slice(start..self.range.end), log);
         let message = find_entry(&bytes, log, true).map(|at| at.saturating_sub(RUN_HEADER_BYTES));
         let end = message.unwrap_or(bytes.len());
         let header = (0..end).find(|at| bytes.get(*at..).is_some_and(|rest| RunHeader::decode(rest).is_ok()));
         bytes.slice(header.unwrap_or(end)..)
     }
+}
+
+/// Erases the entries of timers, which would pass for messages without a run header. An intact one is not bound to an offset, and
+/// a damaged one still follows the other fields of its timer.
+fn without_timers(source: &[u8], log: LogId) -> Bytes {
+    let (mut bytes, mut at) = (source.to_vec(), 0);
+    while let Some((before, rest)) = source.split_at_checked(at).filter(|(_, rest)| !rest.is_empty()) {
+        if let Ok(run) = RunHeader::decode(rest) {
+            at += RUN_HEADER_BYTES + run.bytes as usize;
+        } else if let Some((size, is_bound)) = entry_at(rest, log) {
+            if !is_bound || Timer::precedes_entry(before) {
+                bytes.iter_mut().skip(at).take(size).for_each(|byte| *byte = 0);
+            }
+            at += size;
+        } else {
+            at += 1;
+        }
+    }
+    bytes.into()
 }
 
 /// The parity of the commit before this one, and whether that has messages. A salvage finds a parity of one block by itself, because

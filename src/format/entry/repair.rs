@@ -25,15 +25,19 @@ pub fn bound_offset(mask: u32, partition: PartitionId) -> Offset {
     Offset(mask.wrapping_sub(crc_mask(partition, Offset(0))).wrapping_mul(inverse).into())
 }
 
-/// The position of the first entry in `bytes` that has the hash of its id. A stored message `is_bound`, and a timer is not.
+/// The size of the entry with which `bytes` begin, if it has the hash of its id, and whether it is bound. A stored message is bound,
+/// and a timer is not. A damaged entry seems to be bound, because any checksum fits some offset.
+pub(crate) fn entry_at(bytes: &[u8], log: LogId) -> Option<(usize, bool)> {
+    let mask = entry_mask(bytes)?;
+    let (entry, size) = Entry::decode_at(bytes, PartitionId(0), bound_offset(mask, PartitionId(0))).ok()?;
+    (entry.hash == id_hash(log, &entry.transaction_id)).then_some((size, mask != 0))
+}
+
+/// The position of the first such entry in `bytes` that `is_bound` or not.
 #[must_use]
 pub fn find_entry(bytes: &[u8], log: LogId, is_bound: bool) -> Option<usize> {
-    let is_entry = |rest: &[u8]| {
-        let offset = bound_offset(entry_mask(rest).filter(|mask| (*mask != 0) == is_bound)?, PartitionId(0));
-        let (entry, _) = Entry::decode_at(rest, PartitionId(0), offset).ok()?;
-        Some(entry.hash == id_hash(log, &entry.transaction_id))
-    };
-    (0..bytes.len()).find(|at| bytes.get(*at..).and_then(is_entry) == Some(true))
+    (0..bytes.len())
+        .find(|at| bytes.get(*at..).and_then(|rest| entry_at(rest, log)).is_some_and(|it| it.1 == is_bound))
 }
 
 /// The beginning of an entry of this size that a reader can pass over, but never decode. Its hash is its offset.

@@ -70,7 +70,7 @@ impl Gap {
         }));
         lines.extend(self.halved.first().map(|first| {
             format!(
-                "commits that have damaged messages and keep their acknowledgements: {}. If a transaction pushed a lost message, seek \
+                "commits that have damaged messages and keep their acknowledgements: at least {}. If a transaction pushed a lost message, seek \
                  back to its input; `combctl dump --seq {first}` on the source lists the cursors of the first",
                 self.halved.len()
             )

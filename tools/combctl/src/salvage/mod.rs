@@ -107,7 +107,8 @@ pub(crate) fn run(
             Err(why) => break (None, Some(why)),
         };
         let may_lack = gap.is_some() || download.end.is_some() || may_lack_commits(&directory, &mended);
-        if may_lack || !directory.lost_rows.is_empty() {
+        // A commit that has left no trace can have been the attempt of an effect.
+        if may_lack || doubt.is_some() || !directory.lost_rows.is_empty() {
             in_doubt = LostWork::mark(&mut directory, &known.made_up)?;
         }
         download

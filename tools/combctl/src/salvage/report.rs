@@ -156,7 +156,7 @@ impl Rest<'_> {
         }
         if let Some(file) = file {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
-            text += "it is unknown whether any of them was acknowledged\n";
+            text += "it is unknown whether any of them was acknowledged, or deleted with its partition\n";
             if groups > 0 && restored.is_some() {
                 text += "if a transaction pushed some, its inputs are delivered again; leave out the lines that its worker then pushes \
                          under new ids\n";
@@ -202,6 +202,10 @@ impl Rest<'_> {
         text += &self.timers.text();
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
+            if lost_commits > 0 {
+                text += "a later acknowledgement also covers the lost ones before it, so if a transaction pushed a lost message, seek \
+                         back to its input\n";
+            }
             if checked.lost_locally > 0 {
                 text += "an unreadable message can still make a push a duplicate, so resend it under a new transaction id\n";
             }

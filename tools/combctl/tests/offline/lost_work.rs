@@ -36,13 +36,16 @@ async fn work_that_was_waiting_in_a_backup_is_indeterminate() {
     let (daemon, _) = small("unused");
     let desk = Desk::on(daemon.clone(), "backed-up", json!({})).await;
     desk.push("order-1", json!(1)).await;
-    let [(_a, live), (_b, stopped), (_c, restored)] = [target(), target(), target()];
+    let [(_a, live), (_b, stopped), (_c, restored), (_d, salvaged)] =
+        [target(), target(), target(), target()];
     assert!(ctl(&daemon.data(), &["backup", live.to_str().unwrap()]).out.contains("contracts release"));
     daemon.kill();
     assert!(ctl(&daemon.data(), &["backup", stopped.to_str().unwrap()]).error.contains("combctl restore"));
     let report = ctl(&stopped, &["--json", "restore", restored.to_str().unwrap()]).json();
     assert_eq!(report["inDoubt"][0]["messagesInDoubt"], 1, "{report}");
-    for data in [live, restored] {
+    // The disk can have erased an attempt that was the last commit before the kill.
+    assert!(ctl(&daemon.data(), &["salvage", salvaged.to_str().unwrap()]).out.contains("contracts release"));
+    for data in [live, restored, salvaged] {
         let desk = start_on(&data, &desk);
         assert_eq!(unowned(&desk).await["state"], "effect_indeterminate");
         desk.partition("new").push("order-2", json!(2)).await;

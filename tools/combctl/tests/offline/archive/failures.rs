@@ -283,6 +283,37 @@ async fn the_timers_in_a_damaged_block_of_a_log_object_are_repaired_from_their_p
 }
 
 #[tokio::test]
+async fn no_timer_of_a_damaged_log_object_is_exported_as_a_message() {
+    let archive = Archive::new(&[]);
+    let (daemon, lane) = archive.start().await;
+    let read = |name: &String| fs::read(archive.path().join(name)).unwrap();
+    let largest = || archive.objects("log").into_iter().max_by_key(|name| read(name).len()).unwrap();
+    for id in 1.. {
+        let timer = serde_json::json!({"op": "push", "queue": "later", "txn": format!("timer-{id}"), "data": "x".repeat(800), "delayMs": 86_400_000});
+        let push = serde_json::json!({"type": "push", "items": [{"queue": "now", "payload": id}]});
+        lane.api
+            .ask("/api/v1/transaction", &serde_json::json!({"operations": [push], "timers": [timer]}))
+            .await;
+        if id % 20 == 0 {
+            archived(&lane).await;
+            if read(&largest()).len() >= 5 * 4096 {
+                break;
+            }
+        }
+    }
+    daemon.kill();
+    let (name, original) = (largest(), read(&largest()));
+    for position in (0..4 * 4096).step_by(1_500) {
+        write(&archive.path(), &name, position as u64, &[original[position] ^ 1]);
+        let (_home, saved) = target();
+        let said = archive.ctl(&["--json", "salvage", saved.to_str().unwrap()]);
+        let exported = said.json()["messagesIn"].as_str().map(|file| fs::read_to_string(file).unwrap());
+        assert!(!exported.unwrap_or_default().contains("timer-"), "{position}: {said:?}");
+        fs::write(archive.path().join(&name), &original).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_new_archive_survives_damage_to_any_object_of_a_snapshot() {
     let archive = Archive::new(&[]);
     let (daemon, lane) = archive.start().await;
