@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use super::groups::targets;
 use super::policies::cursor_owner;
 use super::{Queue, State};
 use crate::auth::QueueScope;
@@ -37,6 +38,8 @@ enum_table! {
         Policies => "team policy",
         /// The groups that read it or have subscribed to it, with their cursors, leases and retries.
         Groups => "consumer group",
+        /// The subscriptions by namespace or task that cover it, and also the queues that are created later.
+        Subscriptions => "subscription",
         /// The groups and schedules that are paused.
         Pauses => "pause",
         /// The groups that have a rate or concurrency limit.
@@ -133,6 +136,10 @@ impl QueuePart {
                 policies.filter(|(_, it)| it.patterns.iter().any(|it| is_matched(&[it], name))).count()
             }
             QueuePart::Groups => queue.map_or(0, |queue| state.consumers(queue).count()),
+            QueuePart::Subscriptions => queue.map_or(0, |queue| {
+                let [_, filters @ ..] = targets(state.log, queue);
+                state.subscriptions.keys().filter(|it| filters.contains(&it.wanted)).count()
+            }),
             QueuePart::Pauses => {
                 let prefix = schedule_key(name, "");
                 let schedules = state.rows(Space::Timers).scan(&prefix, None);
@@ -211,7 +218,8 @@ mod tests {
                 "queuePolicy dispatchOptions partitionIdle ownOptions keyRequired suspendedExpiry"
             }
             QueuePart::Policies => "teamPolicy",
-            QueuePart::Groups => "subscriber retries isolation excused failureHistory positionMetadata",
+            QueuePart::Groups => "retries isolation excused failureHistory positionMetadata",
+            QueuePart::Subscriptions => "subscriber",
             QueuePart::Pauses => "groupControls",
             QueuePart::Limits => "rateUsed",
             QueuePart::FormerNames => "formerName",
@@ -233,11 +241,8 @@ mod tests {
             Delta::Partition(_) | Delta::PartitionStart { .. } | Delta::PartitionDeleted(_) => {
                 QueuePart::Messages
             }
-            Delta::Group(_)
-            | Delta::GroupDeleted(_)
-            | Delta::Cursor(_)
-            | Delta::Subscribed { .. }
-            | Delta::Unsubscribed { .. } => QueuePart::Groups,
+            Delta::Group(_) | Delta::GroupDeleted(_) | Delta::Cursor(_) => QueuePart::Groups,
+            Delta::Subscribed { .. } | Delta::Unsubscribed { .. } => QueuePart::Subscriptions,
             Delta::DeadLetter(_) | Delta::DeadLetterRemoved(_) => QueuePart::DeadLetters,
             Delta::Trace(_) | Delta::TracesGone(_) => QueuePart::Traces,
             Delta::Ledger(_) => QueuePart::Contracts,

@@ -22,6 +22,10 @@ fn describe(part: QueuePart) -> (&'static str, &'static str) {
             "consumer groups",
             " (so consumed messages are delivered again, and a group that the target lacks skips all copies unless its first pop has subscriptionMode=all)",
         ),
+        QueuePart::Subscriptions => (
+            "subscriptions",
+            " (so a group that pops by namespace or task skips the messages of a new queue until its worker has started in the target)",
+        ),
         QueuePart::Pauses => ("pauses", " (so the group or schedule runs)"),
         QueuePart::Limits => ("group limits", ""),
         QueuePart::FormerNames => ("former group names", ""),

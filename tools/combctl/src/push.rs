@@ -406,6 +406,7 @@ impl<'a> Pusher<'a> {
             return Ok(count == 0);
         }
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
+        let new_messages = self.stored - self.duplicates;
         for timer in timers {
             let item = timer.and_then(|(line, delay)| {
                 let line = Line::parse(&line)?;
@@ -444,7 +445,14 @@ impl<'a> Pusher<'a> {
             bytes += item.bytes();
             batch.push(item);
         }
-        self.send_timers(shard, &batch).map(|()| true)
+        self.send_timers(shard, &batch)?;
+        if let (1.., count @ 1..) = (self.duplicates, self.stored - self.duplicates - new_messages) {
+            warn(&format!(
+                "{count} timer(s) were added to an earlier copy; if any of them had been cancelled in the target, it is pending \
+                 again, so cancel it again"
+            ));
+        }
+        Ok(true)
     }
 
     /// Whether the source has a message with the id of this timer. Its copy does not show that the timer has fired.

@@ -202,8 +202,9 @@ impl GroupCopy<'_> {
             let Some(group) = self.groups.get_mut(probe.group) else { continue };
             if matches!(probe.task, Task::CheckRetained) && records.iter().any(Option::is_none) {
                 group.outcome = Outcome::Failed(
-                    "lacks messages that it had not finished, because completedRetentionSeconds removed their copies \
-                     before it was created; stop the workers there, delete the queue there, and repeat this"
+                    "lacks messages that it had not finished in the source, because completedRetentionSeconds removed \
+                     their copies. If its workers have run there, they have probably finished those, and a new copy would \
+                     repeat them. Otherwise delete the queue there, and repeat this"
                         .into(),
                 );
             }

@@ -85,6 +85,10 @@ fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Res
             policies::all(client)?.iter().filter(applies).count()
         }
         QueuePart::Groups => groups.len(),
+        QueuePart::Subscriptions => matching(Route::api(&["subscriptions"]), "groups", &|row| {
+            number(&row["subscriptions"]) > 0
+                && groups.iter().any(|group| group["name"] == row["consumerGroup"])
+        })?,
         QueuePart::Pauses => {
             matching(controls(), "groups", &is_paused)? + count_schedules(client, Some(queue), is_paused)?
         }

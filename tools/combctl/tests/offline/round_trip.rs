@@ -46,7 +46,8 @@ async fn build(lane: &Lane, chance: &mut Chance) {
     let limit = chance.between(5, 9);
     lane.configure(json!({"retryLimit": limit, "autoPartitions": 64})).await;
     lane.partition("Default").push(&["spread"]).await;
-    lane.configure(json!({"retryLimit": limit, "autoPartitions": 0})).await;
+    lane.configure(json!({"retryLimit": limit, "autoPartitions": 0, "namespace": "shop"})).await;
+    assert_eq!(lane.api.get("/api/v1/pop?namespace=shop&consumerGroup=all-of-shop").await.status, 204);
     put(lane, "policies/team", json!({"queues": ["mov*"], "quotas": {"storedBytes": "1GiB"}})).await;
     for partition in 0..chance.between(4, 9) {
         let item = |id: u64| json!({"queue": QUEUE, "partition": format!("p{partition}"), "transactionId": format!("t{id}"), "payload": [partition, id], "headers": {"n": id.to_string()}});
@@ -109,6 +110,7 @@ async fn probe(lane: &Lane, part: QueuePart) -> Value {
         }
         QueuePart::Policies => listed(lane, "policies", "/policies", &["name", "quotas"]).await,
         QueuePart::Groups => listed(lane, "consumer-groups", "", &["name", "totalLag"]).await,
+        QueuePart::Subscriptions => listed(lane, "subscriptions", "/groups", &["consumerGroup"]).await,
         QueuePart::Pauses => {
             let rows = listed(lane, &of_queue("group-controls"), "/groups", &["paused"]).await;
             rows.as_array().unwrap().contains(&json!([true])).into()

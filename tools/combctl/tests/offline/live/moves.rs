@@ -72,6 +72,18 @@ async fn a_moved_configuration_names_the_options_that_the_target_turns_on() {
 }
 
 #[tokio::test]
+async fn a_repeated_move_warns_that_it_brings_cancelled_timers_back() {
+    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    source.push(&["a"]).await;
+    from.text("push Q 1 --id reminder --delay 5h");
+    for _ in 0..2 {
+        assert!(!replay(&source, &cli, "", 0).error.contains("cancel it again"));
+    }
+    cli.text("timers cancel Q --id reminder --yes");
+    assert!(replay(&source, &cli, "", 0).error.contains("1 timer(s) were added to an earlier copy"));
+}
+
+#[tokio::test]
 async fn a_moved_group_gets_what_it_had_not_finished() {
     let (source, (moved, cli)) = (half_consumed().await, fresh());
     // An interrupted run has stored the first message.
