@@ -270,7 +270,7 @@ codes! {
         "in the last hour, a consumer group that is new or has returned received messages that the group it replaces had finished, or a push had the id of a timer that will repeat it"
         "if that is not intended, stop it with `combctl groups pause`, and skip the messages with `combctl groups seek`";
     MessagesSkipped "messages_skipped" Warning "a-group-repeats-or-skips-messages"
-        "in the last hour, a consumer group started after unfinished messages of the group that it may replace, or after unread ones that retention will now remove"
+        "in the last hour, a consumer group started after unfinished messages of the group that it may replace, or after unread ones that retention will now remove, or a push had the id of a timer that will therefore store nothing"
         "if they are needed, move it back with `combctl groups seek`; it then also repeats later messages";
     DelayedPushReplaced "delayed_push_replaced" Warning "a-delayed-push-was-replaced"
         "in the last hour, a push removed a delayed push that had its transaction id but other data"

@@ -250,6 +250,18 @@ impl Service {
         name: String,
         action: Action,
     ) -> Result<Schedule, Error> {
+        if action == Action::Pause
+            && let Some(Ok(before)) = self
+                .run(ControlSchedule { queue: queue.clone(), name: name.clone(), action: Action::Read })
+                .await?
+            && let Some(due) = Recurring::of(&before.row).and_then(|it| it.next())
+            && due <= self.wall_time()?
+        {
+            super::ignored::hint(
+                "pause",
+                "gives up the runs that were due and waiting; if they are needed, start them with `combctl schedules run`",
+            );
+        }
         match self.run(ControlSchedule { queue, name, action }).await? {
             Some(Ok(stored)) => self.describe_schedule(&stored),
             Some(Err(cause)) => {

@@ -164,6 +164,9 @@ async fn resuming_or_deleting_the_misspelling_of_a_group_is_warned() {
             assert_eq!(warnings.contains("resembles another group"), is_warned, "{route}");
         }
     }
+    let start = json!({"subscriptionTimestamp": "2026-01-01T00:00:00Z"});
+    let warnings = probe.warnings("post", "/api/v1/consumer-groups/biling/subscription", &start).await;
+    assert!(warnings.concat().contains("resembles another group"));
     let real = "/api/v1/consumer-groups/billing/queues/q";
     assert_eq!(probe.warnings("post", &format!("{real}/resume"), &json!(null)).await, [""; 0]);
     assert_eq!(probe.warnings("delete", real, &json!(null)).await, [""; 0]);
@@ -331,7 +334,7 @@ async fn a_cycle_is_warned_if_it_completes_more_than_the_message_that_it_names()
 }
 
 #[tokio::test]
-async fn a_timer_that_will_repeat_a_plain_push_is_reported() {
+async fn a_timer_that_will_repeat_a_plain_push_or_be_its_duplicate_is_reported() {
     for (options, partition) in [(json!({}), "p"), (json!({"autoPartitions": "each"}), "Default")] {
         let (probe, lane) = fresh();
         let lane = lane.partition(partition);
@@ -347,6 +350,8 @@ async fn a_timer_that_will_repeat_a_plain_push_is_reported() {
         lane.push(&["within", "first"]).await;
         let problem = expect(&probe.api, "messages_repeated").await.to_string();
         assert!(problem.contains("key-beyond") && problem.contains("cancel the timer"), "{problem}");
+        let problem = expect(&probe.api, "messages_skipped").await.to_string();
+        assert!(problem.contains("key-within") && problem.contains("store nothing"), "{problem}");
         assert!(schedule("first", 3600).await.contains("both are delivered"));
         // After a delivery, the timer is the next occurrence.
         pop(&probe, "batch=9&partitions=9").await;
@@ -621,6 +626,46 @@ async fn a_cancellation_is_warned_if_its_name_belongs_to_the_other_kind_of_timer
         let warnings = send(json!({"op": op, "queue": "q", field: name})).await;
         assert_eq!(warnings.contains("of the other kind"), is_warned, "{op} {name}");
     }
+}
+
+#[tokio::test]
+async fn replacing_or_cancelling_the_timer_of_another_partition_is_warned() {
+    let (probe, _) = fresh();
+    for (op, partition, txn, is_warned) in [
+        ("schedule", "alice", "a1", false),
+        ("schedule", "alice", "a2", false),
+        ("schedule", "bob", "a2", false),
+        ("schedule", "carol", "c1", true),
+        ("cancel", "bob", "c1", true),
+        ("schedule", "Default", "d1", false),
+        ("cancel", "Default", "d1", false),
+    ] {
+        let timer = json!({"op": op, "queue": "q", "partition": partition, "timerKey": "timeout", "txn": txn,
+            "delayMs": 600_000, "payload": "MQ=="});
+        let warnings =
+            probe.warnings("post", "/api/v1/timers", &json!({"operations": [timer]})).await.concat();
+        assert_eq!(warnings.contains("another partition"), is_warned, "{timer}: {warnings}");
+    }
+}
+
+#[tokio::test]
+async fn a_pause_says_that_it_gives_up_waiting_runs() {
+    let (probe, lane) = fresh();
+    lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    lane.push(&["fills"]).await;
+    let pause = async |name: &str, rule: Value| {
+        let route = format!("/api/v1/schedules/q/{name}");
+        assert!(probe.api.put(&route, &rule).await.status.is_success());
+        if name == "blocked" {
+            testkit::wait::until(async || probe.api.get(&route).await.json()["lastError"].is_string()).await;
+        }
+        probe.warnings("post", &format!("{route}/pause"), &Value::Null).await.concat()
+    };
+    assert_eq!(pause("idle", json!({"cron": "0 0 29 2 *"})).await, "");
+    assert!(
+        pause("blocked", json!({"everySeconds": 1, "catchUp": "all"})).await.contains("gives up the runs")
+    );
+    probe.api.daemon.expect_log("the schedule was paused while it was waiting");
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ use crate::types::{IdHash, Offset, PartitionId};
 /// Maximum number of timers with one id that a check examines.
 const TWINS_MAX: usize = 8;
 
-/// What else has a timer's transaction id, in its partition and within the deduplication window.
+/// What else has a timer's transaction id, in its partition and within the deduplication window, or its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Collision {
     Message,
@@ -31,6 +31,8 @@ pub(crate) enum Collision {
     /// A message that no group has received yet, or a delayed push beside a timer with a key. The two are further apart than
     /// the window, so both are delivered.
     Outlasted,
+    /// It has replaced a timer with another partition and transaction id, which therefore had another purpose.
+    Key,
 }
 
 pub(super) fn id_of(timer: &Timer<'_>) -> IdHash {
@@ -41,25 +43,39 @@ pub(super) fn identity(timer: &Timer<'_>) -> u64 {
     message_identity(timer.queue, timer.partition, id_of(timer))
 }
 
-/// Reports the timers with a key that will store the message of a plain push again, because they fire after its window.
-pub(super) fn report_outlasting(cx: &mut Staging<'_>, agenda: &Agenda) {
-    for (queue, identities) in std::mem::take(cx.pushed_beside_timers) {
-        let window_us = window_seconds(cx, &queue) * 1_000_000;
-        let after_us = cx.stamps.steady.timer_us().saturating_add(window_us);
-        let later =
-            identities.into_iter().filter_map(|identity| agenda.due_after(&queue, identity, after_us).next());
-        let Some(timer) = later.filter_map(timer_of).find(|timer| window_us > 0 && !timer.repeats_id) else {
-            continue;
+/// Reports the timers with a key that have the id of a plain push. One that fires after the window stores that message again, and
+/// an earlier one stores nothing.
+pub(super) fn report_pushed_ids(cx: &mut Staging<'_>, agenda: &Agenda) {
+    for (queue, identities) in &std::mem::take(cx.pushed_beside_timers) {
+        let window_us = window_seconds(cx, queue) * 1_000_000;
+        let end_us = cx.stamps.steady.timer_us().saturating_add(window_us);
+        let first_after = |time_us| {
+            let rows = identities
+                .iter()
+                .filter_map(move |identity| agenda.due_after(queue, *identity, time_us).next());
+            rows.filter_map(timer_of).filter(move |timer| window_us > 0 && !timer.repeats_id)
         };
-        let cause = format!(
-            "in queue {queue:?}, a push has the txn of the timer {:?}, which fires after the deduplication window and so \
-             delivers it again; if only one is wanted, cancel the timer, and otherwise give each its own txn",
-            timer.key
-        );
-        let problem = Code::MessagesRepeated.because(cause).split_remedy().queue(&queue);
-        let message = problem.message();
-        if cx.meters.all.problems.note_harm(problem) {
-            tracing::warn!(code = Code::MessagesRepeated.name(), "{message}");
+        let report = |code: Code, timer: Timer<'_>, effect: &str| {
+            let cause = format!(
+                "in queue {queue:?}, a push has the txn of the timer {:?}, which {effect}",
+                timer.key
+            );
+            let problem = code.because(cause).split_remedy().queue(queue);
+            let message = problem.message();
+            if cx.meters.all.problems.note_harm(problem) {
+                tracing::warn!(code = code.name(), "{message}");
+            }
+        };
+        if let Some(timer) = first_after(end_us).next() {
+            let effect = "fires after the deduplication window and so delivers it again; if only one is wanted, cancel the timer, \
+                          and otherwise give each its own txn";
+            report(Code::MessagesRepeated, timer, effect);
+        }
+        if let Some(timer) =
+            first_after(0).find(|it| it.due_us < end_us && !it.key.starts_with(DELAYED_PREFIX))
+        {
+            let effect = "will be a duplicate and store nothing; if both are wanted, schedule the timer again with its own txn";
+            report(Code::MessagesSkipped, timer, effect);
         }
     }
 }

@@ -150,7 +150,7 @@ impl Feature for Timers {
     fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
         self.forget_overtaken(cx);
         if !cx.pushed_beside_timers.is_empty() {
-            duplicates::report_outlasting(cx, &self.agenda);
+            duplicates::report_pushed_ids(cx, &self.agenda);
         }
         self.report_schedules(cx);
         self.follow_clock(cx)?;

@@ -237,10 +237,13 @@ impl Rider for TimerRider<'_> {
             let row = Row::new(&key, &timer.encode_value(), updated.0, None);
             agenda.insert(&row);
             cx.put_row(Space::Timers, row.clone());
-            if current.is_some() {
-                TimerOutcome::Rescheduled(row, None)
-            } else {
-                TimerOutcome::Scheduled(row, None)
+            let is_unrelated =
+                |old: &Timer<'_>| old.partition != timer.partition && id_of(old) != id_of(&timer);
+            match &current {
+                Some(old) => {
+                    TimerOutcome::Rescheduled(row, timer_of(old).filter(is_unrelated).map(|_| Collision::Key))
+                }
+                None => TimerOutcome::Scheduled(row, None),
             }
         });
         let mut outcomes: Vec<TimerOutcome> = outcomes.collect();
@@ -260,7 +263,7 @@ impl Rider for TimerRider<'_> {
                 && let Some(Schedule { message, delay_us, .. }) = &op.schedule
             {
                 let delay_us = u64::try_from(*delay_us).unwrap_or(0);
-                *found = collision(cx, &self.timers.agenda, row, message, delay_us);
+                *found = collision(cx, &self.timers.agenda, row, message, delay_us).or(*found);
             }
         }
         let queues: HashSet<&str> = self.ops.iter().map(|op| op.queue.as_str()).collect();

@@ -60,7 +60,7 @@ fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
         return None;
     };
     Some(match (*collision)? {
-        Collision::Outlasted => return None,
+        Collision::Outlasted | Collision::Key => return None,
         Collision::Message => {
             "the partition already has a message with this txn, so the timer will store nothing; schedule it again \
              with a new txn"
@@ -84,6 +84,23 @@ impl<'a> TimerResult<'a> {
                 "txn",
                 "is the id of a waiting message or timer, but the deduplication window does not span the two, so both are delivered; \
                  if only one is wanted, cancel the timer, and otherwise give each its own txn",
+            );
+        }
+        if let TimerOutcome::Rescheduled(_, Some(Collision::Key)) = outcome {
+            crate::service::ignored::advise(
+                "timerKey",
+                "is unique in the queue, so this has replaced a timer with another partition and txn; if both are wanted, \
+                 put the partition into the keys, and schedule the other again",
+            );
+        }
+        if let TimerOutcome::Cancelled(row) = outcome
+            && let Some(partition) = given(&sent.partition)
+            && decode(row)?.0.partition != partition
+        {
+            crate::service::ignored::advise(
+                "partition",
+                "does not select a timer with a key, so this has cancelled the timer of another partition; if that is still \
+                 wanted, put the partition into the keys, and schedule it again",
             );
         }
         let (status, stored) = match outcome {

@@ -112,16 +112,8 @@ impl Task for DeclareSchedule {
             queue_on_use(cx, queue);
             timers.put_schedule(cx, row.clone());
             timers.update_reservation(cx, queue);
-            if let Some(mut old) = old.filter(|old| old.next() != time)
-                && let Some(due) = old.next().filter(|due| *due <= now.wall)
-                && let Ok(calendar) = Calendar::of(&old.recurrence.rule)
-            {
-                old.recurrence.skipped = 0;
-                old.skip(
-                    cx,
-                    calendar.count(due, now.wall) as u64,
-                    "its times were changed while it was waiting",
-                );
+            if let Some(old) = old.filter(|old| old.next() != time) {
+                old.skip_waiting(cx, now, "its times were changed while it was waiting");
             }
         }
         Ok(Ok((if old.is_some() { "updated" } else { "created" }, timers.pending(cx, &row))))
@@ -129,6 +121,16 @@ impl Task for DeclareSchedule {
 }
 
 impl Recurring<'_> {
+    /// Logs and counts the occurrences that are due, before a change gives them up.
+    fn skip_waiting(mut self, cx: &Staging<'_>, now: Now, reason: &str) {
+        if let Some(due) = self.next().filter(|due| *due <= now.wall)
+            && let Ok(calendar) = Calendar::of(&self.recurrence.rule)
+        {
+            self.recurrence.skipped = 0;
+            self.skip(cx, calendar.count(due, now.wall) as u64, reason);
+        }
+    }
+
     /// Gives up the occurrences until now, and returns the next one.
     fn start(&mut self, now: Now) -> Option<WallTime> {
         self.mark_handled(now.wall.max(self.floor(now)));
@@ -185,6 +187,7 @@ impl Task for ControlSchedule {
             }
             (Action::Pause | Action::Resume, was_paused) => {
                 cx.room(row.record_bytes() + GROWTH_BYTES)?;
+                schedule.skip_waiting(cx, now, "the schedule was paused while it was waiting");
                 schedule.recurrence.is_paused = !was_paused;
                 let time = schedule.start(now);
                 schedule.row_for(cx, time, now)

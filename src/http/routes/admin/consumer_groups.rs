@@ -14,6 +14,7 @@ use crate::http::model::groups::{
 use crate::http::routes::evidence::ended::EndingContracts;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::service::Service;
 use crate::service::controls::GroupStatus;
 use crate::service::error::clip;
 use crate::service::groups::{GroupChange, SeekOffset, SeekTo};
@@ -256,6 +257,9 @@ async fn subscription(request: &mut Request) -> Reply {
         ));
     }
     let reply = app.change_group(GroupChange::Subscribe { group: group.clone(), start }).await?;
+    if reply.changed == 0 {
+        check_spelling(app, &group, None).await;
+    }
     Ok(json_value(&SubscriptionChanged {
         success: true,
         consumer_group: group,
@@ -427,11 +431,8 @@ async fn delete(request: &mut Request) -> Reply {
     let reply = app
         .change_group(GroupChange::Delete { group: group.clone(), queue: queue.clone(), forget, force })
         .await?;
-    if reply.changed == 0
-        && let Ok(survey) =
-            app.survey(SurveyQuery { queue: queue.clone(), groups: true, ..SurveyQuery::default() }).await
-    {
-        crate::service::groups::warn_of_missed_group(&group, survey.groups.iter().map(|row| &row.name));
+    if reply.changed == 0 {
+        check_spelling(app, &group, queue.clone()).await;
     }
     Ok(json_value(&GroupDeleted {
         success: true,
@@ -441,4 +442,13 @@ async fn delete(request: &mut Request) -> Reply {
         metadata_deleted: forget,
         contracts: ending.report(),
     }))
+}
+
+/// Warns if a request that has changed nothing names no group, but resembles one.
+async fn check_spelling(app: &Service, group: &str, queue: Option<String>) {
+    if let Ok(survey) = app.survey(SurveyQuery { queue, groups: true, ..SurveyQuery::default() }).await
+        && survey.groups.iter().all(|row| *row.name != *group)
+    {
+        crate::service::groups::warn_of_missed_group(group, survey.groups.iter().map(|row| &row.name));
+    }
 }
