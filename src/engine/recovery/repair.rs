@@ -26,7 +26,8 @@ use crate::types::{Epoch, FileNumber, Seq, WallTime};
 /// The explanation in the warning about a torn write. No later frame shows whether the last commit was durable, so
 /// corruption of that commit looks the same.
 const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. A disk that has \
-    corrupted the last confirmed write looks the same, so check the disk if it has reported errors";
+    corrupted the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
+    `combctl contracts declare-restore` before workers under a contract resume";
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     fn files(&self, kind: FileKind) -> &[ListedFile<F::File>] {
