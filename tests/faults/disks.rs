@@ -55,9 +55,12 @@ async fn a_write_that_fails_under_load_ends_the_daemon_and_loses_nothing() {
 #[tokio::test]
 #[ignore = "needs strace"]
 async fn who_waits_for_a_write_that_fails_is_told_that_nobody_knows() {
-    let daemon = on_threads(&[]);
+    // A failed background write would end the daemon before it reads the request.
+    let daemon = on_threads(&["--log-noop-idle-ms=60000"]);
     let lane = Lane::on(Arc::clone(&daemon), "waits");
     lane.push(&["m1"]).await;
+    let segment = daemon.data().join("segments/0000000000000001.seg");
+    wait::until(async || std::fs::read(&segment).unwrap()[4096..8192].iter().any(|byte| *byte != 0)).await;
     let popped = lane.pop(1).await;
     let item = json!({"transactionId": "m1", "partitionId": popped.partition_id, "leaseId": popped.lease_id, "consumerGroup": lane.group});
     let push = json!({"items": [{"queue": lane.queue, "payload": 2, "transactionId": "m2"}]});
