@@ -255,16 +255,23 @@ async fn a_worker_or_the_archive_reveals_that_another_log_has_taken_over() {
 async fn a_copy_is_recognized_after_a_salvage_and_when_it_overwrites_its_source() {
     let daemon = Arc::new(Daemon::start(SMALL_FILES));
     let desk = shop(Arc::clone(&daemon)).await;
+    daemon.terminate(PATIENCE);
+    let stopped = copy(&daemon.data());
+    daemon.restart();
+    desk.lane.configure(json!({"retryLimit": 9})).await;
     let modified = || fs::metadata(daemon.data().join("ORIGIN")).unwrap().modified().unwrap();
     daemon.signal(Signal::STOP);
     let (hot, copied) = (copy(&daemon.data()), modified());
     daemon.signal(Signal::CONT);
     wait::until(async || modified() != copied).await;
     daemon.kill();
-    let (_guard, salvaged) = target();
-    assert_eq!(ctl(hot.path(), &["salvage", salvaged.to_str().unwrap()]).status, 0);
-    let started = Daemon::start_through(&[], Some(&salvaged), SMALL_FILES);
-    assert_eq!(loss(&Desk { lane: lane_on(started, &desk.lane) }).await, (json!("copy"), 2));
+    // Without a clean stop, the salvage itself holds the work.
+    for (source, expected) in [(&hot, (json!("restore"), 2)), (&stopped, (json!("copy"), 2))] {
+        let (_guard, salvaged) = target();
+        assert_eq!(ctl(source.path(), &["salvage", salvaged.to_str().unwrap()]).status, 0);
+        let started = Daemon::start_through(&[], Some(&salvaged), SMALL_FILES);
+        assert_eq!(loss(&Desk { lane: lane_on(started, &desk.lane) }).await, expected);
+    }
 
     roll_back(&daemon.data(), &hot);
     fs::copy(hot.path().join("ORIGIN"), daemon.data().join("ORIGIN")).unwrap();
