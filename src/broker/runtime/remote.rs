@@ -76,7 +76,7 @@ pub(super) fn answer_offloader(state: &mut State, engine: &Engine<impl Ring>) {
         // Mark old offloaded segments as unreadable, so that counts and listings use estimates instead of fetching
         // their index files.
         for seen in
-            segments.iter().filter(|it| it.age_seconds > dedup_seconds && engine.tier().is_remote(it.number))
+            segments.iter().filter(|it| !it.is_within(dedup_seconds) && engine.tier().is_remote(it.number))
         {
             state.index.set_unreadable(seen.number);
         }

@@ -72,6 +72,13 @@ pub(crate) struct SurveyedSegment {
     pub(crate) is_read: bool,
 }
 
+impl SurveyedSegment {
+    /// Whether a deduplication window can cover one of its messages.
+    pub(crate) fn is_within(&self, window_seconds: u64) -> bool {
+        window_seconds > 0 && self.age_seconds <= window_seconds
+    }
+}
+
 pub(crate) struct SegmentSurvey {
     /// The sealed and indexed segments, oldest first.
     pub(crate) segments: Vec<SurveyedSegment>,
@@ -375,7 +382,7 @@ impl<F: Fs> TierNode<F> {
         copy: &RemoteCopy,
         known: &mut OffloadState,
     ) -> io::Result<OffloadStep> {
-        let (segment, needs_ids) = (seen.number, seen.age_seconds <= survey.dedup_seconds);
+        let (segment, needs_ids) = (seen.number, seen.is_within(survey.dedup_seconds));
         let is_pinned = || self.is_pinned(segment, copy.last_seq);
         let read_receipt =
             || in_either(objects, copy, |archive| Receipt::read(objects, archive, &copy.name()));

@@ -69,7 +69,11 @@ impl Bucket {
     }
 
     pub(super) fn count(&self, text: &str) -> usize {
-        self.state().requests.iter().filter(|request| request.contains(text)).count()
+        self.matching(text).len()
+    }
+
+    pub(super) fn matching(&self, text: &str) -> Vec<String> {
+        self.state().requests.iter().filter(|request| request.contains(text)).cloned().collect()
     }
 
     fn serve(&self, mut stream: &TcpStream) -> io::Result<()> {

@@ -108,7 +108,7 @@ async fn a_cluster_uploads_once_and_a_new_member_copies_only_stubs() {
     member.daemon.launch();
     cluster.add(&member).await;
     assert!(is_stub(&member.daemon.data(), FIRST_SEGMENT));
-    assert_eq!(bucket.count("segments/0000000000000001"), 0);
+    assert_eq!(bucket.matching("segments/0000000000000001"), [""; 0]);
     member.daemon.kill();
     corruption::remove_files(&member.daemon.data(), 1);
     member.daemon.restart_in_place();
