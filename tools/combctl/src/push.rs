@@ -406,7 +406,7 @@ impl<'a> Pusher<'a> {
             return Ok(count == 0);
         }
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
-        let new_messages = self.stored - self.duplicates;
+        let (new_messages, is_repeated) = (self.stored - self.duplicates, self.duplicates > 0);
         for timer in timers {
             let item = timer.and_then(|(line, delay)| {
                 let line = Line::parse(&line)?;
@@ -422,10 +422,14 @@ impl<'a> Pusher<'a> {
             };
             let owner = self.destination.route(&mut item);
             if item.delay.as_ref().is_some_and(Delay::is_due)
-                && !self.has_twin(&item)
+                && (is_repeated || !self.has_twin(&item))
                 && self.precheck.has_fired(&item)?
             {
                 (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+                if self.has_twin(&item) {
+                    // That message can be the copy of its twin, or show that it has fired.
+                    self.conflicts.note_timer(&item, Met::EARLIER);
+                }
                 continue;
             }
             if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())

@@ -84,6 +84,19 @@ async fn a_repeated_move_warns_that_it_brings_cancelled_timers_back() {
 }
 
 #[tokio::test]
+async fn a_repeated_move_does_not_fire_a_timer_again_that_shares_its_id_with_a_message() {
+    let ((source, from), (moved, cli)) = (fresh(), fresh());
+    // The full queue keeps the timer pending.
+    source.configure(json!({"dedupWindowSeconds": 0, "maxBacklog": {"messages": 1}})).await;
+    moved.configure(json!({"dedupWindowSeconds": 0})).await;
+    from.text("push Q 1 --id same");
+    from.text("push Q 2 --id same --delay 1s");
+    replay(&source, &cli, "", 0);
+    testkit::wait::until(async || cli.text("export Q").lines().count() == 2).await;
+    assert!(replay(&source, &cli, "", 1).out.contains("stored: 0, there already: 1, not stored: 1"));
+}
+
+#[tokio::test]
 async fn a_moved_group_gets_what_it_had_not_finished() {
     let (source, (moved, cli)) = (half_consumed().await, fresh());
     // An interrupted run has stored the first message.
