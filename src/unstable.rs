@@ -28,7 +28,7 @@ pub use crate::format::entry::repair::{bound_offset, entry_mask, find_entry, inv
 pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};
-pub use crate::service::groups::NEW_GROUP_HINT;
+pub use crate::service::groups::{MISSED_GROUP_HINT, NEW_GROUP_HINT};
 
 /// Partition tables, for offline commands.
 pub mod tables {
@@ -51,6 +51,12 @@ pub mod shards {
 /// A file system that reads a data directory and keeps every write in memory.
 pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};
+}
+
+/// Whether the recovery of a state has discarded a last commit that looks corrupt instead of torn.
+#[must_use]
+pub fn has_corrupt_tail(state: &crate::broker::state::State) -> bool {
+    state.has_corrupt_tail
 }
 
 /// The name from which the provider keys of a contracted group are derived. A rename does not change it.

@@ -277,6 +277,25 @@ impl<File: FsFile> Walk<File> {
         Ok(read.err().filter(|error| matches!(error, DecodeError::Version { .. })))
     }
 
+    /// Walks past all valid frames, and returns whether the next one is invalid although all of it has reached the disk.
+    ///
+    /// Files are zeroed before use, so an interrupted write leaves whole sectors of zeros. Without such a sector, the
+    /// disk has most likely changed the frame after it was written.
+    pub(crate) fn ends_corrupt(&mut self) -> io::Result<bool> {
+        const SECTOR_BYTES: usize = 512;
+        while self.next_frame()?.is_some() {}
+        let position = self.resume.position;
+        let Some(bytes) = self.window.get(position, FRAME_HEADER_BYTES)? else { return Ok(false) };
+        // The second half of a header has the hash of its body.
+        let has_hash = || bytes.iter().skip(FRAME_HEADER_BYTES / 2).any(|byte| *byte != 0);
+        let Some(header) = self.header_in(&bytes) else { return Ok(has_hash()) };
+        if frame_bytes(header.body_bytes as usize) > self.header.max_frame_bytes {
+            return Ok(false);
+        }
+        let frame = self.window.get(position, FRAME_HEADER_BYTES + header.body_bytes as usize)?;
+        Ok(frame.is_some_and(|frame| !frame.chunks(SECTOR_BYTES).any(|it| it.iter().all(|byte| *byte == 0))))
+    }
+
     /// Returns whether the current position is a valid end for a file that is no longer written but has no seal. Only
     /// zeros may follow, apart from one block for a seal frame that a crash has torn.
     ///

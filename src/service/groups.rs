@@ -23,6 +23,9 @@ use crate::types::WallTime;
 /// The warning about a new group whose name resembles no other.
 pub const NEW_GROUP_HINT: &str = "is new, so none of the queue's other groups has moved; if one of them was meant, seek it and delete the new one";
 
+/// The warning about a request that names a group which its queue lacks, and whose name resembles no other.
+pub const MISSED_GROUP_HINT: &str = "has no cursor there, so no worker is affected; if another group or queue was meant, repeat the request with its name";
+
 /// Whether `name` is probably a misspelling of one of `others`.
 fn resembles<'a>(name: &str, mut others: impl Iterator<Item = &'a Arc<str>>) -> bool {
     // Numbered groups are not misspellings of each other.
@@ -38,13 +41,15 @@ fn resembles<'a>(name: &str, mut others: impl Iterator<Item = &'a Arc<str>>) -> 
     others.any(|it| is_near(letters(it)))
 }
 
-/// Warns that a request found nothing to change in the group `name`, if it probably meant one of `others`.
+/// Warns that a request found nothing to change in the group `name`. It is a problem if it probably meant one of `others`.
 pub(crate) fn warn_of_missed_group<'a>(name: &str, others: impl Iterator<Item = &'a Arc<str>>) {
     if resembles(name, others) {
         advise(
             "group",
             "has no cursor, but resembles another group, which is unchanged; if that one was meant, repeat the request with its name",
         );
+    } else {
+        hint("group", MISSED_GROUP_HINT);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Detects that the data directory is a copy, or is behind its archive, and reports that to the ledger
-//! (`docs/adr/0103`). In both cases, the log may lack operations that have already had their effects.
+//! Detects that the data directory is a copy, has lost a corrupt last commit or is behind its archive, and reports that
+//! to the ledger (`docs/adr/0103`). In each case, the log may lack operations that have already had their effects.
 
 use std::path::Path;
 
@@ -53,12 +53,15 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
     Some(DirectoryCopy { loss: Loss { cause: LossCause::Copy, is_certain: is_outdated }, is_outdated })
 }
 
-/// Reports the result of `inspect` to the broker. Once the report is durable, the directory is marked as an original.
+/// Reports a corrupt last commit and the result of `inspect` to the broker. Once the report is durable, the directory is marked as an original.
 pub(crate) async fn settle(
     handle: &Handle,
     directory: &Path,
     copy: Option<DirectoryCopy>,
 ) -> Result<(), RequestError> {
+    if handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel) {
+        handle.run(ReportLoss::new(Loss::certain(LossCause::Corruption))).await?;
+    }
     if let Some(DirectoryCopy { loss, is_outdated }) = copy {
         let change = if is_outdated { outdated(handle) } else { ChangeShard::Copied };
         // Queue both tasks before waiting for either.

@@ -86,6 +86,8 @@ pub struct Status {
     /// Whether this cluster member started on an outdated copy of its data, and is not yet considered to have caught
     /// up.
     pub(crate) is_old_copy: std::sync::atomic::AtomicBool,
+    /// Whether recovery has discarded a commit that may have been confirmed.
+    pub(super) has_corrupt_tail: AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,

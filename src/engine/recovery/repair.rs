@@ -24,9 +24,9 @@ use crate::log::tail::{Findings, UNWRITTEN_COMMITS_MAX, Verdict, decide};
 use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 /// The explanation in the warning about a torn write. No later frame shows whether the last commit was durable, so
-/// corruption of that commit looks the same.
+/// a disk that has erased a part of it leaves the same bytes.
 const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. A disk that has \
-    corrupted the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
+    erased a part of the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
     `combctl contracts declare-restore` before workers under a contract resume";
 
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
@@ -104,6 +104,9 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
         self.check_written()?;
         let verdict = decide(stop, depth, &found);
+        let looks_corrupt = matches!(verdict, Verdict::CutInFlight | Verdict::TornTail)
+            && !is_member
+            && self.ends_corrupt()?;
         hit(match verdict {
             Verdict::Corruption => Mark::Corruption,
             Verdict::Impossible => Mark::Impossible,
@@ -163,6 +166,16 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 );
                 self.report.cut = Some(stop);
             }
+            Verdict::CutInFlight | Verdict::TornTail if looks_corrupt => {
+                tracing::error!(
+                    "discarding a torn tail at seq {stop}, {} byte {cursor_from}. It looks corrupt rather than incomplete, so \
+                     it may have been confirmed; check the disk. Copies are saved in {}",
+                    cursor.display(),
+                    self.layout.quarantine_dir().display()
+                );
+                self.report.cut = Some(stop);
+                self.machine.note_corrupt_tail();
+            }
             Verdict::CutInFlight => {
                 tracing::warn!(
                     "recovering from an interrupted write: discarding seq {stop} and later commits at {} \
@@ -187,6 +200,24 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             self.cut(kind, index, from, to)?;
         }
         Ok(())
+    }
+
+    /// Whether the first invalid frame of the last segment or cursor file was written completely.
+    fn ends_corrupt(&mut self) -> Result<bool, RecoveryError> {
+        let mut is_corrupt = false;
+        for kind in [FileKind::Segment, FileKind::Cursor] {
+            let (at, _) = self.append_position(kind)?;
+            let (files, end) = match kind {
+                FileKind::Segment => (&mut self.segments, self.segment_end),
+                FileKind::Cursor | FileKind::Checkpoint => (&mut self.cursors, self.cursor_end),
+            };
+            if let Some((open, (_, resume))) = files.get_mut(at).zip(end) {
+                let walk = open.walk(self.fs)?;
+                walk.rewind(resume);
+                is_corrupt |= walk.ends_corrupt()?;
+            }
+        }
+        Ok(is_corrupt)
     }
 
     /// Removes the newest checkpoint from the superblock if it could not be read. This must precede every repair,

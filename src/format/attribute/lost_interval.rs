@@ -56,6 +56,7 @@ enum_table! {
         Archive => "archive",
         Worker => "worker",
         Declared => "declared",
+        Corruption => "corruption",
     }
 
     pub(crate) const ALL;
@@ -70,6 +71,7 @@ impl LossCause {
             LossCause::Archive => "the archive has commits that this log lacks",
             LossCause::Worker => "a worker has seen commits that this log lacks",
             LossCause::Declared => "an operator has declared a restore",
+            LossCause::Corruption => "the last commit before a crash was corrupt",
         }
     }
 }

@@ -103,7 +103,7 @@ impl MessageSource {
             let is_renamed =
                 !directory.lost_rows.is_empty() && has_replacement(&directory.state, &selection.queue);
             // One partition that still has its name is complete.
-            let is_whole = (!is_renamed || selection.partition.is_some()) && directory.raft_problem.is_none();
+            let is_whole = (!is_renamed || selection.partition.is_some()) && directory.missing_end.is_none();
             Ok(command(directory)? && is_whole)
         };
         let Some(remote) = self.source.open()? else {

@@ -194,11 +194,12 @@ impl Completeness {
         crate::inspect::add(document, "lostRows", lost.iter().map(LostRows::cost).collect());
     }
 
-    /// Adds that the source's Raft log may lack confirmed commits.
-    pub(crate) fn note_raft_problem(&mut self, problem: Option<&str>, document: &mut Value) {
+    /// Adds that the end of the source's data or Raft log may lack confirmed commits.
+    pub(crate) fn note_missing_end(&mut self, source: &Directory, document: &mut Value) {
+        let problem = source.missing_end.as_deref();
         self.has_loss |= problem.is_some();
         self.text.extend(problem.map(|problem| format!("{problem}\n")));
-        add(document, "raftLogProblem", problem.into());
+        add(document, "raftLogProblem", problem.filter(|_| !source.has_corrupt_tail()).into());
         add(document, "lostMessagesIsMinimum", problem.is_some().into());
     }
 

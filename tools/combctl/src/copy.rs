@@ -221,7 +221,7 @@ fn report(
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
     let mut checked = Completeness::check(target, new_log, &corrupt, false, output, &mut document)?;
     checked.note_lost_rows(&directory.lost_rows, &mut document);
-    checked.note_raft_problem(directory.raft_problem.as_deref(), &mut document);
+    checked.note_missing_end(directory, &mut document);
     if directory.has_discarded_commit() {
         crate::inspect::add(&mut document, "lostMessagesIsMinimum", true.into());
     }

@@ -82,8 +82,8 @@ pub(crate) struct Directory {
     pub(crate) is_rewound: bool,
     /// The number of commits that came from a member's Raft log.
     pub(crate) raft_commits: u64,
-    /// Why a member may have confirmed later commits that are in none of its files.
-    pub(crate) raft_problem: Option<String>,
+    /// Why later commits may have been confirmed that none of the files has intact.
+    pub(crate) missing_end: Option<String>,
     /// Checkpoints that can be used and the first cursor file that each needs, older first.
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
@@ -135,14 +135,13 @@ impl Directory {
     pub(crate) fn open_whole(path: &Path) -> Result<Directory, Failure> {
         match comb::replication::is_member(path) {
             true => patiently(path, |_, _, _| member::extend(Directory::open(path)?, Until::End)),
-            false => Directory::open(path).inspect(Directory::warn_of_cut),
+            false => Directory::open(path).map(Directory::with_cut_noted),
         }
     }
 
     /// Like `open`, with the last confirmed commits of a member that was killed, which only its Raft log holds.
     pub(crate) fn open_confirmed(path: &Path) -> Result<Directory, Failure> {
-        let mut directory = Directory::open(path)?;
-        directory.warn_of_cut();
+        let mut directory = Directory::open(path)?.with_cut_noted();
         if comb::replication::is_member(path) {
             warn(member::MAY_BE_BEHIND);
         }
@@ -158,14 +157,28 @@ impl Directory {
         self.report.cut.is_some() && self.live.is_none() && !comb::replication::is_member(self.layout.root())
     }
 
+    /// Whether that commit was written completely, so that a crash does not explain it.
+    pub(crate) fn has_corrupt_tail(&self) -> bool {
+        self.has_discarded_commit() && comb::unstable::has_corrupt_tail(&self.state)
+    }
+
     /// Names such a commit, because a copy has no trace of it.
-    fn warn_of_cut(&self) {
-        if let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) {
+    fn with_cut_noted(mut self) -> Directory {
+        let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) else { return self };
+        if self.has_corrupt_tail() {
+            let problem = format!(
+                "the commits from seq {seq} on are corrupt, and are left out although they may have been confirmed; check the disk \
+                 and run `combctl salvage`"
+            );
+            warn(&problem);
+            self.missing_end = Some(problem);
+        } else {
             warn(&format!(
                 "the commits from seq {seq} on are incomplete, and are left out. After a power cut they were not confirmed; \
                  otherwise they may have been, so check the disk and run `combctl salvage`"
             ));
         }
+        self
     }
 
     /// Finds something out that takes a second look at the files. All of it is done anew where a daemon took one of them away
@@ -356,7 +369,7 @@ impl Directory {
             cursor_file: recovered.parts.cursors.active.number(),
             is_rewound: false,
             raft_commits: 0,
-            raft_problem: None,
+            missing_end: None,
             checkpoints: recovered.checkpoints,
             report: recovered.report,
             lost_rows,

@@ -22,9 +22,12 @@ pub(crate) const REMOVED: &str =
 pub(crate) const MAY_BE_BEHIND: &str =
     "other members can have later commits, if this one was behind or has lost the end of its Raft log";
 
-/// A torn write is normal after a power cut, so only a salvage counts it as a loss.
+/// A torn write is normal after a crash, so only a salvage counts it as a loss then.
 const TORN: &str = "the last batch of the Raft log is incomplete, and is left out. If a crash has torn it, this member never \
     confirmed it; if the disk has damaged it, confirmed changes may be lost, so compare the other members and run `combctl salvage`";
+
+/// No write is torn after a clean stop.
+const DAMAGED_END: &str = "the last batch of the Raft log is incomplete, although the member stopped cleanly";
 
 /// The last commit to take from the Raft log.
 #[derive(Clone, Copy)]
@@ -41,6 +44,9 @@ pub(crate) fn tail(directory: &Directory) -> Result<Option<RaftTail>, Failure> {
         is_member(path).then(|| RaftTail::read(path, directory.last_seq, directory.log_time)).transpose()?;
     if let Some(tail) = tail.as_mut().filter(|_| directory.live.is_none() && !directory.is_rewound) {
         tail.find_incomplete(directory.log(), directory.state.last_stamp);
+        if tail.is_torn && directory.superblock.clean_seq > Seq(0) {
+            tail.problem.get_or_insert_with(|| DAMAGED_END.to_owned());
+        }
     }
     Ok(tail)
 }
@@ -70,7 +76,7 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
         format!("{problem}; confirmed writes after seq {end} may be missing, so compare the other members")
     });
     problem.iter().for_each(|problem| warn(problem));
-    if tail.is_torn && last == end && directory.live.is_none() {
+    if tail.is_torn && problem.is_none() && last == end && directory.live.is_none() {
         warn(TORN);
     }
     if last > first {
@@ -82,7 +88,7 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
     directory.is_rewound |= last < end;
     directory.raft_commits = last.0 - first.0;
     // A running member may be writing the end of its log, and a commit that was asked for by its seq is complete.
-    directory.raft_problem = problem.filter(|_| directory.live.is_none() && !matches!(until, Until::Seq(_)));
+    directory.missing_end = problem.filter(|_| directory.live.is_none() && !matches!(until, Until::Seq(_)));
     if last == end && !matches!(until, Until::Seq(_)) {
         note_removal(&mut directory);
     }
@@ -91,9 +97,9 @@ pub(crate) fn extend(mut directory: Directory, until: Until) -> Result<Directory
 
 /// Records that a removed member lacks whatever its cluster has confirmed since.
 pub(crate) fn note_removal(directory: &mut Directory) {
-    if directory.raft_problem.is_none() && is_removed(directory.layout.root()) {
+    if directory.missing_end.is_none() && is_removed(directory.layout.root()) {
         warn(REMOVED);
-        directory.raft_problem = Some(REMOVED.to_owned());
+        directory.missing_end = Some(REMOVED.to_owned());
     }
 }
 

@@ -312,6 +312,16 @@ impl Check {
             };
             let kind = if kind == "seg" { FileKind::Segment } else { FileKind::Cursor };
             let path = self.layout.path(kind, FileNumber(number.parse().unwrap_or(0)));
+            if self.directory.as_ref().is_some_and(Directory::has_corrupt_tail) {
+                let cost = "that commit, which may have been confirmed; startup discards it, and `combctl salvage` exports its messages";
+                self.find(
+                    &path,
+                    position.parse().unwrap_or(0),
+                    format!("the last commit, seq {cut}, is corrupt"),
+                    cost,
+                );
+                continue;
+            }
             let what = format!("a torn tail: seq {cut} is incomplete, as after an interrupted write");
             let cost = "nothing, unless the disk corrupted it after it was confirmed; startup discards it";
             self.find_harmless(&path, position.parse().unwrap_or(0), what, cost);
@@ -341,7 +351,7 @@ impl Check {
         // A running member may have removed a file during the first read.
         let has_corruption = is_corrupt(&tail) && (!self.is_live || is_corrupt(&read()?));
         // A running member may be writing the end, and reports its loss itself.
-        if !self.is_live && tail.as_ref().is_some_and(|tail| tail.is_torn) {
+        if !self.is_live && tail.as_ref().is_some_and(|tail| tail.is_torn && tail.problem.is_none()) {
             let cost = "nothing, unless the disk corrupted it after it was confirmed; the other members then have it";
             self.find_harmless(
                 &self.layout.raft_dir(),

@@ -15,7 +15,7 @@ use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::{copy, ctl};
 use crate::live::Cli;
-use crate::setups::{cluster, lane_on, target};
+use crate::setups::{cluster, lane_on, last_change, target, write};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -62,6 +62,35 @@ fn replace_with_copy(daemon: &Daemon) {
     let content = fs::read(&origin).unwrap();
     fs::remove_file(&origin).unwrap();
     fs::write(&origin, content).unwrap();
+}
+
+#[tokio::test]
+async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
+    let flags = [SMALL_FILES, &["--log-noop-idle-ms=60000"]].concat();
+    let desk = shop(Arc::new(Daemon::start(&flags))).await;
+    let job = desk.reserve().await;
+    let value = json!([{"op": "put", "ns": "n", "key": "k", "value": "x".repeat(2000), "forever": true}]);
+    let step = job.shown_with(json!({"operationId": job.id(), "step": "attempt", "attemptId": "1"}));
+    desk.lane.api.ask("/api/v1/transaction", &json!({"steps": [step], "kv": value})).await;
+    desk.lane.api.daemon.kill();
+    let data = desk.lane.api.daemon.data();
+    let last = last_change(&data);
+    let (file, frame) = (last["file"].as_str().unwrap(), last["position"].as_u64().unwrap() / 4096 * 4096);
+    let whole = copy(&data);
+    for (at, bytes, is_corrupt) in [(1024, &[0; 512][..], false), (1024, b"?", true), (20, b"?", true)] {
+        roll_back(&data, &whole);
+        write(&data, file, frame + at, bytes);
+        let (_home, backup) = target();
+        for command in [&["verify"][..], &["backup", backup.to_str().unwrap()], &["export", &desk.lane.queue]]
+        {
+            let said = ctl(&data, command);
+            assert_eq!(said.status, i32::from(is_corrupt), "{at}: {said:?}");
+        }
+        desk.lane.api.daemon.restart();
+        let expected = if is_corrupt { (json!("corruption"), 2) } else { (Value::Null, 0) };
+        assert_eq!(loss(&desk).await, expected, "{at}");
+        desk.lane.api.daemon.kill();
+    }
 }
 
 /// Sends a position as a worker does, and returns the new one.

@@ -168,8 +168,10 @@ async fn a_damaged_last_batch_of_the_raft_log_is_reported() {
         let ((_home, saved), (_other, restored)) = (target(), target());
         let said = ctl(behind.path(), &["--json", "salvage", saved.to_str().unwrap()]);
         assert!(said.status == 1 && said.json()["messages"] == saved_messages, "{said:?}");
+        // The data files are from a clean stop, after which no write is torn.
         for command in [&["verify"][..], &["restore", restored.to_str().unwrap()]] {
             let said = ctl(behind.path(), command);
+            assert_eq!(said.status, 1, "{said:?}");
             assert!(
                 [&said.out, &said.error].iter().any(|it| it.contains("the Raft log is incomplete")),
                 "{said:?}"
