@@ -76,8 +76,20 @@ pub struct GapRepairs {
     pub skipped: u64,
     /// The partitions whose queue is unknown. Their messages are not in the state.
     pub orphans: BTreeSet<PartitionId>,
+    /// The first partition id that was unused before the gap, and the later ones that the replay has defined or deleted.
+    known_partitions: (PartitionId, BTreeSet<PartitionId>),
+    /// The messages that were acknowledged, and that a transaction which has lost its messages can have had as its input.
+    pub inputs: BTreeMap<(PartitionId, GroupId), Range<Offset>>,
     /// The segments that need placeholders in their index.
     pub placeholders: BTreeSet<FileNumber>,
+}
+
+impl GapRepairs {
+    /// Whether a partition has existed in the state, so that its absence shows that it was deleted.
+    #[must_use]
+    pub fn has_known(&self, partition: PartitionId) -> bool {
+        partition < self.known_partitions.0 || self.known_partitions.1.contains(&partition)
+    }
 }
 
 /// Call `foresee` and then `record` for all readable records in order, then `run` for all readable runs in order, and then `finish`.
@@ -202,6 +214,29 @@ impl<'a> GapReplay<'a> {
             let known = self.group_names.entry(id).or_insert_with(|| (queue, name.to_owned(), start));
             known.2 = known.2.or(start);
         }
+    }
+
+    /// Notes the messages that are leased when a commit is lost, because it can have acknowledged any of them.
+    pub fn note_lost_commit(&mut self) {
+        for key in self.state.all_leased_cursors().copied().collect::<Vec<_>>() {
+            let end = self.state.resident_cursor(key).and_then(|it| it.lease).map(|it| it.end.next());
+            end.into_iter().for_each(|end| self.note_input(key, end));
+        }
+    }
+
+    /// Notes the messages that a record acknowledges in a commit that has lost its messages. Call it before `record`.
+    pub fn note_halved_commit(&mut self, record: &Record<'_>) {
+        if let Record::Delta(Delta::Cursor(cursor)) = record
+            && cursor.cause == Cause::Ack
+        {
+            self.note_input((cursor.partition, cursor.group), cursor.state.next);
+        }
+    }
+
+    fn note_input(&mut self, key: (PartitionId, GroupId), end: Offset) {
+        let start = self.state.resident_cursor(key).map_or(Offset(0), |it| it.next);
+        let known = self.repairs.inputs.entry(key).or_insert(start..end);
+        *known = known.start.min(start)..known.end.max(end);
     }
 
     /// Applies a record, after whatever it needs of the lost commits.
@@ -602,6 +637,11 @@ impl<'a> GapReplay<'a> {
         for (partition, end) in std::mem::take(&mut self.reach) {
             self.fill(partition, end, segment);
         }
+        self.repairs.known_partitions = (self.first.2, self.partitions.clone());
+        self.repairs.inputs.retain(|key, offsets| {
+            offsets.end = offsets.end.min(self.state.resident_cursor(*key).map_or(offsets.end, |it| it.next));
+            !offsets.is_empty()
+        });
         for (made_up, removed) in std::mem::take(&mut self.lost_letters).into_values() {
             if removed >= made_up.len() {
                 made_up.into_iter().for_each(|id| _ = self.apply(&Delta::DeadLetterRemoved(id)));

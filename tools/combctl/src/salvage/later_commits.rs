@@ -70,8 +70,7 @@ impl Gap {
         }));
         lines.extend(self.halved.first().map(|first| {
             format!(
-                "commits that have damaged messages and keep their acknowledgements: at least {}. If a transaction pushed a lost message, seek \
-                 back to its input; `combctl dump --seq {first}` on the source lists the cursors of the first",
+                "commits that have damaged messages and keep their acknowledgements: at least {}, beginning with seq {first}",
                 self.halved.len()
             )
         }));
@@ -213,6 +212,13 @@ struct Passed {
     halved: Vec<Seq>,
 }
 
+/// What `each_record` meets.
+enum Step<'a, 'b> {
+    /// A record, and whether its commit has damaged messages.
+    Record(&'a Record<'b>, bool),
+    LostCommit,
+}
+
 /// Passes on the readable records of some commits, whose messages start in the segment `first`.
 ///
 /// Repaired records that have lost their messages would mark work as done whose result is gone. Only their new timers are kept, so
@@ -220,7 +226,8 @@ struct Passed {
 fn each_record(
     (view, layout, log): (&View, &Layout, LogId),
     (first, seqs): (FileNumber, RangeInclusive<Seq>),
-    each: &mut dyn FnMut(&Record<'_>),
+    halved: &[Seq],
+    each: &mut dyn FnMut(Step<'_, '_>),
 ) -> Result<Passed, Failure> {
     let (mut passed, mut next, mut failure) = (Passed::default(), *seqs.start(), None);
     each_commit(view, layout, log, |found| {
@@ -243,11 +250,14 @@ fn each_record(
         let mut repaired = repaired.as_deref().map(|records| (Deltas::new(records).records(), true));
         if let Some((records, _)) = repaired.take_if(|_| lacks_messages) {
             let is_timer = |it: &Record<'_>| matches!(it, Record::Row(row) if row.space == Space::Timers && row.value.is_some());
-            records.map_while(Result::ok).filter(is_timer).for_each(|record| each(&record));
+            records
+                .map_while(Result::ok)
+                .filter(is_timer)
+                .for_each(|record| each(Step::Record(&record, false)));
         }
         if let Some((repeated, is_whole)) = repaired.or_else(|| repeated_records(last.as_ref()?)) {
             let repeated = repeated.map_while(Result::ok);
-            repeated.clone().for_each(|record| each(&record));
+            repeated.clone().for_each(|record| each(Step::Record(&record, lacks_messages)));
             if is_whole {
                 passed
                     .halved
@@ -256,9 +266,13 @@ fn each_record(
                 damaged = next.0..=previous.0 - 1;
             }
         }
-        passed.lost.extend((!damaged.is_empty()).then_some(damaged));
+        if !damaged.is_empty() {
+            passed.lost.push(damaged);
+            each(Step::LostCommit);
+        }
         next = seq.next();
-        records.for_each(|record| each(&record));
+        let is_halved = halved.contains(&seq);
+        records.for_each(|record| each(Step::Record(&record, is_halved)));
     })?;
     failure.map_or(Ok(passed), |error| Err(error.into()))
 }
@@ -335,9 +349,21 @@ pub(super) fn apply(directory: &mut Directory, known: &Horizon) -> Result<Option
 
     let seqs = (directory.segment_end.0, before.next()..=end.header.seq);
     let (mut replay, files) = (GapReplay::new(&mut directory.state), (&view, layout, log));
-    each_record(files, seqs.clone(), &mut |record| replay.foresee(record))?;
+    each_record(files, seqs.clone(), &[], &mut |step| {
+        if let Step::Record(record, _) = step {
+            replay.foresee(record);
+        }
+    })?;
     let Passed { lost, recovered, mut halved } =
-        each_record(files, seqs, &mut |record| replay.record(record))?;
+        each_record(files, seqs, &end.halved, &mut |step| match step {
+            Step::Record(record, is_halved) => {
+                if is_halved {
+                    replay.note_halved_commit(record);
+                }
+                replay.record(record);
+            }
+            Step::LostCommit => replay.note_lost_commit(),
+        })?;
     halved.extend(end.halved);
     let (mut last_partition, mut messages) = (PartitionId(0), Messages::new(layout, &view, log));
     each_run((&view, layout, log), range, &mut |run, _, place| {

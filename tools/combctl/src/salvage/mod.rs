@@ -6,6 +6,7 @@
 //!
 //! Must not: write to the directory, nor claim that something is whole which is not.
 
+mod inputs;
 mod later_commits;
 mod newest;
 mod raft_log;

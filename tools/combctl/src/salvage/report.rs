@@ -6,6 +6,7 @@ use comb::format::file_header::FileKind;
 use comb::types::{FileNumber, Seq};
 use serde_json::{Value, json};
 
+use super::inputs::Inputs;
 use super::later_commits::Gap;
 use super::rest::Rest;
 use crate::completeness::Completeness;
@@ -93,6 +94,9 @@ impl Rest<'_> {
         let mut copy = restored.map(|_| Loading::Paged.during(|| Directory::open(target))).transpose()?;
         let state = copy.as_mut().map(|copy| &mut copy.state);
         let mut loss = losses::count(self.layout, &self.view, self.block.log, segments, state)?;
+        let inputs =
+            self.gap.as_ref().zip(copy.as_ref()).map(|(gap, copy)| Inputs::named(&gap.repairs, &copy.state));
+        let mut inputs = inputs.transpose()?.unwrap_or_default();
         drop(copy);
         // A lost commit can have held delayed messages, or have named a segment that is missing too.
         let cursors = relative(self.layout, &self.layout.dir(FileKind::Cursor));
@@ -138,6 +142,10 @@ impl Rest<'_> {
         loss.raise_to(checked.lost_locally);
         loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
+        if loss.messages == 0 && !self.lost.iter().any(|lost| !is_cursor_file(lost)) {
+            inputs = Inputs::default();
+        }
+        crate::inspect::add(&mut document, "possibleInputs", inputs.rows().into());
         if output.is_json {
             output.json(&document)?;
             return Ok(checked.verdict()? && is_whole);
@@ -156,7 +164,7 @@ impl Rest<'_> {
         }
         if let Some(file) = file {
             text += &format!("{file} contains {} later messages for `combctl import`; ", self.saved.messages);
-            text += "it is unknown whether any of them was acknowledged, or deleted with its partition\n";
+            text += "it is unknown whether any of them was acknowledged\n";
             if groups > 0 && restored.is_some() {
                 text += "if a transaction pushed some, its inputs are delivered again; leave out the lines that its worker then pushes \
                          under new ids\n";
@@ -202,17 +210,13 @@ impl Rest<'_> {
         text += &self.timers.text();
         if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
             text += &format!("lost in total: {loss}\n");
-            if lost_commits > 0 {
-                text += "a later acknowledgement also covers the lost ones before it, so if a transaction pushed a lost message, seek \
-                         back to its input\n";
-            }
             if checked.lost_locally > 0 {
                 text += "an unreadable message can still make a push a duplicate, so resend it under a new transaction id\n";
             }
         } else if loss.is_minimum {
             text += "confirmed messages may have been lost too; their number is unknown\n";
         }
-        output.text(&(text + &self.in_doubt.text()))?;
+        output.text(&(text + &inputs.text() + &self.in_doubt.text()))?;
         Ok(checked.verdict()? && is_whole)
     }
 }

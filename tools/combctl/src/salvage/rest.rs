@@ -245,6 +245,15 @@ impl<'a> Rest<'a> {
         Ok(())
     }
 
+    /// Whether the restored state has had a partition. If it lacks that now, the partition was deleted with its messages.
+    fn has_known(&self, restored: &Directory, partition: PartitionId) -> bool {
+        let is_known = |gap: &Gap| gap.repairs.has_known(partition);
+        // Messages whose run has lost its header have the partition 0.
+        partition != PartitionId(0)
+            && restored.lost_rows.is_empty()
+            && self.gap.as_ref().map_or(partition < restored.state.next_partition, is_known)
+    }
+
     /// Saves the messages of a run that `read` yields.
     fn save(
         &mut self,
@@ -254,6 +263,7 @@ impl<'a> Rest<'a> {
     ) -> Result<(), Failure> {
         let unknown = match restored.map_or(Ok(None), |it| peek_partition(&it.state, run.partition))? {
             Some((queue, name, _)) => (queue, name),
+            None if restored.is_some_and(|it| self.has_known(it, run.partition)) => return Ok(()),
             None => (QueueId(0), format!("partition-{}", run.partition)),
         };
         let (queue, partition) = self.partitions.get(&run.partition).unwrap_or(&unknown);

@@ -87,7 +87,8 @@ async fn a_last_transaction_keeps_its_acks_and_its_intact_messages() {
     let kept = ctl(&saved, &["export", "outputs"]).out.lines().count() as u64;
     // The block has parts of two messages.
     assert_eq!(kept, MESSAGES as u64 - 2);
-    assert!(report["notes"].to_string().contains(&format!("dump --seq {seq}")), "{said:?}");
+    assert!(report["notes"].to_string().contains(&format!("beginning with seq {seq}")), "{said:?}");
+    assert_eq!(report["possibleInputs"].as_array().unwrap().len(), MESSAGES);
 }
 
 #[tokio::test]

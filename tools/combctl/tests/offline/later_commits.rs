@@ -409,3 +409,46 @@ async fn resent_messages_stay_duplicates_if_the_commit_that_set_auto_partitions_
         assert!(again.as_array().unwrap().iter().all(|it| it["status"] == "duplicate"), "{again}");
     }
 }
+
+/// Zeroes each block of the first segment that has this text, one at a time, and returns the report of each salvage.
+fn salvage_each_block_with(data: &Path, text: &[u8]) -> Vec<Value> {
+    let file = "segments/0000000000000001.seg";
+    let bytes = fs::read(data.join(file)).unwrap();
+    let blocks = (0..).zip(bytes.chunks(4096)).filter(|(_, it)| it.windows(text.len()).any(|it| it == text));
+    let salvage = |(block, _): (u64, _)| {
+        let (damaged, (_home, saved)) = (copy(data), target());
+        write(damaged.path(), file, block * 4096, &[0; 4096]);
+        ctl(damaged.path(), &["--json", "salvage", saved.to_str().unwrap()]).json()
+    };
+    blocks.map(salvage).collect()
+}
+
+#[tokio::test]
+async fn the_input_of_a_transaction_that_has_lost_its_output_is_named() {
+    let (daemon, lane) = small("halved");
+    lane.push(&["before", "input", "after"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let held = lane.pop(1).await;
+    let ack = json!({"type": "ack", "transactionId": "input", "partitionId": held.partition_id, "leaseId": held.lease_id, "consumerGroup": lane.group});
+    let push = json!({"type": "push", "queue": "output", "payload": "x".repeat(70_000)});
+    lane.api.ask("/api/v1/transaction", &json!({"operations": [ack, push]})).await;
+    lane.complete(&lane.pop(1).await).await;
+    daemon.terminate(Duration::from_secs(20));
+    let expected = json!([{"queue": lane.queue, "partition": lane.partition, "group": lane.group, "firstOffset": 1, "lastOffset": 1}]);
+    let reports = salvage_each_block_with(&daemon.data(), b"\"xxxxxxxx");
+    assert_eq!(Vec::from_iter(reports.iter().map(|it| &it["possibleInputs"])), [&expected]);
+}
+
+#[tokio::test]
+async fn the_messages_of_a_deleted_partition_or_queue_are_not_exported() {
+    for deletion in ["delete-partition Q gone", "delete Q"] {
+        let (daemon, lane) = small("erased");
+        let item = |queue: &str, text: &str| json!({"queue": queue, "partition": "gone", "payload": text.repeat(35_000)});
+        lane.api.push_items(json!([item("kept", "x"), item(&lane.queue, "y")])).await;
+        Cli::of(&lane).text(&format!("queues {deletion} --yes"));
+        lane.api.push_items(json!([{"queue": "kept", "payload": 1}])).await;
+        daemon.terminate(Duration::from_secs(20));
+        let reports = salvage_each_block_with(&daemon.data(), b"xxxxxxxx\"");
+        assert_eq!(Vec::from_iter(reports.iter().map(|it| &it["messages"])), [0], "{deletion}");
+    }
+}
