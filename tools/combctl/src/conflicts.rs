@@ -28,6 +28,8 @@ pub(crate) struct Conflicts {
     unchecked: u64,
     /// The timers that are not copied. They were named when they were found.
     timers: u64,
+    /// The timers that an earlier run has copied and that are no longer pending, and the command that forgets that run.
+    ended_timers: (u64, String),
     /// The timers that could not be read or that the target rejected. They were named too.
     rejected_timers: u64,
     /// The messages that were not sent because of a pending timer. They were named too.
@@ -112,6 +114,22 @@ impl Conflicts {
                 self.timers += 1;
             }
         }
+    }
+
+    /// Notes a timer that an earlier run has copied, and of which the target has nothing left.
+    pub(crate) fn note_ended_timer(&mut self, item: &Item, reset_command: String) {
+        if self.ended_timers.0 < NAMED_MAX as u64 {
+            warn(&format!(
+                "the timer {} is not copied again, because it has ended in the target",
+                item.place
+            ));
+        }
+        self.ended_timers = (self.ended_timers.0 + 1, reset_command);
+    }
+
+    /// Whether the target has got every timer so far, in this run or an earlier one.
+    pub(crate) fn lacks_no_timer(&self) -> bool {
+        self.timers + self.rejected_timers == 0
     }
 
     /// Notes a timer that cannot be copied. `what` names it and the cause.
@@ -278,6 +296,12 @@ impl Conflicts {
                 self.timers
             ));
         }
+        if let (count @ 1.., reset_command) = &self.ended_timers {
+            warn(&format!(
+                "timers and delayed messages that an earlier run has copied, and that were cancelled or have fired since: {count}. To \
+                 copy them again, run `{reset_command}` and repeat this"
+            ));
+        }
         if self.rejected_timers > 0 {
             warn(&format!("timers and delayed messages that could not be copied: {}", self.rejected_timers));
         }
@@ -304,6 +328,7 @@ impl Conflicts {
         }
         (count + gone) as u64
             + self.timers
+            + self.ended_timers.0
             + self.rejected_timers
             + self.withheld
             + self.unclear

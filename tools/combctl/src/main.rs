@@ -19,6 +19,7 @@ mod arguments;
 mod cluster;
 mod completeness;
 mod conflicts;
+mod copied_timers;
 mod copy;
 mod copy_effects;
 mod destination;

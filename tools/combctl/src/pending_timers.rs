@@ -42,7 +42,9 @@ impl Met {
 /// What makes an item a timer.
 pub(crate) struct Delay {
     key: String,
-    at: WallTime,
+    pub(crate) at: WallTime,
+    /// The version of its row, which is the time at which it was set.
+    pub(crate) version: u64,
     is_client_encrypted: bool,
 }
 
@@ -79,7 +81,7 @@ impl Delay {
         Some(met.map_or(Met::Unknown, |met| met.unwrap_or(Met::Other("only its id, or another timer"))))
     }
 
-    fn compare_pending(&self, target: &Client, item: &Item) -> Result<Option<Met>, Failure> {
+    pub(crate) fn compare_pending(&self, target: &Client, item: &Item) -> Result<Option<Met>, Failure> {
         let timer: Value = target.get(&Route::api(&["timers", &item.queue, &self.key]))?;
         let text = |name| timer.get(name).and_then(Value::as_str).unwrap_or_default();
         let Some(due) = parse_time(text("deliverAt")) else { return Ok(None) };
@@ -192,6 +194,7 @@ pub(crate) fn selected<'a>(
         let delay = Delay {
             key: timer.key.to_owned(),
             at: timer.deliver_at,
+            version: row.version(),
             is_client_encrypted: timer.client_encrypted,
         };
         partition.as_ref().is_none_or(|only| only == timer.partition).then(|| Ok((message.line(), delay)))

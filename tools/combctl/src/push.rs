@@ -23,6 +23,7 @@ use comb::types::DEFAULT_PARTITION;
 use serde_json::json;
 
 use crate::conflicts::Conflicts;
+use crate::copied_timers::CopiedTimers;
 use crate::copy_effects::CopyEffects;
 use crate::destination::{Destination, Item, Rejection, Status};
 use crate::directory::Directory;
@@ -392,19 +393,20 @@ impl<'a> Pusher<'a> {
     /// Creates timers, and returns whether the destination takes them. They have no place, so a resumed replay sends them all again.
     ///
     /// They are not marked as in doubt: the source shows that they have neither fired nor been cancelled.
-    fn add_timers(
-        &mut self,
-        timers: impl Iterator<Item = Result<(String, Delay), Failure>>,
-    ) -> Result<bool, Failure> {
-        if self.destination.client().is_none() {
-            let count = timers.count();
-            if count > 0 {
-                warn(&format!(
-                    "pending timers and delayed messages are not copied ({count}); start a daemon on the target, and repeat this with --to"
-                ));
-            }
-            return Ok(count == 0);
+    fn add_timers(&mut self, source: &Directory, selection: &Selection) -> Result<bool, Failure> {
+        let mut timers = pending_timers::selected(&source.state, selection).peekable();
+        if timers.peek().is_none() {
+            return Ok(true);
         }
+        let Some(client) = self.destination.client().cloned() else {
+            warn(&format!(
+                "pending timers and delayed messages are not copied ({}); start a daemon on the target, and repeat this with --to",
+                timers.count()
+            ));
+            return Ok(false);
+        };
+        let into = self.target.into.as_ref().unwrap_or(&selection.queue);
+        let (mut copied, mut has_receipt) = (CopiedTimers::read(&client, source, selection, into), false);
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         let (new_messages, is_repeated) = (self.stored - self.duplicates, self.duplicates > 0);
         for timer in timers {
@@ -421,6 +423,8 @@ impl<'a> Pusher<'a> {
                 }
             };
             let owner = self.destination.route(&mut item);
+            let was_copied = item.delay.as_ref().is_some_and(|delay| copied.note(&item.partition, delay));
+            has_receipt |= was_copied;
             if item.delay.as_ref().is_some_and(Delay::is_due)
                 && (is_repeated || !self.has_twin(&item))
                 && self.precheck.has_fired(&item)?
@@ -432,7 +436,17 @@ impl<'a> Pusher<'a> {
                 }
                 continue;
             }
-            if let Some((client, delay)) = self.destination.client().zip(item.delay.as_ref())
+            if let Some(delay) = item.delay.as_ref().filter(|_| was_copied) {
+                (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
+                match delay.compare_pending(&client.shard(owner), &item)? {
+                    Some(met) => self.conflicts.note_timer(&item, met),
+                    // It has fired since the check above.
+                    None if delay.is_due() && !self.has_twin(&item) && self.precheck.has_fired(&item)? => {}
+                    None => self.conflicts.note_ended_timer(&item, copied.reset_command()),
+                }
+                continue;
+            }
+            if let Some(delay) = &item.delay
                 && let Some(met) = delay.compare_replaced(&client.shard(owner), &item)?
             {
                 (self.stored, self.duplicates) = (self.stored + 1, self.duplicates + 1);
@@ -450,7 +464,11 @@ impl<'a> Pusher<'a> {
             batch.push(item);
         }
         self.send_timers(shard, &batch)?;
-        if let (1.., count @ 1..) = (self.duplicates, self.stored - self.duplicates - new_messages) {
+        if self.conflicts.lacks_no_timer() {
+            copied.save();
+        }
+        let added = self.stored - self.duplicates - new_messages;
+        if let (1.., count @ 1.., false) = (self.duplicates, added, has_receipt) {
             warn(&format!(
                 "{count} timer(s) were added to an earlier copy; if any of them had been cancelled in the target, it is pending \
                  again, so cancel it again"
@@ -746,9 +764,7 @@ pub(crate) fn replay(
             &pusher.precheck.view,
             (had_copies, size.is_gt()),
         )? && !(size.is_lt() && (groups.has_created() || !effects.source_removes));
-        Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
-            && has_groups
-            && lost == 0)
+        Ok(pusher.add_timers(directory, &selection)? && has_groups && lost == 0)
     });
     // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());

@@ -25,7 +25,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 pub(crate) use self::pipeline::{Exported, each_message};
-pub(crate) use self::resume::{OutputFile, ProgressFile, unfinished_mark};
+pub(crate) use self::resume::{OutputFile, ProgressFile, creation_time, unfinished_mark};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};

@@ -161,7 +161,7 @@ pub(crate) struct ProgressFile {
 }
 
 /// `None` if the queue does not exist.
-fn creation_time(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
+pub(crate) fn creation_time(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
     match client.get::<serde_json::Value>(&Route::api(&["resources", "queues", queue])) {
         Err(Failure::NotFound(_)) => Ok(None),
         found => Ok(found?.get("createdAt").and_then(serde_json::Value::as_str).map(str::to_owned)),

@@ -72,15 +72,38 @@ async fn a_moved_configuration_names_the_options_that_the_target_turns_on() {
 }
 
 #[tokio::test]
-async fn a_repeated_move_warns_that_it_brings_cancelled_timers_back() {
+async fn a_repeated_move_brings_no_cancelled_timer_back() {
+    for has_messages in [false, true] {
+        let ((source, from), (_moved, cli)) = (fresh(), fresh());
+        if has_messages {
+            source.push(&["a"]).await;
+        }
+        from.text("push Q 1 --id reminder --delay 5h");
+        for _ in 0..2 {
+            assert!(!replay(&source, &cli, "", 0).error.contains("reminder"));
+        }
+        cli.text("timers cancel Q --id reminder --yes");
+        from.text("push Q 1 --id later --delay 5h");
+        let said = replay(&source, &cli, "", 1).error;
+        assert!(said.contains("\"reminder\" is not copied again"), "{said}");
+        assert_eq!(cli.rows("timers list Q").len(), 1);
+
+        let reset = said.split('`').find_map(|it| it.strip_prefix("combctl kv delete")).unwrap();
+        cli.text(&format!("kv delete{reset} --yes"));
+        replay(&source, &cli, "", 0);
+        assert_eq!(cli.rows("timers list Q").len(), 2);
+    }
+}
+
+#[tokio::test]
+async fn a_move_copies_its_timers_again_after_the_target_queue_was_deleted() {
     let ((source, from), (_moved, cli)) = (fresh(), fresh());
     source.push(&["a"]).await;
     from.text("push Q 1 --id reminder --delay 5h");
-    for _ in 0..2 {
-        assert!(!replay(&source, &cli, "", 0).error.contains("cancel it again"));
-    }
-    cli.text("timers cancel Q --id reminder --yes");
-    assert!(replay(&source, &cli, "", 0).error.contains("1 timer(s) were added to an earlier copy"));
+    replay(&source, &cli, "", 0);
+    cli.text("queues delete Q --yes");
+    replay(&source, &cli, "", 0);
+    assert_eq!(cli.rows("timers list Q").len(), 1);
 }
 
 #[tokio::test]

@@ -1,0 +1,110 @@
+//! Records in the target which timers a replay has copied, so that a repeated one does not bring them back.
+//!
+//! A timer that is cancelled, or whose message is removed, leaves no trace. The target therefore gets one key for each source
+//! queue and target queue, which lists the selections that were copied completely. A timer gets a new version whenever it is
+//! set, so a selection is a range of versions. The key is ignored once the target's queue has been deleted.
+
+use std::ops::Range;
+
+use comb::format::id_hash;
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::directory::Directory;
+use crate::export::{Selection, creation_time};
+use crate::failure::Failure;
+use crate::live::{Client, Route};
+use crate::output::warn;
+use crate::pending_timers::{Delay, now};
+
+const NAMESPACE: &str = "comb-replay";
+
+/// The key expires this long after the last timer was due.
+const KEPT_SECONDS: u64 = 90 * 86_400;
+
+/// The key lists only the latest selections.
+const SELECTIONS_MAX: usize = 64;
+
+#[derive(Deserialize, PartialEq, Serialize)]
+struct Copied {
+    /// `None` stands for all partitions.
+    partition: Option<String>,
+    versions: Range<u64>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Receipt {
+    /// When the target's queue was created. A timer creates it only when it fires.
+    queue_created: Option<String>,
+    /// The latest due time, in microseconds.
+    due: u64,
+    selections: Vec<Copied>,
+}
+
+pub(crate) struct CopiedTimers {
+    client: Client,
+    key: String,
+    into: String,
+    earlier: Receipt,
+    /// What this run has met so far, and its latest due time.
+    current: (Copied, u64),
+}
+
+impl CopiedTimers {
+    /// Reads what earlier runs have copied. Without the permission to read it, it is as if there had been none.
+    pub(crate) fn read(
+        client: &Client,
+        source: &Directory,
+        selection: &Selection,
+        into: &str,
+    ) -> CopiedTimers {
+        // A hash keeps the key short, and safe to paste into a shell.
+        let key = format!("{:032x}", id_hash(source.log(), &json!([selection.queue, into]).to_string()).0);
+        let stored = client.get::<Value>(&Route::api(&["kv", NAMESPACE, &key])).ok();
+        let earlier = stored.and_then(|it| Receipt::deserialize(it.get("value")?).ok()).filter(|it| {
+            it.queue_created.is_none() || creation_time(client, into).is_ok_and(|now| now == it.queue_created)
+        });
+        let first = selection.since.map_or(0, |since| since.0);
+        let current = Copied { partition: selection.partition.clone(), versions: first..first };
+        let (client, into) = (client.clone(), into.to_owned());
+        CopiedTimers { client, key, into, earlier: earlier.unwrap_or_default(), current: (current, 0) }
+    }
+
+    /// Notes a selected timer, and returns whether an earlier run has copied it.
+    pub(crate) fn note(&mut self, partition: &str, delay: &Delay) -> bool {
+        let (current, due) = &mut self.current;
+        (current.versions.end, *due) = (current.versions.end.max(delay.version + 1), delay.at.0.max(*due));
+        self.earlier.selections.iter().any(|it| {
+            it.partition.as_ref().is_none_or(|only| only == partition) && it.versions.contains(&delay.version)
+        })
+    }
+
+    /// The command that makes the next run copy all timers again.
+    pub(crate) fn reset_command(&self) -> String {
+        format!("combctl kv delete {NAMESPACE} {}", self.key)
+    }
+
+    /// Records that the target has got every timer that was noted.
+    pub(crate) fn save(self) {
+        let CopiedTimers { client, key, into, earlier: mut receipt, current: (current, due) } = self;
+        receipt.selections.retain(|it| *it != current);
+        receipt.selections.insert(0, current);
+        receipt.selections.truncate(SELECTIONS_MAX);
+        receipt.due = receipt.due.max(due);
+        let saved = creation_time(&client, &into).and_then(|created| -> Result<Value, Failure> {
+            receipt.queue_created = created;
+            let ttl = receipt.due.saturating_sub(now().0) / 1_000_000 + KEPT_SECONDS;
+            let put =
+                json!([{"op": "put", "ns": NAMESPACE, "key": key, "value": receipt, "ttlSeconds": ttl}]);
+            client.change(Method::POST, &Route::api(&["kv"]), put)
+        });
+        if let Err(failure) = saved {
+            warn(&format!(
+                "cannot record in the target that the timers are copied ({failure}), so a repeated replay would bring back those \
+                 that are cancelled there meanwhile"
+            ));
+        }
+    }
+}
