@@ -6,6 +6,7 @@ import functools
 import subprocess
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
+from multiprocessing.pool import ThreadPool
 from typing import Any
 
 import pytest
@@ -123,7 +124,8 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
             yield
             return self
 
-    worker = Worker(shop.client)
+    worker, pool, failed = Worker(shop.client), ThreadPool(1), subprocess.Popen(["false"])
+    failed.wait()
     handlers = {
         "returned the exception OSError": returning(OSError),
         "returned a generator": lambda message: (each for each in [message]),
@@ -138,6 +140,8 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
         "nested futures": returning(lambda: asyncio.wait([asyncio.create_task(asyncio.sleep(0))])),
         "a failed process": returning(lambda: subprocess.CompletedProcess([], 1)),
         "a failed HTTP response": returning(type("Response", (), {"status_code": 500})),
+        "unchecked Popen": returning(lambda: failed),
+        "unchecked ApplyResult": returning(lambda: pool.apply_async(divmod, (1, 0))),
         "model": returning(Model),
         "models": returning(lambda: [Model()]),
     }
@@ -147,7 +151,8 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
     async with worker.running():
         for number in range(len(handlers)):
             await shop.drained(queue=f"q{number}")
-    assert [caplog.text.count(text) for text in handlers] == [1] * 11 + [0, 0]
+    pool.close()
+    assert [caplog.text.count(text) for text in handlers] == [1] * 13 + [0, 0]
     assert not await shop.dead_letters()
 
 

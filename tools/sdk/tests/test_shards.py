@@ -302,6 +302,16 @@ async def test_delayed_messages_are_routed_and_cancelled(shop: Shop, deployment:
     assert "shard 1" in errors(await produce(shop, {"id": "unknown", "cancel": True}, retry_for=0.3))["unknown"]
 
 
+async def test_a_cancel_is_warned_if_its_message_waits_on_another_shard(shop: Shop, deployment: Deployment) -> None:
+    await configure(*deployment.shards)
+    await delay(deployment, "a", A)
+    for id, is_warned in (("unknown", False), ("a", True)):
+        reports = await produce(shop, {"id": id, "cancel": {"partition": B}})
+        assert reports[id]["cancelled"] is False
+        assert ("waits in another partition" in shop.log()) == is_warned
+    assert await timers(deployment) == [1, 0]
+
+
 async def test_an_id_that_is_delayed_on_several_shards_is_not_cancelled(shop: Shop, deployment: Deployment) -> None:
     await configure(*deployment.shards)
     await delay(deployment, "a:%", A, B)

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
@@ -15,6 +16,7 @@ MAX_OPERATIONS = 256
 # The daemon rejects far shorter delays. This only prevents an overflow.
 MAX_DELAY_SECONDS = 1e12
 AMBIGUOUS = "several partitions have a delayed message with this txn"
+ELSEWHERE = "a cancel has not withdrawn its message, which waits in another partition; name that one, or none"
 
 
 def is_delayed(push: Push) -> bool:
@@ -53,13 +55,29 @@ def key_prefix(name: str) -> str:
     return segment(f"push:{name.replace('%', '%25').replace(':', '%3A')}:")
 
 
-async def _holders(transport: Transport, retry_for: float, routes: list[Route], queue: str, name: str) -> list[Route]:
-    """The one shard that has the message pending, or none. A token that may not read gets all shards."""
+def _counter(transport: Transport, queue: str, name: str) -> Callable[[Route, float], Awaitable[int]]:
+    """A function that counts the delayed messages with this transaction id on a shard."""
     path = f"{TIMERS_PATH}/{segment(queue)}?mode=count&prefix={key_prefix(name)}"
 
     async def count(route: Route, seconds: float) -> int:
         return int((await transport.request("GET", path, None, retry_for=seconds, route=route))["count"])
 
+    return count
+
+
+async def _warn_if_elsewhere(transport: Transport, queue: str, name: str, asked: int) -> None:
+    """Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see."""
+    plan = transport.map
+    if routes := [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards if shard != asked]:
+        with contextlib.suppress(MapChanged):
+            counts = await ask_shards(transport, routes, _counter(transport, queue, name), lambda _: True)
+            if any(responses(counts).values()):
+                transport.warn_once(f"queue {queue!r}: {ELSEWHERE}")
+
+
+async def _holders(transport: Transport, retry_for: float, routes: list[Route], queue: str, name: str) -> list[Route]:
+    """The one shard that has the message pending, or none. A token that may not read gets all shards."""
+    count = _counter(transport, queue, name)
     counts = await ask_shards(transport, routes, count, lambda known: any(known.values()), retry_for)
     holders, error = [route for route, count in responses(counts).items() if count], failure(transport, counts)
     if isinstance(error, Rejected) and error.status == 403:
@@ -99,4 +117,6 @@ async def withdraw(transport: Transport, retry_for: float, queue: str, name: str
         raise explain(error) from None
     if unanswered and not cancelled:
         raise Unavailable(f"{name!r} is not pending, but a request without a response may have cancelled it")
+    if partition is not None and not cancelled:
+        await _warn_if_elsewhere(transport, queue, name, shards[0])
     return bool(cancelled)

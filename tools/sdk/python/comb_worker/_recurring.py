@@ -16,8 +16,8 @@ from ._transport import encode, log, segment
 
 WATCH_SECONDS = 5
 LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600
-# If one of these changes, the schedule may have belonged to another program.
-IDENTITY = ("cron", "timezone", "everySeconds", "payload")
+# If one of these changes, another program or an operator may have set the previous value.
+IDENTITY = ("cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished")
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
@@ -76,8 +76,8 @@ class ScheduledConsumer(Consumer):
         await self._declare(session)
         if previous and self._seen and (changed := [it for it in IDENTITY if previous.get(it) != self._seen.get(it)]):
             log.warning(
-                "this worker has changed the %s of %s; if another program still needs the previous schedule, "
-                "give each its own queue",
+                "this worker has changed the %s of %s; if an operator had set that, set it in the code too, and if "
+                "another program still needs the previous schedule, give each its own queue",
                 *(", ".join(changed), self._label),
             )
 

@@ -7,7 +7,9 @@ import dis
 import functools
 import inspect
 import itertools
+import multiprocessing.process
 import subprocess
+import threading
 import types
 from collections.abc import Awaitable, Collection, Iterator
 from typing import Any
@@ -87,6 +89,16 @@ def _parts(result: Any) -> Iterator[object]:
     return iter(_members(result))
 
 
+def _is_unchecked(result: Any) -> bool:
+    """Whether it is a thread, a process or a pool's result that is still running or has failed."""
+    if isinstance(result, subprocess.Popen):
+        return result.returncode != 0
+    if isinstance(result, threading.Thread | multiprocessing.process.BaseProcess):
+        return result.is_alive()
+    is_of_pool = type(result).__module__ == "multiprocessing.pool" and hasattr(result, "successful")
+    return is_of_pool and not (result.ready() and result.successful())
+
+
 def doubt_about(result: object) -> str | None:
     """Describes a result that counts as success, although the function may have meant something else."""
     if result is None:
@@ -100,6 +112,8 @@ def doubt_about(result: object) -> str | None:
         return "returned a function, which is not called and counts as success; check its decorators for a missing ()"
     if isinstance(result, subprocess.CompletedProcess) and result.returncode:
         return "returned a failed process, which counts as success; run it with check=True"
+    if _is_unchecked(result):
+        return f"returned an unchecked {kind.__name__}, whose failure counts as success; wait for its result"
     if kind.__name__ == "Response" and getattr(result, "status_code", None) in range(400, 600):
         return "returned a failed HTTP response, which counts as success; call its raise_for_status()"
     for part in _parts(result):

@@ -17,6 +17,8 @@ use crate::transport::{Outgoing, Transport, escape, segment};
 pub(crate) const TIMERS_PATH: &str = "/api/v1/timers";
 pub(crate) const MAX_OPERATIONS: usize = 256;
 const AMBIGUOUS: &str = "several partitions have a delayed message with this txn";
+const ELSEWHERE: &str =
+    "a cancel has not withdrawn its message, which waits in another partition; name that one, or none";
 
 /// The response to a count of timers, or to a cancellation.
 #[derive(Deserialize)]
@@ -94,6 +96,21 @@ async fn find(
     (found, error.map(explain))
 }
 
+fn count_path(queue: &str, id: &str) -> Result<String, Error> {
+    let prefix = escape(&format!("push:{}:", id.replace('%', "%25").replace(':', "%3A")));
+    Ok(format!("{TIMERS_PATH}/{}?mode=count&prefix={prefix}", segment(queue)?))
+}
+
+/// Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see.
+async fn warn_if_elsewhere(transport: &Transport, (shards, rules): (&[u8], usize), queue: &str, id: &str) {
+    let Ok(path) = count_path(queue, id) else { return };
+    let request = &Outgoing::new(Method::GET, &path, Vec::new(), None);
+    let ask = |shard| transport.send::<Found>(Target::Routed(shard, rules), request, Duration::ZERO);
+    if transport.ask_shards(shards, ask, |_| true).await.values().flatten().any(|found| found.count > 0) {
+        transport.warn_once(&format!("queue {queue:?}: {ELSEWHERE}"));
+    }
+}
+
 /// With several shards, it first reads which of them has the message. A token that may not read cancels on all.
 pub(crate) async fn withdraw(
     transport: &Transport,
@@ -113,8 +130,7 @@ pub(crate) async fn withdraw(
             None => map.shards_of(queue).to_vec(),
         };
         if shards.len() > 1 {
-            let prefix = escape(&format!("push:{}:", id.replace('%', "%25").replace(':', "%3A")));
-            let path = format!("{TIMERS_PATH}/{}?mode=count&prefix={prefix}", segment(queue)?);
+            let path = count_path(queue, id)?;
             let count = Outgoing::new(Method::GET, &path, Vec::new(), None);
             match find(transport, budget, (&shards, rules), &count).await {
                 (_, Some(error)) if error.is_rerouted() => continue,
@@ -134,6 +150,12 @@ pub(crate) async fn withdraw(
             (None, _) if request.is_in_doubt.load(Ordering::Relaxed) => Err(Error::Unavailable(format!(
                 "{id:?} is not pending, but a request without a response may have cancelled it"
             ))),
+            (None, _) if partition.is_some() => {
+                let others =
+                    Vec::from_iter(map.shards_of(queue).iter().copied().filter(|it| !shards.contains(it)));
+                warn_if_elsewhere(transport, (&others, rules), queue, id).await;
+                Ok(false)
+            }
             (shard, _) => Ok(shard.is_some()),
         };
     }

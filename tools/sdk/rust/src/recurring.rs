@@ -13,8 +13,9 @@ use crate::transport::{escape, segment};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_INTERVAL_SECONDS: u32 = 366 * 24 * 3600;
-/// If one of these changes, the schedule may have belonged to another program.
-const IDENTITY: [&str; 4] = ["cron", "timezone", "everySeconds", "payload"];
+/// If one of these changes, another program or an operator may have set the previous value.
+const IDENTITY: [&str; 7] =
+    ["cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished"];
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,8 +160,8 @@ impl Schedule {
             );
             if !changed.is_empty() {
                 tracing::warn!(
-                    "this worker has changed the {} of {}; if another program still needs the previous schedule, give \
-                     each its own queue",
+                    "this worker has changed the {} of {}; if an operator had set that, set it in the code too, and if \
+                     another program still needs the previous schedule, give each its own queue",
                     changed.join(", "),
                     declaration.label
                 );

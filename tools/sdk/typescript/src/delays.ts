@@ -14,6 +14,7 @@ export const MAX_OPERATIONS = 256;
 // The daemon rejects far shorter delays. This only prevents an overflow.
 const MAX_DELAY_SECONDS = 1e12;
 const AMBIGUOUS = "several partitions have a delayed message with this txn";
+const ELSEWHERE = "a cancel has not withdrawn its message, which waits in another partition; name that one, or none";
 
 export type TimerResult = { status: string; txn: string; messageId?: string; deliverAt?: string };
 
@@ -89,12 +90,12 @@ export async function withdraw(
     };
   };
   let shards = select(map);
-  if (shards.length > 1) {
+  const isPending = async (target: Target & typeof limits) => {
     const path = `${TIMERS_PATH}/${segment(queue)}?mode=count&prefix=${keyPrefix(transactionId)}`;
-    const { found, error } = await find(
-      shards,
-      async (target) => (await transport.request<{ count: number }>("GET", path, null, target)).count > 0,
-    );
+    return (await transport.request<{ count: number }>("GET", path, null, target)).count > 0;
+  };
+  if (shards.length > 1) {
+    const { found, error } = await find(shards, isPending);
     if (!(error instanceof Rejected && error.status === 403)) {
       if (found.length > 1) throw ambiguous("so none was cancelled");
       if (error) throw error;
@@ -115,5 +116,12 @@ export async function withdraw(
     throw new Unavailable(
       `${show(message.txn)} is not pending, but a request without a response may have cancelled it`,
     );
+  if (partition !== undefined && !found.length && !error) {
+    // The daemon's own warning about a wrong partition cannot see the other shards.
+    const others = shardsOf(map, queue).filter((shard) => !shards.includes(shard));
+    const ask = (shard: number, signal: AbortSignal) => isPending({ retryFor: 0, route: () => shard, signal });
+    const { responses } = await askShards(transport, others, ask, () => true, limits.signal);
+    if ([...responses.values()].includes(true)) transport.warnOnce(`queue ${show(queue)}: ${ELSEWHERE}`);
+  }
   return found.length > 0;
 }

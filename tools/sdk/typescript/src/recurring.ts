@@ -15,8 +15,8 @@ import { secondsBetween } from "./time.js";
 
 const WATCH_SECONDS = 5;
 const LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600;
-// If one of these changes, the schedule may have belonged to another program.
-const IDENTITY = ["cron", "timezone", "everySeconds", "payload"];
+// If one of these changes, another program or an operator may have set the previous value.
+const IDENTITY = ["cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished"];
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -170,8 +170,8 @@ export class Recurring {
     const changed = IDENTITY.filter((field) => previous && !isDeepStrictEqual(previous[field], declared[field]));
     if (changed.length) {
       session.log.warn(
-        `this worker has changed the ${changed.join(", ")} of ${this.#label}; if another program still needs the ` +
-          "previous schedule, give each its own queue",
+        `this worker has changed the ${changed.join(", ")} of ${this.#label}; if an operator had set that, set it ` +
+          "in the code too, and if another program still needs the previous schedule, give each its own queue",
       );
     }
     return declared;
