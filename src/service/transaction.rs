@@ -25,7 +25,8 @@ use crate::auth::QueueScope;
 use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::CursorPosition;
 use crate::broker::evidence::request::AnyStep;
-use crate::broker::protocol::{Reference, RequestError, RollbackReason, TransactionAck};
+use crate::broker::kv::Action;
+use crate::broker::protocol::{PushGroup, Reference, RequestError, RollbackReason, TransactionAck};
 use crate::broker::riders::{RiderReply, RiderTransaction};
 use crate::format::sha256;
 use crate::sync::Mutex;
@@ -123,6 +124,9 @@ impl<'a> TransactionBatch<'a> {
                 "the transaction is empty: it needs a push, an ack, a step, or an entry in kv, timers or positions",
             ));
         }
+        if riders.timers.iter().any(|op| op.schedule.is_some()) && acks.is_empty() && steps.is_empty() {
+            warn_if_resend_repeats(&pushes, &riders);
+        }
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
@@ -170,6 +174,20 @@ impl<'a> TransactionBatch<'a> {
             return Ok((committed, places));
         }
         Ok((reply, places))
+    }
+}
+
+/// Warns if the only ids of a transaction are those of its timers, although it has parts that a resend would repeat.
+fn warn_if_resend_repeats(pushes: &[PushGroup], riders: &Riders) {
+    let mut items = pushes.iter().flat_map(|batch| &batch.items);
+    let repeats =
+        items.clone().next().is_some() || riders.kv.iter().any(|op| matches!(op.action, Action::Incr(_)));
+    if repeats && items.all(|item| item.minted) && !riders.kv.iter().any(|op| op.required) {
+        super::ignored::advise(
+            "txn",
+            "of a timer does not make a resend of its transaction roll back, so the pushes without an id and each incr would be \
+             repeated; give a push a transactionId, or add a required putIfAbsent",
+        );
     }
 }
 

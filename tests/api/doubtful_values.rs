@@ -162,7 +162,15 @@ async fn resuming_or_deleting_the_misspelling_of_a_group_is_warned() {
             let route = format!("/api/v1/consumer-groups/{group}{ending}");
             let warnings = probe.warnings(method, &route, &json!(null)).await.concat();
             assert_eq!(warnings.contains("resembles another group"), is_warned, "{route}");
+            assert_eq!(warnings.contains("no worker is affected"), !is_warned, "{route}");
         }
+    }
+    Lane { queue: "other".to_owned(), ..lane.group("g") }.push(&["a"]).await;
+    for (method, ending) in [("post", "/resume"), ("delete", "")] {
+        let route = format!("/api/v1/consumer-groups/billing/queues/other{ending}");
+        assert!(
+            probe.warnings(method, &route, &json!(null)).await.concat().contains("no worker is affected")
+        );
     }
     let start = json!({"subscriptionTimestamp": "2026-01-01T00:00:00Z"});
     let warnings = probe.warnings("post", "/api/v1/consumer-groups/biling/subscription", &start).await;
@@ -499,6 +507,58 @@ async fn a_status_in_place_of_a_result_id_is_warned() {
 }
 
 #[tokio::test]
+async fn a_failure_step_is_warned_if_its_result_looks_like_no_compensation() {
+    let probe = Probe::new();
+    let desk = Desk::on(probe.api.daemon.clone(), "declined", json!({})).await;
+    desk.push("order", json!(1)).await;
+    let route = format!("/api/v1/operations/{}/conclude", desk.reserve().await.id());
+    for (result, is_warned) in [("sent", true), ("2", true), ("a@example.com", true), ("re_1", false)] {
+        let warnings = probe.warnings("post", &route, &json!({"resultId": result})).await.concat();
+        assert_eq!(warnings.contains("verdict compensated"), is_warned, "{result}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_pop_is_warned_if_a_contract_has_registered_its_group_beside_one_that_has_worked() {
+    let (probe, lane) = fresh();
+    lane.push(&["done"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    // Groups that are registered within a second belong to one deployment.
+    let mut names = (0..).map(|number| format!("new{number}"));
+    testkit::wait::until(async || {
+        let (name, desk) = (names.next().unwrap(), |name| Desk { lane: lane.group(name) });
+        assert_eq!(desk(&name).put_contract(&json!({})).await.status, 200);
+        let is_warned =
+            pop(&probe, &format!("consumerGroup={name}")).await.contains("another group has finished");
+        assert_eq!(pop(&probe, &format!("consumerGroup={name}")).await, "");
+        probe.send("delete", &format!("/api/v1/consumer-groups/{name}?force=true"), &Value::Null).await;
+        is_warned
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_transaction_is_warned_if_only_its_timers_have_ids() {
+    let (probe, _) = fresh();
+    let push = |id: Option<&str>| json!([{"type": "push", "queue": "q", "transactionId": id, "payload": 1}]);
+    let incr = json!({"op": "incr", "ns": "n", "key": "k", "delta": 1, "forever": true});
+    let guard =
+        json!({"op": "putIfAbsent", "ns": "n", "key": "once", "value": 1, "forever": true, "required": true});
+    for (operations, kv, is_warned) in [
+        (push(None), json!([]), true),
+        (json!([]), json!([incr]), true),
+        (push(Some("a")), json!([incr]), false),
+        (push(None), json!([guard]), false),
+        (json!([]), json!([]), false),
+    ] {
+        let timers = json!([{"op": "push", "queue": "q", "txn": "later", "delayMs": 600_000, "data": 1}]);
+        let body = json!({"operations": operations, "kv": kv, "timers": timers});
+        let warnings = probe.warnings("post", "/api/v1/transaction", &body).await.concat();
+        assert_eq!(warnings.contains("would be repeated"), is_warned, "{body}");
+    }
+}
+
+#[tokio::test]
 async fn a_replay_to_a_deleted_group_is_warned() {
     let (probe, lane) = fresh();
     for id in ["a", "b", "c"] {
@@ -620,11 +680,12 @@ async fn a_cancellation_is_warned_if_its_name_belongs_to_the_other_kind_of_timer
         ("cancel", "timerKey", "delayed:1", true),
         ("withdraw", "txn", "keyed:1", true),
         ("withdraw", "txn", "x", true),
+        ("cancel", "timerKey", "x", true),
         ("cancel", "timerKey", "delayed", false),
         ("withdraw", "txn", "keyed", false),
     ] {
         let warnings = send(json!({"op": op, "queue": "q", field: name})).await;
-        assert_eq!(warnings.contains("of the other kind"), is_warned, "{op} {name}");
+        assert_eq!(warnings.contains("as its key or txn"), is_warned, "{op} {name}");
     }
 }
 

@@ -200,7 +200,8 @@ impl Dispatcher {
             }
         };
         if is_new {
-            self.report_repeats(cx, id);
+            let notices = self.report_repeats(cx, id);
+            self.changes.keep_for_first_pop(id, notices);
         }
         let def = ContractDef {
             group: id,

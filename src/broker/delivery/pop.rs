@@ -119,7 +119,7 @@ impl Dispatcher {
             }
             // A warning must not wait for the end of a long poll.
             Ok((reply, lookups))
-                if pop.wait_us == 0 || !reply.claims.is_empty() || pop.presence.notices() != 0 =>
+                if pop.wait_us == 0 || !reply.claims.is_empty() || pop.presence.has_urgent_notice() =>
             {
                 cx.wanted.extend(lookups);
                 count_pop(cx, pop, &reply);

@@ -2,7 +2,9 @@
 //!
 //! - A new group repeats work if it starts before messages that the queue's default group, or a deleted group that it
 //!   replaces, has finished. So does a new default group beside named ones, because its name was probably left out. A
-//!   new named group beside others is ordinary fan-out, unless a salvage may have lost its registration or its name.
+//!   new named group beside others is a problem only if a salvage may have lost its registration or its name.
+//! - Otherwise such a group is either fan-out or a changed name. Only its client can tell, so that gets a warning, and no
+//!   problem is listed.
 //! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
 //!   group if it starts after the backlog of a default group that is in use.
 //! - The only group of a queue loses work if it starts after unread messages, and retention then removes them as completed.
@@ -49,6 +51,9 @@ const TOGETHER_US: u64 = 1_000_000;
 
 /// How long the old and the new workers of a rolling deployment may run together.
 const OVERLAP_US: u64 = 900_000_000;
+
+/// Minimum time between two log entries about possible fan-out, because some programs create a group for each process.
+const LOG_INTERVAL_SECONDS: u64 = 10;
 
 /// Only this many of a queue's newest groups are examined as successors.
 const SUCCESSORS_MAX: usize = 8;
@@ -214,9 +219,53 @@ pub(super) struct GroupChanges {
     deleted: VecDeque<DeletedGroup>,
     /// Each group that has returned, the group that it replaced in turn, and the time. Oldest first.
     rollbacks: VecDeque<(GroupId, GroupId, WallTime)>,
+    /// The warnings about groups that a contract has registered, until their first pop. Oldest first.
+    undelivered: VecDeque<(GroupId, [Option<Notice>; 2])>,
+    /// When possible fan-out may be logged again.
+    quiet_until: LogTime,
 }
 
 impl GroupChanges {
+    pub(super) fn keep_for_first_pop(&mut self, id: GroupId, notices: [Option<Notice>; 2]) {
+        if notices != [None; 2] {
+            if self.undelivered.len() == GROUPS_MAX {
+                self.undelivered.pop_front();
+            }
+            self.undelivered.push_back((id, notices));
+        }
+    }
+
+    #[cold]
+    fn deliver_notices(&mut self, id: GroupId, pop: &Pop) {
+        let position = self.undelivered.iter().position(|it| it.0 == id);
+        let notices = position.and_then(|position| self.undelivered.remove(position)).unwrap_or_default().1;
+        notices.into_iter().flatten().for_each(|notice| pop.presence.notify(notice));
+    }
+
+    /// What a new named group does wrong if it is meant to replace another named one.
+    fn doubts_about(&mut self, cx: &mut Staging<'_>, group: &Group) -> [Option<Notice>; 2] {
+        let Some(queue) = cx.state.queues.get(&group.queue).filter(|it| it.groups.len() <= GROUPS_MAX) else {
+            return [None; 2];
+        };
+        let queue_name = Arc::clone(&queue.name);
+        let is_candidate =
+            |it: &&Group| it.created.0 + TOGETHER_US <= group.created.0 && *it.name != *QUEUE_MODE_GROUP;
+        let others: Vec<GroupId> =
+            newest_groups(cx, group.queue).filter(is_candidate).map(|it| it.id).collect();
+        let skips = others.iter().any(|other| {
+            let StartPolicy::From(start) = group.start else { return false };
+            backlog(cx, group.queue, *other).is_some_and(|backlog| is_skipped(cx, backlog, start))
+        });
+        let repeats =
+            others.iter().any(|other| GroupProgress::find(cx, group.queue, *other, group.start).is_some());
+        let notices = [skips.then_some(Notice::MaySkip), repeats.then_some(Notice::MayRepeat)];
+        if let Some(notice) = notices.into_iter().flatten().next().filter(|_| self.quiet_until <= cx.now) {
+            self.quiet_until = cx.now.plus_seconds(LOG_INTERVAL_SECONDS);
+            tracing::warn!(queue = &*queue_name, "{}", notice.about(&group.name));
+        }
+        notices
+    }
+
     /// Records the progress of a group that is being deleted. Call this while the group still has its cursors.
     pub(super) fn remember_deleted(&mut self, cx: &mut Staging<'_>, id: GroupId) {
         let Some((queue, name)) = cx.state.groups.get(&id).map(|it| (it.queue, Arc::clone(&it.name))) else {
@@ -296,7 +345,7 @@ impl Dispatcher {
             );
             Notice::Repeats
         });
-        [skips, repeats]
+        if skips.or(repeats).is_some() { [skips, repeats] } else { self.changes.doubts_about(cx, &group) }
     }
 
     fn what_it_skips(
@@ -371,6 +420,9 @@ impl Dispatcher {
         previous: Option<LogTime>,
     ) {
         let [(_, id)] = *groups.as_slice() else { return };
+        if previous.is_none() && !self.changes.undelivered.is_empty() {
+            self.changes.deliver_notices(id, pop);
+        }
         let is_starting =
             pop.presence.hints.as_ref().is_some_and(|it| it.starting.swap(false, Ordering::Relaxed));
         self.report_start(cx, pop, id, is_starting, previous.is_some());
@@ -564,6 +616,25 @@ mod tests {
         delete(&mut bench, "old");
         consume(&mut bench, "new", StartRequest::All);
         assert_eq!(reported(&bench), ["new"]);
+    }
+
+    #[test]
+    fn a_group_that_may_replace_a_named_one_is_warned_without_a_problem() {
+        for (backlog, start, seconds, expected) in [
+            (0, StartRequest::All, 5, Notice::MayRepeat as u8),
+            (1, StartRequest::New, 5, Notice::MaySkip as u8),
+            (0, StartRequest::New, 5, 0),
+            (0, StartRequest::All, 0, 0),
+        ] {
+            let mut bench = finished_by("old");
+            (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
+            bench.pass_ms(seconds * 1000);
+            let presence = Arc::new(Presence::default());
+            bench.pop(Pop { start, presence: Arc::clone(&presence), ..named("new", pop("q")) });
+            assert_eq!(presence.notices(), expected, "{backlog} {seconds}");
+            assert!(!presence.has_urgent_notice());
+            assert!(reported(&bench).is_empty() && listed(&bench, Code::MessagesSkipped).is_empty());
+        }
     }
 
     #[test]

@@ -137,11 +137,21 @@ pub(crate) enum Notice {
     StartsLater = 4,
     /// The pop asks for a later start than its group has, and the group has older messages left.
     StartsEarlier = 8,
+    /// The group is new, and receives what another named group has finished. That is also ordinary fan-out.
+    MayRepeat = 16,
+    /// The group is new, and starts after the backlog of another named group. That is also ordinary fan-out.
+    MaySkip = 32,
 }
 
 impl Notice {
-    pub(crate) const ALL: [Notice; 4] =
-        [Notice::Repeats, Notice::Skips, Notice::StartsLater, Notice::StartsEarlier];
+    pub(crate) const ALL: [Notice; 6] = [
+        Notice::Repeats,
+        Notice::Skips,
+        Notice::StartsLater,
+        Notice::StartsEarlier,
+        Notice::MayRepeat,
+        Notice::MaySkip,
+    ];
 
     /// The warning, in printable ASCII.
     pub(crate) fn about(self, group: &str) -> String {
@@ -157,6 +167,14 @@ impl Notice {
             Notice::StartsEarlier => {
                 "exists with an earlier start, so the requested start does not skip its older messages. After a move or a \
                  seek they are its backlog; only if they are unwanted, use `combctl groups seek`"
+            }
+            Notice::MayRepeat => {
+                "is new, and receives messages that another group has finished. If it is meant to replace that group, it repeats \
+                 its work: stop its workers, delete it, and use `combctl groups rename`"
+            }
+            Notice::MaySkip => {
+                "is new, and starts after messages that another group has not finished. If it is meant to replace that group, keep \
+                 that one running until it has finished them"
             }
         };
         format!("the group \"{}\" {what}", group.escape_default())
@@ -197,6 +215,12 @@ impl Presence {
     /// The bits of every `Notice` so far.
     pub(crate) fn notices(&self) -> u8 {
         self.notices.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// Whether a notice should end a long poll. One about possible fan-out does so only for a worker library, which polls again.
+    pub(in crate::broker) fn has_urgent_notice(&self) -> bool {
+        let patient = if self.hints.is_some() { 0 } else { Notice::MayRepeat as u8 | Notice::MaySkip as u8 };
+        self.notices() & !patient != 0
     }
 
     /// Lowers the messages and bytes of a pop to what its response has memory for.

@@ -51,17 +51,20 @@ impl TimerOp {
         let waits = |prefix: &str| {
             state.rows(Space::Timers).scan(&row_key(&self.queue, prefix), None).next().is_some()
         };
+        let table = state.rows(Space::Timers);
+        let has_timer_with = |id: &str, partition: &str| {
+            let hash = id_hash(state.log(), id);
+            let partition = if partition.is_empty() { DEFAULT_PARTITION } else { partition };
+            let known = agenda.due_after(&self.queue, message_identity(&self.queue, partition, hash), 0);
+            let prefix = row_key(&self.queue, "");
+            let mut timers = known.chain(table.scan(&prefix, None).take(EXAMINED_MAX)).filter_map(timer_of);
+            timers.any(|it| id_of(&it) == hash)
+        };
         let has_other_kind = match split_delayed_key(&self.key).filter(|_| self.by_id) {
             Some((id, partition)) => {
-                let (hash, table) = (id_hash(state.log(), &id), state.rows(Space::Timers));
-                let partition = if partition.is_empty() { DEFAULT_PARTITION } else { &partition };
-                let known = agenda.due_after(&self.queue, message_identity(&self.queue, partition, hash), 0);
-                let prefix = row_key(&self.queue, "");
-                let mut timers =
-                    known.chain(table.scan(&prefix, None).take(EXAMINED_MAX)).filter_map(timer_of);
-                table.get(&row_key(&self.queue, &id)).is_some() || timers.any(|it| id_of(&it) == hash)
+                table.get(&row_key(&self.queue, &id)).is_some() || has_timer_with(&id, &partition)
             }
-            None => waits(&delayed_key(&self.key, None)),
+            None => waits(&delayed_key(&self.key, None)) || has_timer_with(&self.key, ""),
         };
         match prefix.is_some_and(waits) {
             true => TimerOutcome::Elsewhere,
@@ -98,7 +101,7 @@ pub(crate) enum TimerOutcome {
     Absent,
     /// A delayed push is absent, but one with its id waits in another partition.
     Elsewhere,
-    /// The name is that of a pending timer of the other kind: a delayed push instead of a timer with a key, or the reverse.
+    /// The name belongs to a pending timer in another way: as its txn instead of its key, or the reverse.
     OtherKind,
 }
 

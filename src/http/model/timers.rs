@@ -122,7 +122,7 @@ impl<'a> TimerResult<'a> {
             TimerOutcome::OtherKind => {
                 crate::service::ignored::advise(
                     "op",
-                    "has not removed a pending timer with this name or txn, which is of the other kind; use withdraw and \"txn\" for a \
+                    "has not removed a pending timer that has this name as its key or txn; use withdraw and \"txn\" for a \
                      delayed push, and cancel and \"timerKey\" for a timer with a key",
                 );
                 ("absent", None)

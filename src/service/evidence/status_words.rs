@@ -32,6 +32,13 @@ pub(super) fn is_prose(result: &str) -> bool {
         && !SUCCESSES.split(' ').any(|it| it.eq_ignore_ascii_case(result))
 }
 
+/// Whether a result of a failure step is probably what its last call returned, such as the status or the recipient of a mail.
+pub(super) fn is_no_compensation(result: &str) -> bool {
+    result.contains('@')
+        || (matches!(result.len(), 1..=3) && result.bytes().all(|it| it.is_ascii_digit()))
+        || SUCCESSES.split(' ').any(|it| it.eq_ignore_ascii_case(result))
+}
+
 fn is_listed(result: &str) -> bool {
     let mut word = result.to_ascii_lowercase();
     word.retain(|it| it.is_ascii_alphanumeric());

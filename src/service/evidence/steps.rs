@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
-use super::status_words::{is_prose, is_status};
+use super::status_words::{is_no_compensation, is_prose, is_status};
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
@@ -235,7 +235,16 @@ impl Reader<'_, '_> {
                 Action::Compensate(event(EventKind::Compensated, self.required("by", &asked.by)?)?)
             }
             Kind::Commit => Action::Commit(event(EventKind::LocalCommitted, self.text("by", &asked.by)?)?),
-            Kind::Conclude => Action::Conclude(event(EventKind::Concluded, self.text("by", &asked.by)?)?),
+            Kind::Conclude => {
+                if given(&asked.result).is_some_and(is_no_compensation) {
+                    advise(
+                        "resultId",
+                        "of a failure step looks like a status, a count or an address, but gives the verdict compensated; return \
+                         nothing from that step unless it has made a compensation, such as a refund",
+                    );
+                }
+                Action::Conclude(event(EventKind::Concluded, self.text("by", &asked.by)?)?)
+            }
             Kind::Lookup => {
                 let seconds = self.seconds("seconds", asked.seconds, WINDOW_MAX)?.unwrap_or(LOOKUP_SECONDS);
                 Action::Lookup {

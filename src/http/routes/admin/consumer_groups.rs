@@ -444,9 +444,15 @@ async fn delete(request: &mut Request) -> Reply {
     }))
 }
 
-/// Warns if a request that has changed nothing names no group, but resembles one.
+/// Warns if a request that has changed nothing names no group.
 async fn check_spelling(app: &Service, group: &str, queue: Option<String>) {
-    if let Ok(survey) = app.survey(SurveyQuery { queue, groups: true, ..SurveyQuery::default() }).await
+    if let Some(queue) = queue {
+        if let Ok(found) = app.find_group(&queue, group).await
+            && !found.exists
+        {
+            crate::service::groups::warn_of_missed_group(group, found.others.iter());
+        }
+    } else if let Ok(survey) = app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await
         && survey.groups.iter().all(|row| *row.name != *group)
     {
         crate::service::groups::warn_of_missed_group(group, survey.groups.iter().map(|row| &row.name));

@@ -98,8 +98,11 @@ fn decode(text: &str) -> String {
 fn print_warning(header: &HeaderValue) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let text = String::from_utf8_lossy(header.as_bytes());
-    // A command creates a group only if it was told to.
-    if text.ends_with(comb::unstable::NEW_GROUP_HINT) {
+    // A command checks the name of its group itself, and on shards it also reaches those that lack the group.
+    if [comb::unstable::NEW_GROUP_HINT, comb::unstable::MISSED_GROUP_HINT]
+        .iter()
+        .any(|hint| text.ends_with(hint))
+    {
         return;
     }
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);

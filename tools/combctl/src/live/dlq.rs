@@ -280,6 +280,17 @@ fn first_pages(searches: &mut [Search<'_>], limit: usize) -> Result<Page, Failur
     Ok(all)
 }
 
+/// Call it if a filter has matched nothing, because it is then often misspelled.
+fn warn_of_unmatched(client: &Client, queue: &str) -> Result<(), Failure> {
+    if let total @ 1.. = first_pages(&mut Search::all(client, Some(queue), &Filter::default())?, 1)?.total {
+        warn(&format!(
+            "the filter matches none of the {} of queue {queue:?}; compare it with `combctl dlq list`",
+            count(total, "dead letter")
+        ));
+    }
+    Ok(())
+}
+
 /// Finds one dead letter by its transaction id or its own id.
 fn find(client: &Client, queue: Option<&str>, id: &str) -> Result<Letter, Failure> {
     let by_transaction = Filter { transaction_id: Some(id.to_owned()), ..Filter::default() };
@@ -340,6 +351,9 @@ impl Command {
             Command::Purge { queue, filter, confirm } => {
                 let mut searches = Search::with_replays(client, Some(queue), filter)?;
                 let Page { messages, total } = first_pages(&mut searches, PREVIEW_ROWS)?;
+                if total == 0 {
+                    warn_of_unmatched(client, queue)?;
+                }
                 let action = format!("delete {} of queue {queue:?}", count(total, "dead letter"));
                 confirm.run(session, plan(action, &messages, total), || {
                     let mut responses = Vec::new();
@@ -424,6 +438,9 @@ impl Replay {
             parts.push((search, share));
         }
         sample.truncate(PREVIEW_ROWS);
+        if total == 0 {
+            warn_of_unmatched(client, &self.queue)?;
+        }
         self.confirm.run(session, self.plan(&sample, total), || {
             self.create_destination(client)?;
             let progress = Progress::new("replaying");

@@ -153,6 +153,10 @@ async fn dead_letters_are_shown_replayed_and_purged_by_filter() {
         assert_eq!(json!([plan["deadLetters"], plan["sample"][0]["transactionId"]]), json!([1, expected]));
         cli.fails(&format!("dlq show {expected} -q Q"), 3, "no dead letter");
     }
+    for command in ["replay", "purge"] {
+        let said = cli.feed(&format!("dlq {command} Q --group misspelled --yes"), "", 0);
+        assert!(said.error.contains("matches none of the 2 dead letters"), "{said:?}");
+    }
     assert_eq!(cli.json("dlq replay Q --yes")["replayed"], 2);
     assert_eq!(lane.ids().await.len(), 4);
 }
