@@ -44,10 +44,6 @@ pub trait Machine {
         Ok(())
     }
 
-    /// Learns that recovery has discarded a last commit that looks corrupt instead of torn, so it may have been confirmed.
-    #[doc(hidden)]
-    fn note_corrupt_tail(&mut self) {}
-
     /// Sets or removes a row. The default is for machines that keep no rows.
     fn apply_row(&mut self, _record: &RowRecord<'_>) {}
 

@@ -16,10 +16,6 @@ use crate::types::PartitionId;
 use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset};
 
 impl Machine for State {
-    fn note_corrupt_tail(&mut self) {
-        self.has_corrupt_tail = true;
-    }
-
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
         if self.store.focus.is_some() && self.skips(delta) {
             return Ok(());

@@ -298,8 +298,6 @@ pub struct State {
     /// Which cursors carry a lease, live or expired. A daemon that has many leases keeps only some of them here.
     pub leases: HashMap<LeaseId, SmallVec<[(PartitionId, GroupId); 1]>>,
     overflow_leases: leases::OverflowLeases,
-    /// Whether the recovery of this state has discarded a commit that may have been confirmed. It is not stored.
-    pub(crate) has_corrupt_tail: bool,
     /// Where messages are, and which transaction ids were seen.
     pub index: Index,
     /// A cache of the offsets at which groups with a start time begin. Each can be looked up again.
@@ -370,7 +368,6 @@ impl Default for State {
             cursors: Cursors::default(),
             leases: HashMap::new(),
             overflow_leases: leases::OverflowLeases::default(),
-            has_corrupt_tail: false,
             examined_timers: SortedMap::new(),
             index: Index::default(),
             seeds: HashMap::new(),

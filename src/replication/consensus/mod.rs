@@ -219,8 +219,13 @@ impl<F: Fs> Consensus<F> {
             Err(error @ LogError::Newer { .. }) => self.exit = Some(Exit::Refused(error.to_string())),
             Err(error) => self.exit = Some(Exit::Failed(error.to_string())),
         }
-        if self.is_stopping && self.handover.is_none() && self.data.is_at_rest() {
-            self.exit.get_or_insert(Exit::Stopped);
+        if self.exit.is_none() && self.is_stopping && self.handover.is_none() && self.data.is_at_rest() {
+            if let Err(error) = self.me.raft.log_mut().mark_complete() {
+                tracing::warn!(
+                    "cannot mark the end of the Raft log, so its corruption would look like a torn write: {error}"
+                );
+            }
+            self.exit = Some(Exit::Stopped);
         }
         if self.exit.is_some() {
             self.data.close();

@@ -4,7 +4,7 @@
 //! - One batch is written at a time, so only the last batch of the last file can be torn. Every other invalid byte is
 //!   corruption.
 //! - Losing that last batch must be harmless or detectable. A batch that changes the term or the vote, or that replaces
-//!   entries, is therefore followed by an empty one before the node responds.
+//!   entries, is therefore followed by an empty one before the node responds. So is the last one before a clean stop.
 //! - A file has its name only after its header is durable, and it is never appended to after a restart.
 //!
 //! The log also tracks how much disk space it takes, and stays writable on a full disk (`docs/adr/0062`).
@@ -262,6 +262,11 @@ impl<F: Fs> RaftLog<F> {
             assert!(self.entries.push(entry, file.number, extent), "Raft appends no gaps");
         }
         if attempts > 1 { self.measure() } else { Ok(()) }
+    }
+
+    /// Appends an empty batch, after which the loss of the previous one shows as corruption.
+    pub(in crate::replication) fn mark_complete(&mut self) -> io::Result<()> {
+        self.append(self.hard, Vec::new())
     }
 
     /// Replaces all entries with a snapshot's base.

@@ -181,6 +181,23 @@ async fn a_damaged_last_batch_of_the_raft_log_is_reported() {
 }
 
 #[tokio::test]
+async fn the_erasure_of_a_followers_last_entry_before_a_clean_stop_shows_as_corruption() {
+    let cluster = cluster(2, &[]).await;
+    Lane::on(Arc::clone(&cluster.nodes[0].daemon), "survivor").push(&["findable-entry"]).await;
+    let follower = &cluster.nodes[1].daemon;
+    follower.terminate(std::time::Duration::from_secs(60));
+    for path in testkit::fixtures::children(&follower.data().join("raft")) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(14).position(|it| it == b"findable-entry") {
+            bytes[at / 4096 * 4096..][..4096].fill(0);
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    let said = ctl(&follower.data(), &["verify"]);
+    assert!(said.status == 1 && said.out.contains("corrupt"), "{said:?}");
+}
+
+#[tokio::test]
 async fn the_raft_log_continues_data_whose_damage_it_cannot_replace() {
     let cluster = cluster(1, &[]).await;
     let node = &cluster.nodes[0];
