@@ -30,6 +30,9 @@ pub use crate::io::origin::write as write_origin;
 pub use crate::log::content::{Content, compress_segment};
 pub use crate::service::groups::{MISSED_GROUP_HINT, NEW_GROUP_HINT};
 
+/// A part of every warning about a new group that does not apply to fan-out.
+pub const REPLACEMENT_HINT: &str = crate::broker::protocol::pop::REPLACEMENT_HINT;
+
 /// Partition tables, for offline commands.
 pub mod tables {
     pub use crate::broker::runtime::start_memory::{Scope, recover_paged, recover_scoped, replay_unchecked};
@@ -53,10 +56,10 @@ pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};
 }
 
-/// Whether the recovery of a state has discarded a last commit that looks corrupt instead of torn.
+/// Whether a recovery has discarded a last commit that looks corrupt instead of torn.
 #[must_use]
-pub fn has_corrupt_tail(state: &crate::broker::state::State) -> bool {
-    state.has_corrupt_tail
+pub fn had_corrupt_tail<File>(parts: &crate::engine::commit::Parts<File>) -> bool {
+    parts.cursors.had_corrupt_tail
 }
 
 /// The name from which the provider keys of a contracted group are derived. A rename does not change it.

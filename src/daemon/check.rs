@@ -158,6 +158,12 @@ fn check_data(
             Findings::warn(error);
             Ok(format!("{name} would be repaired from another member."))
         }
-        recovered => Ok(recovered.map(|()| format!("The log in {name} can be recovered."))?),
+        Ok(true) => {
+            Findings::warn(
+                "the last commit is corrupt, and may have been confirmed; `combctl salvage` saves its messages",
+            );
+            Ok(format!("A start would discard the last commit of {name}."))
+        }
+        recovered => Ok(recovered.map(|_| format!("The log in {name} can be recovered."))?),
     }
 }

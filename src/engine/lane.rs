@@ -68,6 +68,8 @@ pub struct Lane<File> {
     unsealed: VecDeque<Appender<File>>,
     /// Of cursor files: what the next commit repeats of the last one.
     pub(super) repetition: Repetition,
+    /// Of cursor files: recovery has discarded a last commit that looks corrupt instead of torn, so it may have been confirmed.
+    pub(crate) had_corrupt_tail: bool,
 }
 
 impl<File> Lane<File> {
@@ -87,6 +89,7 @@ impl<File> Lane<File> {
             again_at_us: 0,
             unsealed: unsealed.into(),
             repetition: Repetition::default(),
+            had_corrupt_tail: false,
         }
     }
 

@@ -137,27 +137,36 @@ pub(crate) enum Notice {
     StartsLater = 4,
     /// The pop asks for a later start than its group has, and the group has older messages left.
     StartsEarlier = 8,
-    /// The group is new, and receives what another named group has finished. That is also ordinary fan-out.
+    /// The group is new, and receives what another one has finished. That is also ordinary fan-out, like the next two.
     MayRepeat = 16,
-    /// The group is new, and starts after the backlog of another named group. That is also ordinary fan-out.
+    /// The group is new, and starts after the backlog of another one.
     MaySkip = 32,
+    /// The group is new, and another one is reading its queue.
+    MayShare = 64,
 }
 
+/// The condition in every warning that does not apply to fan-out.
+pub(crate) const REPLACEMENT_HINT: &str = "If it is meant to replace that group";
+
+const RENAME: &str = "`combctl groups rename` changes a name without that";
+
 impl Notice {
-    pub(crate) const ALL: [Notice; 6] = [
+    pub(crate) const ALL: [Notice; 7] = [
         Notice::Repeats,
         Notice::Skips,
         Notice::StartsLater,
         Notice::StartsEarlier,
         Notice::MayRepeat,
         Notice::MaySkip,
+        Notice::MayShare,
     ];
 
     /// The warning, in printable ASCII.
     pub(crate) fn about(self, group: &str) -> String {
         let what = match self {
             Notice::Repeats => {
-                "is new or has returned, and receives finished messages again; see `combctl status`"
+                "is new or has returned, and receives finished messages again, unless the group that finished them is an \
+                 independent consumer; see `combctl status`"
             }
             Notice::Skips => "is new, and starts after unfinished messages; see `combctl status`",
             Notice::StartsLater => {
@@ -168,14 +177,17 @@ impl Notice {
                 "exists with an earlier start, so the requested start does not skip its older messages. After a move or a \
                  seek they are its backlog; only if they are unwanted, use `combctl groups seek`"
             }
-            Notice::MayRepeat => {
-                "is new, and receives messages that another group has finished. If it is meant to replace that group, it repeats \
-                 its work: stop its workers, delete it, and use `combctl groups rename`"
-            }
-            Notice::MaySkip => {
-                "is new, and starts after messages that another group has not finished. If it is meant to replace that group, keep \
-                 that one running until it has finished them"
-            }
+            Notice::MayRepeat => &format!(
+                "is new, and receives messages that another group has finished. {REPLACEMENT_HINT}, it repeats its work; {RENAME}"
+            ),
+            Notice::MayShare => &format!(
+                "is new, and another group reads its queue, so both get every message. {REPLACEMENT_HINT}, each message is handled \
+                 twice until that one stops; {RENAME}"
+            ),
+            Notice::MaySkip => &format!(
+                "is new, and starts after messages that another group has not finished. {REPLACEMENT_HINT}, keep that one running \
+                 until it has finished them"
+            ),
         };
         format!("the group \"{}\" {what}", group.escape_default())
     }
@@ -219,7 +231,11 @@ impl Presence {
 
     /// Whether a notice should end a long poll. One about possible fan-out does so only for a worker library, which polls again.
     pub(in crate::broker) fn has_urgent_notice(&self) -> bool {
-        let patient = if self.hints.is_some() { 0 } else { Notice::MayRepeat as u8 | Notice::MaySkip as u8 };
+        let patient = if self.hints.is_some() {
+            0
+        } else {
+            Notice::MayRepeat as u8 | Notice::MaySkip as u8 | Notice::MayShare as u8
+        };
         self.notices() & !patient != 0
     }
 

@@ -12,6 +12,7 @@ use crate::engine::{Layout, superblock};
 use crate::format::superblock::Superblock;
 use crate::io::OsFs;
 use crate::io::origin::{self, Origin};
+use crate::problems::Code;
 use crate::types::Seq;
 
 fn superblock_of(directory: &Path) -> Option<Superblock> {
@@ -60,6 +61,10 @@ pub(crate) async fn settle(
     copy: Option<DirectoryCopy>,
 ) -> Result<(), RequestError> {
     if handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel) {
+        let problem = Code::Corrupt
+            .because("the start has discarded a corrupt last commit, which may have been confirmed");
+        let remedy = "check the disk, and resend what was confirmed just before the crash";
+        handle.status().meters().problems.note_harm(problem.remedy(remedy));
         handle.run(ReportLoss::new(Loss::certain(LossCause::Corruption))).await?;
     }
     if let Some(DirectoryCopy { loss, is_outdated }) = copy {

@@ -11,13 +11,15 @@ use crate::format::FORMAT_VERSION;
 use crate::memory::Budget;
 use crate::types::LogId;
 
-/// Runs a full recovery and keeps its writes in memory. No daemon may be using the directory.
-pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Result<(), StartError> {
+/// Runs a full recovery and keeps its writes in memory. No daemon may be using the directory. Returns whether a start
+/// would discard a corrupt last commit.
+pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Result<bool, StartError> {
     let (fs, layout, budget) =
         (View::new(Horizon::default()), Layout::new(&settings.data), Budget::default());
     options.memory_limit.inspect(|limit| budget.set_limit(*limit));
     let cluster = (FORMAT_VERSION, options.engine.replayable.clone());
-    recover(&fs, &layout, &settings.engine, LogId(1), &|_, _| (), &budget, cluster).map(drop)
+    recover(&fs, &layout, &settings.engine, LogId(1), &|_, _| (), &budget, cluster)
+        .map(|it| it.parts.cursors.had_corrupt_tail)
 }
 
 /// Checks the format version and the memory limit while a daemon is using the directory. Its files can change during

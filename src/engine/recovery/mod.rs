@@ -207,6 +207,7 @@ struct Recovery<'a, M, F: Fs> {
     cursor_end: Option<(usize, Resume)>,
     /// The file and position of the invalid message frame, if replay stopped at a commit with a valid cursor frame.
     torn_messages: Option<(PathBuf, u64)>,
+    had_corrupt_tail: bool,
     cursor_bytes: u64,
     message_bytes: u64,
     read_bytes: u64,
@@ -263,6 +264,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             segment_end: None,
             cursor_end: None,
             torn_messages: None,
+            had_corrupt_tail: false,
             cursor_bytes: 0,
             message_bytes: 0,
             read_bytes: 0,

@@ -29,6 +29,15 @@ const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the w
     erased a part of the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
     `combctl contracts declare-restore` before workers under a contract resume";
 
+/// Where the valid frames of a file end.
+struct EndOfFrames {
+    kind: FileKind,
+    index: usize,
+    position: u64,
+    /// Whether an invalid frame follows that was written completely.
+    is_corrupt: bool,
+}
+
 impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     fn files(&self, kind: FileKind) -> &[ListedFile<F::File>] {
         if kind == FileKind::Segment { &self.segments } else { &self.cursors }
@@ -104,9 +113,18 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         }
         self.check_written()?;
         let verdict = decide(stop, depth, &found);
-        let looks_corrupt = matches!(verdict, Verdict::CutInFlight | Verdict::TornTail)
-            && !is_member
-            && self.ends_corrupt()?;
+        let mut ends = Vec::new();
+        if matches!(verdict, Verdict::CutInFlight | Verdict::TornTail) {
+            ends.extend(
+                [self.end_of_frames(FileKind::Segment)?, self.end_of_frames(FileKind::Cursor)?]
+                    .into_iter()
+                    .flatten(),
+            );
+        }
+        let looks_corrupt = !is_member && ends.iter().any(|end| end.is_corrupt);
+        let has_only_frames = dirty.iter().all(|(kind, index, _, to)| {
+            ends.iter().any(|end| (end.kind, end.index) == (*kind, *index) && *to <= end.position)
+        });
         hit(match verdict {
             Verdict::Corruption => Mark::Corruption,
             Verdict::Impossible => Mark::Impossible,
@@ -158,6 +176,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     ),
                 });
             }
+            // The file was sealed, and the next one has no commit yet. Removing the seal reopens it, and loses nothing.
+            Verdict::TornTail if has_only_frames => {}
             Verdict::CutInFlight | Verdict::TornTail if is_member => {
                 tracing::warn!(
                     "recovering from an interrupted write: discarding seq {stop} and later commits at {} \
@@ -174,7 +194,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     self.layout.quarantine_dir().display()
                 );
                 self.report.cut = Some(stop);
-                self.machine.note_corrupt_tail();
+                self.had_corrupt_tail = true;
             }
             Verdict::CutInFlight => {
                 tracing::warn!(
@@ -202,22 +222,18 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Ok(())
     }
 
-    /// Whether the first invalid frame of the last segment or cursor file was written completely.
-    fn ends_corrupt(&mut self) -> Result<bool, RecoveryError> {
-        let mut is_corrupt = false;
-        for kind in [FileKind::Segment, FileKind::Cursor] {
-            let (at, _) = self.append_position(kind)?;
-            let (files, end) = match kind {
-                FileKind::Segment => (&mut self.segments, self.segment_end),
-                FileKind::Cursor | FileKind::Checkpoint => (&mut self.cursors, self.cursor_end),
-            };
-            if let Some((open, (_, resume))) = files.get_mut(at).zip(end) {
-                let walk = open.walk(self.fs)?;
-                walk.rewind(resume);
-                is_corrupt |= walk.ends_corrupt()?;
-            }
-        }
-        Ok(is_corrupt)
+    /// Walks past the valid frames after the last complete commit, in the file of this kind that appends would go to.
+    fn end_of_frames(&mut self, kind: FileKind) -> Result<Option<EndOfFrames>, RecoveryError> {
+        let (index, _) = self.append_position(kind)?;
+        let (files, end) = match kind {
+            FileKind::Segment => (&mut self.segments, self.segment_end),
+            FileKind::Cursor | FileKind::Checkpoint => (&mut self.cursors, self.cursor_end),
+        };
+        let Some((open, (_, resume))) = files.get_mut(index).zip(end) else { return Ok(None) };
+        let walk = open.walk(self.fs)?;
+        walk.rewind(resume);
+        let is_corrupt = walk.ends_corrupt()?;
+        Ok(Some(EndOfFrames { kind, index, position: walk.resume().position, is_corrupt }))
     }
 
     /// Removes the newest checkpoint from the superblock if it could not be read. This must precede every repair,
@@ -427,7 +443,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         })?;
         let segments = self.open_lane(FileKind::Segment)?;
         let mut cursors = self.open_lane(FileKind::Cursor)?;
-        cursors.repetition = self.repetition;
+        (cursors.repetition, cursors.had_corrupt_tail) = (self.repetition, self.had_corrupt_tail);
         let mut readers = Readers::new(self.fs, self.layout);
         readers.add(segments.active.number(), segments.active.file_bytes());
         self.segments.iter().for_each(|open| readers.add(open.number, open.header.file_bytes));

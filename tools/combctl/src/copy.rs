@@ -284,7 +284,12 @@ fn copy(
         epoch: Epoch(directory.epoch.0 + if is_member(directory.layout.root()) { EPOCH_MARGIN } else { 0 }),
         checkpoint: directory.last_seq,
         previous_checkpoint: Seq(0),
-        clean_seq: directory.last_seq,
+        // A copy without a clean stop counts as outdated, so a start on it holds the work under a contract.
+        clean_seq: if directory.has_corrupt_tail() && !copy.is_another() {
+            Seq(0)
+        } else {
+            directory.last_seq
+        },
     };
     // A backup is the same log as its source, so a daemon that starts on it has to know that it is a copy.
     comb::unstable::write_origin(target, (!copy.is_another()).then(|| directory.layout.root()))?;

@@ -84,6 +84,8 @@ pub(crate) struct Directory {
     pub(crate) raft_commits: u64,
     /// Why later commits may have been confirmed that none of the files has intact.
     pub(crate) missing_end: Option<String>,
+    /// Whether the commit that recovery has discarded looks corrupt instead of torn.
+    pub(crate) is_cut_corrupt: bool,
     /// Checkpoints that can be used and the first cursor file that each needs, older first.
     pub(crate) checkpoints: Vec<(Seq, FileNumber)>,
     /// What recovery did, in memory.
@@ -159,7 +161,7 @@ impl Directory {
 
     /// Whether that commit was written completely, so that a crash does not explain it.
     pub(crate) fn has_corrupt_tail(&self) -> bool {
-        self.has_discarded_commit() && comb::unstable::has_corrupt_tail(&self.state)
+        self.has_discarded_commit() && self.is_cut_corrupt
     }
 
     /// Names such a commit, because a copy has no trace of it.
@@ -370,6 +372,7 @@ impl Directory {
             is_rewound: false,
             raft_commits: 0,
             missing_end: None,
+            is_cut_corrupt: comb::unstable::had_corrupt_tail(&recovered.parts),
             checkpoints: recovered.checkpoints,
             report: recovered.report,
             lost_rows,
@@ -386,6 +389,19 @@ impl Directory {
     pub(crate) fn log(&self) -> LogId {
         self.superblock.log
     }
+}
+
+/// Fails if opening a directory for writing would discard a last commit that may have been confirmed.
+pub(crate) fn reject_corrupt_tail(path: &Path) -> Result<(), Failure> {
+    let has_crashed = identify(path).is_ok_and(|(_, block, _)| block.clean_seq == Seq(0));
+    let open = || crate::partitions::Loading::Paged.during(|| Directory::open(path));
+    if has_crashed && open().is_ok_and(|directory| directory.has_corrupt_tail()) {
+        return Err(Failure::Plain(format!(
+            "the last commit of {} is corrupt, and may have been confirmed; check the disk, and use the result of `combctl salvage`",
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 /// The last group up to which the cursor files have every one, from the newest checkpoint on.

@@ -9,7 +9,7 @@ use comb::types::{LogId, WallTime};
 use comb::unstable::UNFINISHED_SALVAGE;
 use comb::{Builder, Comb, ErrorKind};
 
-use crate::directory::identify;
+use crate::directory::{identify, reject_corrupt_tail};
 use crate::failure::Failure;
 use crate::keys::KeySource;
 
@@ -71,6 +71,7 @@ impl Inside {
                 found => drop(found?),
             }
         }
+        reject_corrupt_tail(path)?;
         let builder =
             SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));
         let builder = keys.configure(builder.set("memory.limit", memory_share()));

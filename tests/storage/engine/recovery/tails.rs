@@ -24,6 +24,23 @@ fn a_torn_last_cursor_frame_is_cut_and_its_messages_never_come_back() {
 }
 
 #[test]
+fn a_seal_after_the_last_messages_is_no_torn_tail() {
+    let dir = TempDir::new().unwrap();
+    let mut driver = Driver::open(dir.path());
+    driver.create(1);
+    driver.push(1, &[payload(0, 1000)]);
+    driver.commit();
+    driver.engine.roll_soon();
+    wait::block_until(|| {
+        driver.engine.submit();
+        driver.engine.poll(Some(Duration::ZERO));
+        !driver.engine.take_sealed().is_empty()
+    });
+    driver.crash();
+    assert_eq!(try_recover(dir.path()).unwrap().report.cut, None);
+}
+
+#[test]
 fn a_torn_last_message_frame_is_cut() {
     let dir = TempDir::new().unwrap();
     let (_, seq) = fill(dir.path(), 10);

@@ -11,7 +11,7 @@ use comb::wiring::broker_settings;
 use serde_json::json;
 
 use crate::arguments;
-use crate::directory::identify;
+use crate::directory::{identify, reject_corrupt_tail};
 use crate::failure::Failure;
 use crate::live::{Confirm, Plan};
 use crate::output::Output;
@@ -85,6 +85,7 @@ fn has_log(data: &Path) -> Result<bool, Failure> {
         return Err(Failure::Plain(format!("process {process} is using {path}; stop the daemon first")));
     }
     replication::check_unjoined(data)?;
+    reject_corrupt_tail(data)?;
     match identify(data) {
         Ok(_) => Ok(true),
         Err(Failure::NoDirectory(_)) => Ok(false),

@@ -86,7 +86,17 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
             let said = ctl(&data, command);
             assert_eq!(said.status, i32::from(is_corrupt), "{at}: {said:?}");
         }
+        if is_corrupt {
+            let init = ["cluster", "init", "--address", "127.0.0.1:1", "--yes"];
+            let import = ["import", "/dev/null", "--to-data", data.to_str().unwrap()];
+            for said in [ctl(&data, &init), ctl(&data, &import)] {
+                assert!(said.status == 2 && said.error.contains("may have been confirmed"), "{said:?}");
+            }
+            assert_eq!(loss(&start_on(&backup, &desk)).await.1, 2);
+        }
         desk.lane.api.daemon.restart();
+        let problems = desk.lane.api.get("/api/v1/problems").await.json().to_string();
+        assert_eq!(problems.contains("corrupt last commit"), is_corrupt, "{problems}");
         let expected = if is_corrupt { (json!("corruption"), 2) } else { (Value::Null, 0) };
         assert_eq!(loss(&desk).await, expected, "{at}");
         desk.lane.api.daemon.kill();
