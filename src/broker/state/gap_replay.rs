@@ -224,10 +224,10 @@ impl<'a> GapReplay<'a> {
         }
     }
 
-    /// Notes the messages that a record acknowledges in a commit that has lost its messages. Call it before `record`.
+    /// Notes the messages that a record passes in a commit that has lost its messages. Call it before `record`.
     pub fn note_halved_commit(&mut self, record: &Record<'_>) {
         if let Record::Delta(Delta::Cursor(cursor)) = record
-            && cursor.cause == Cause::Ack
+            && matches!(cursor.cause, Cause::Ack | Cause::Nack | Cause::Seek)
         {
             self.note_input((cursor.partition, cursor.group), cursor.state.next);
         }

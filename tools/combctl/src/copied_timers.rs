@@ -3,6 +3,9 @@
 //! A timer that is cancelled, or whose message is removed, leaves no trace. The target therefore gets one key for each source
 //! queue and target queue, which lists the selections that were copied completely. A timer gets a new version whenever it is
 //! set, so a selection is a range of versions. The key is ignored once the target's queue has been deleted.
+//!
+//! A copied timer can also fire in a source that still runs. Its message is then newer than the copy, but has an id from
+//! the time at which the timer was set.
 
 use std::ops::Range;
 
@@ -12,11 +15,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::directory::Directory;
-use crate::export::{Selection, creation_time};
+use crate::export::{Selection, creation_time, parse_time};
 use crate::failure::Failure;
+use crate::import_line::Line;
 use crate::live::{Client, Route};
 use crate::output::warn;
 use crate::pending_timers::{Delay, now};
+use crate::target_view::time_in;
 
 const NAMESPACE: &str = "comb-replay";
 
@@ -26,11 +31,28 @@ const KEPT_SECONDS: u64 = 90 * 86_400;
 /// The key lists only the latest selections.
 const SELECTIONS_MAX: usize = 64;
 
-#[derive(Deserialize, PartialEq, Serialize)]
+/// A plain message can be stored this long after it got its id, in microseconds.
+const PUSH_US_MAX: u64 = 1_000_000;
+
+#[derive(Deserialize, Serialize)]
 struct Copied {
     /// `None` stands for all partitions.
     partition: Option<String>,
     versions: Range<u64>,
+    /// The time of the source's last change, in microseconds.
+    at: u64,
+}
+
+impl Copied {
+    fn has(&self, partition: &str, version: u64) -> bool {
+        self.partition.as_ref().is_none_or(|only| only == partition) && self.versions.contains(&version)
+    }
+
+    fn covers(&self, other: &Copied) -> bool {
+        self.partition == other.partition
+            && self.versions.start <= other.versions.start
+            && self.versions.end >= other.versions.end
+    }
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -67,7 +89,11 @@ impl CopiedTimers {
             it.queue_created.is_none() || creation_time(client, into).is_ok_and(|now| now == it.queue_created)
         });
         let first = selection.since.map_or(0, |since| since.0);
-        let current = Copied { partition: selection.partition.clone(), versions: first..first };
+        let current = Copied {
+            partition: selection.partition.clone(),
+            versions: first..first,
+            at: source.state.last_stamp.0,
+        };
         let (client, into) = (client.clone(), into.to_owned());
         CopiedTimers { client, key, into, earlier: earlier.unwrap_or_default(), current: (current, 0) }
     }
@@ -76,8 +102,17 @@ impl CopiedTimers {
     pub(crate) fn note(&mut self, partition: &str, delay: &Delay) -> bool {
         let (current, due) = &mut self.current;
         (current.versions.end, *due) = (current.versions.end.max(delay.version + 1), delay.at.0.max(*due));
+        self.earlier.selections.iter().any(|it| it.has(partition, delay.version))
+    }
+
+    /// Whether a message of the source is that of a timer which an earlier run has copied.
+    pub(crate) fn has_timer_of(&self, line: &Line<'_>) -> bool {
+        let times =
+            || Some((time_in(line.message_id.as_deref()?)?.0, parse_time(line.created_at.as_deref()?)?.0));
         self.earlier.selections.iter().any(|it| {
-            it.partition.as_ref().is_none_or(|only| only == partition) && it.versions.contains(&delay.version)
+            times().is_some_and(|(set, created)| {
+                created > it.at.max(set + PUSH_US_MAX) && it.has(line.partition(), set)
+            })
         })
     }
 
@@ -89,8 +124,9 @@ impl CopiedTimers {
     /// Records that the target has got every timer that was noted.
     pub(crate) fn save(self) {
         let CopiedTimers { client, key, into, earlier: mut receipt, current: (current, due) } = self;
-        receipt.selections.retain(|it| *it != current);
-        receipt.selections.insert(0, current);
+        if !receipt.selections.iter().any(|it| it.covers(&current)) {
+            receipt.selections.insert(0, current);
+        }
         receipt.selections.truncate(SELECTIONS_MAX);
         receipt.due = receipt.due.max(due);
         let saved = creation_time(&client, &into).and_then(|created| -> Result<Value, Failure> {

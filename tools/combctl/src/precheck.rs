@@ -6,7 +6,7 @@
 //! first of each partition. A target that was restored, or that has lost partitions, can have any of them, so there it
 //! looks up each one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use comb::types::{DEFAULT_PARTITION, WallTime};
 
@@ -73,6 +73,8 @@ pub(crate) struct Precheck {
     pub(crate) view: TargetView,
     /// `None` if the queue cannot be read.
     queues: BTreeMap<String, Option<Known>>,
+    /// The transaction ids of each queue's timers, for `is_pending`.
+    pending: BTreeMap<String, HashSet<String>>,
     /// The partition of the last message that was looked up, and whether it had a copy.
     previous: (String, bool),
     copies: u64,
@@ -92,6 +94,7 @@ impl Precheck {
         Precheck {
             view,
             queues: BTreeMap::new(),
+            pending: BTreeMap::new(),
             previous: (String::new(), false),
             copies: 0,
             revived_ids: 0,
@@ -258,6 +261,15 @@ impl Precheck {
     pub(crate) fn is_restricted(&mut self, item: &Item, transaction_id: &str) -> Option<bool> {
         let found = patiently(|| self.view.is_restricted((&item.queue, &item.partition), transaction_id));
         found.inspect_err(|failure| self.note_failure(failure)).ok()?
+    }
+
+    /// Whether the target has a timer with the transaction id of a message. It reads the timers of a queue only once.
+    pub(crate) fn is_pending(&mut self, item: &Item) -> Result<bool, Failure> {
+        if !self.pending.contains_key(&item.queue) {
+            let ids = patiently(|| self.view.timers(&item.queue))?.into_iter().map(|timer| timer.txn);
+            self.pending.insert(item.queue.clone(), ids.collect());
+        }
+        Ok(self.pending.get(&item.queue).is_some_and(|ids| ids.contains(&item.transaction_id)))
     }
 
     /// Whether an earlier run has copied a timer, and it has fired.

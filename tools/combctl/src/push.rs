@@ -20,6 +20,7 @@ use clap::Args;
 use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::types::DEFAULT_PARTITION;
+use comb::unstable::tables::load_named;
 use serde_json::json;
 
 use crate::conflicts::Conflicts;
@@ -129,6 +130,8 @@ struct Pusher<'a> {
     recipients: BTreeSet<(String, String)>,
     /// The transaction ids of the source's timers, and whether one of its messages has that id too.
     timer_ids: HashMap<String, bool>,
+    /// Only a replay to a running daemon has it.
+    copied_timers: Option<CopiedTimers>,
 }
 
 impl<'a> Pusher<'a> {
@@ -187,6 +190,7 @@ impl<'a> Pusher<'a> {
             cursors: Cursors::None,
             recipients: BTreeSet::new(),
             timer_ids: HashMap::new(),
+            copied_timers: None,
         })
     }
 
@@ -294,6 +298,14 @@ impl<'a> Pusher<'a> {
                 Repeated::Harmless => {}
             }
         }
+        if let Some(copied) = self.copied_timers.as_ref().filter(|it| it.has_timer_of(line))
+            && !self.precheck.is_pending(&item)?
+            && !self.precheck.has_fired(&item)?
+        {
+            let timer = Item { place: format!("with the id {:?}", item.transaction_id), ..item };
+            self.conflicts.note_ended_timer(&timer, copied.reset_command());
+            return self.skip(timer.resume, false);
+        }
         match self.precheck.decide(&item, self.items.is_empty()) {
             Decision::Send => {}
             Decision::AlreadyCopied => return self.skip(item.resume, true),
@@ -393,20 +405,23 @@ impl<'a> Pusher<'a> {
     /// Creates timers, and returns whether the destination takes them. They have no place, so a resumed replay sends them all again.
     ///
     /// They are not marked as in doubt: the source shows that they have neither fired nor been cancelled.
-    fn add_timers(&mut self, source: &Directory, selection: &Selection) -> Result<bool, Failure> {
-        let mut timers = pending_timers::selected(&source.state, selection).peekable();
+    fn add_timers(
+        &mut self,
+        timers: impl Iterator<Item = Result<(String, Delay), Failure>>,
+    ) -> Result<bool, Failure> {
+        let mut timers = timers.peekable();
         if timers.peek().is_none() {
             return Ok(true);
         }
-        let Some(client) = self.destination.client().cloned() else {
+        let Some((client, mut copied)) = self.destination.client().cloned().zip(self.copied_timers.take())
+        else {
             warn(&format!(
                 "pending timers and delayed messages are not copied ({}); start a daemon on the target, and repeat this with --to",
                 timers.count()
             ));
             return Ok(false);
         };
-        let into = self.target.into.as_ref().unwrap_or(&selection.queue);
-        let (mut copied, mut has_receipt) = (CopiedTimers::read(&client, source, selection, into), false);
+        let mut has_receipt = false;
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         let (new_messages, is_repeated) = (self.stored - self.duplicates, self.duplicates > 0);
         for timer in timers {
@@ -720,6 +735,8 @@ pub(crate) fn replay(
     if *into == selection.queue {
         pusher.precheck.check_directory(&selection, directory)?;
     }
+    pusher.copied_timers =
+        pusher.destination.client().map(|client| CopiedTimers::read(client, directory, &selection, into));
     let mut groups =
         GroupCopy::new(&directory.state, &selection, into, &pusher.destination, pusher.guard.holds_imports());
     groups.continues_move = *into == selection.queue && pusher.precheck.continues_copy(&selection, directory);
@@ -731,9 +748,12 @@ pub(crate) fn replay(
         .timer_ids
         .extend(timers.filter_map(|(line, _)| Some((Line::parse(&line).ok()?.transaction_id, false))));
     let progress = Progress::new("replaying");
-    // A timer creates its queue only when it fires.
+    // A timer creates its queue and its partition only when it fires.
     let has_only_timers = pending_timers::selected(&directory.state, &selection).next().is_some()
-        && directory.state.queue_named(&selection.queue).is_none();
+        && match &selection.partition {
+            Some(name) => load_named(&mut directory.state, &selection.queue, name)?.is_none(),
+            None => directory.state.queue_named(&selection.queue).is_none(),
+        };
     let pushed = match has_only_timers {
         true => Ok(0),
         false => each_message(directory, &selection, Order::Partition, None, &progress, |message| {
@@ -764,7 +784,9 @@ pub(crate) fn replay(
             &pusher.precheck.view,
             (had_copies, size.is_gt()),
         )? && !(size.is_lt() && (groups.has_created() || !effects.source_removes));
-        Ok(pusher.add_timers(directory, &selection)? && has_groups && lost == 0)
+        Ok(pusher.add_timers(pending_timers::selected(&directory.state, &selection))?
+            && has_groups
+            && lost == 0)
     });
     // The counts of the shards refer to a place, so it is named even if this run has not advanced it.
     let start = selection.after.as_ref().filter(|_| !pusher.ahead.is_empty());

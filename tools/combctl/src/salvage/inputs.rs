@@ -23,13 +23,12 @@ struct Input {
     offsets: Range<u64>,
 }
 
-#[derive(Default)]
 pub(super) struct Inputs(Vec<Input>);
 
 impl Inputs {
-    pub(super) fn named(repairs: &GapRepairs, state: &State) -> Result<Inputs, Failure> {
+    pub(super) fn named(repairs: Option<&GapRepairs>, state: &State) -> Result<Inputs, Failure> {
         let mut inputs = Vec::new();
-        for ((partition, group), offsets) in &repairs.inputs {
+        for ((partition, group), offsets) in repairs.into_iter().flat_map(|it| &it.inputs) {
             if let Some((queue, partition, _)) = peek_partition(state, *partition)?
                 && let Some((queue, group)) = state.queues.get(&queue).zip(state.groups.get(group))
             {
@@ -45,13 +44,15 @@ impl Inputs {
         self.0.iter().map(row).collect()
     }
 
+    /// The advice for a salvage that has lost messages.
     pub(super) fn text(&self) -> String {
-        if self.0.is_empty() {
-            return String::new();
-        }
-        let mut text = "if a transaction pushed a lost message, its input stays acknowledged and is among these; to repeat it, push \
-                        it again under a new id, or use `combctl groups seek`, which also repeats the later messages:\n"
+        let mut text = "if a transaction pushed a lost message, its input can stay acknowledged; to repeat it, push it again under a \
+                        new id, or use `combctl groups seek`, which also repeats the later messages. "
             .to_owned();
+        text += match self.0.is_empty() {
+            true => "The commits since the last usable checkpoint show no such input\n",
+            false => "The commits since the last usable checkpoint show these candidates:\n",
+        };
         for Input { queue, partition, group, offsets } in self.0.iter().take(LISTED_MAX) {
             text += &format!(
                 "  queue {queue:?}, partition {partition:?}, group {group:?}: offset {}\n",

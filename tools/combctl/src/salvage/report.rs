@@ -95,8 +95,8 @@ impl Rest<'_> {
         let state = copy.as_mut().map(|copy| &mut copy.state);
         let mut loss = losses::count(self.layout, &self.view, self.block.log, segments, state)?;
         let inputs =
-            self.gap.as_ref().zip(copy.as_ref()).map(|(gap, copy)| Inputs::named(&gap.repairs, &copy.state));
-        let mut inputs = inputs.transpose()?.unwrap_or_default();
+            copy.as_ref().map(|copy| Inputs::named(self.gap.as_ref().map(|gap| &gap.repairs), &copy.state));
+        let inputs = inputs.transpose()?;
         drop(copy);
         // A lost commit can have held delayed messages, or have named a segment that is missing too.
         let cursors = relative(self.layout, &self.layout.dir(FileKind::Cursor));
@@ -142,10 +142,9 @@ impl Rest<'_> {
         loss.raise_to(checked.lost_locally);
         loss.messages += checked.lost_remotely + self.timers.count();
         crate::inspect::add(&mut document, "lostMessages", loss.messages.into());
-        if loss.messages == 0 && !self.lost.iter().any(|lost| !is_cursor_file(lost)) {
-            inputs = Inputs::default();
-        }
-        crate::inspect::add(&mut document, "possibleInputs", inputs.rows().into());
+        let has_lost_messages = loss.messages > 0 || self.lost.iter().any(|lost| !is_cursor_file(lost));
+        let inputs = inputs.filter(|_| has_lost_messages);
+        crate::inspect::add(&mut document, "possibleInputs", inputs.iter().flat_map(Inputs::rows).collect());
         if output.is_json {
             output.json(&document)?;
             return Ok(checked.verdict()? && is_whole);
@@ -216,7 +215,8 @@ impl Rest<'_> {
         } else if loss.is_minimum {
             text += "confirmed messages may have been lost too; their number is unknown\n";
         }
-        output.text(&(text + &inputs.text() + &self.in_doubt.text()))?;
+        output
+            .text(&(text + &inputs.as_ref().map(Inputs::text).unwrap_or_default() + &self.in_doubt.text()))?;
         Ok(checked.verdict()? && is_whole)
     }
 }

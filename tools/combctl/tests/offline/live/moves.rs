@@ -96,6 +96,38 @@ async fn a_repeated_move_brings_no_cancelled_timer_back() {
 }
 
 #[tokio::test]
+async fn a_repeated_move_leaves_out_a_cancelled_timer_that_has_fired_in_the_source() {
+    let ((source, from), (moved, cli)) = (fresh(), fresh());
+    // A full queue keeps a timer pending.
+    for lane in [&source, &moved] {
+        lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
+    }
+    from.text("push Q 1 --id first");
+    from.text("push Q 2 --id cancelled --delay 2s");
+    replay(&source, &cli, "", 0);
+    cli.text("timers cancel Q --id cancelled --yes");
+    for lane in [&source, &moved] {
+        lane.configure(json!({"maxBacklog": {"messages": 10}})).await;
+    }
+    testkit::wait::until(async || from.text("export Q").lines().count() == 2).await;
+    from.text("push Q 3 --id later");
+    for _ in 0..2 {
+        assert!(replay(&source, &cli, "", 1).error.contains("\"cancelled\" is not copied again"));
+        let stored = cli.text("export Q");
+        assert!(stored.contains("later") && !stored.contains("cancelled"), "{stored}");
+    }
+}
+
+#[tokio::test]
+async fn a_partition_that_has_only_timers_is_replayed() {
+    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    source.push(&["a"]).await;
+    from.text("push Q 1 --id reminder --partition waiting --delay 5h");
+    replay(&source, &cli, " --partition waiting", 0);
+    assert_eq!(cli.rows("timers list Q").len(), 1);
+}
+
+#[tokio::test]
 async fn a_move_copies_its_timers_again_after_the_target_queue_was_deleted() {
     let ((source, from), (_moved, cli)) = (fresh(), fresh());
     source.push(&["a"]).await;
