@@ -388,8 +388,12 @@ pub fn replay_letter(
         comb.executor.run(comb.service.dead_letters(DeadLetterQuery { filter, limit: 1, offset: 0 }))?;
     let Some(row) = found.rows.first() else { return Ok(None) };
     let scope = if is_for_one_group { ReplayScope::Group } else { ReplayScope::Queue };
-    let destination =
-        Destination { queue: Some(queue.to_owned()), partition: Some(partition.to_owned()), scope };
+    let destination = Destination {
+        queue: Some(queue.to_owned()),
+        partition: Some(partition.to_owned()),
+        scope,
+        names_scope: true,
+    };
     let prepared = comb.executor.run(prepare(&comb.service, row, &destination))?;
     Ok(match comb.executor.run(replay_one(&comb.service, prepared.replay, scope))? {
         Replayed::Gone => None,

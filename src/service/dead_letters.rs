@@ -4,13 +4,14 @@
 //! message and removes the dead letter atomically. If two replays of one dead letter overlap, the first to finish wins.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::evidence::admission::asked_before;
 use super::json::put_text;
 use super::names::check_names;
 use super::{Error, Service, headers, read};
-use crate::broker::delivery::controls::status::{GroupName, GroupStatus, ReadStatuses};
+use crate::broker::delivery::controls::status::{GroupName, ReadStatuses};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::catalog::ListGroups;
 use crate::broker::query::dead_letters::by_error::{CountByError, ErrorCounts};
@@ -22,6 +23,7 @@ use crate::format::entry::Entry;
 use crate::format::headers::{SINCE_FORMAT, join_headers};
 use crate::format::id_hash;
 use crate::sorted::SortedSet;
+use crate::types::WallTime;
 
 pub(crate) use crate::broker::query::dead_letters::LetterFilter;
 pub(crate) use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
@@ -56,6 +58,8 @@ pub(crate) struct Destination {
     pub(crate) queue: Option<String>,
     pub(crate) partition: Option<String>,
     pub(crate) scope: ReplayScope,
+    /// Whether the client has chosen the scope.
+    pub(crate) names_scope: bool,
 }
 
 impl Destination {
@@ -125,14 +129,42 @@ pub(crate) async fn warn_of_absent_group(
     let recipients = Some(Vec::from_iter(recipients)).filter(|it| !it.is_empty())?;
     // The replay has succeeded, whatever becomes of this.
     let statuses = service.run(ReadStatuses::new(recipients.clone())).await.ok()?;
-    let is_absent = |status: &Option<GroupStatus>| status.as_ref().is_some_and(|it| !it.is_registered);
-    let ((queue, group), _) = recipients.iter().zip(statuses).find(|(_, status)| is_absent(status))?;
+    let now = service.wall_time().ok()?;
+    let known =
+        || recipients.iter().zip(&statuses).filter_map(|(name, status)| Some((name, status.as_ref()?)));
+    let ((queue, group), status) =
+        known().find(|(_, it)| !it.is_registered).or_else(|| known().find(|(_, it)| !it.has_worker(now)))?;
+    if status.is_registered && !has_other_worker(service, queue, group, now).await? {
+        return None;
+    }
+    let state = if status.is_registered { "has no worker for" } else { "does not read" };
     let warning = format!(
-        "the group {group:?} does not read queue {queue:?}, so no worker gets its replayed messages until one pops as that \
+        "the group {group:?} {state} queue {queue:?}, so no worker gets its replayed messages until one pops as that \
          group. If another group has replaced it, replay further dead letters with the scope queue"
     );
     tracing::warn!("{warning}");
     Some(warning)
+}
+
+async fn has_other_worker(service: &Service, queue: &Arc<str>, group: &str, now: WallTime) -> Option<bool> {
+    let groups = service.run(ListGroups(queue.to_string())).await.ok()?.into_iter();
+    let others = groups.filter(|(name, _)| **name != *group).map(|(name, _)| (Arc::clone(queue), name));
+    let statuses = service.run(ReadStatuses::new(others.collect())).await.ok()?;
+    Some(statuses.iter().flatten().any(|it| it.has_worker(now)))
+}
+
+/// Warns if a replay that names no scope has reached several groups, of which only one has failed.
+pub(crate) async fn warn_of_default_scope(service: &Service, queue: &str, destination: &Destination) {
+    if !destination.names_scope
+        && destination.queue.as_ref().is_none_or(|into| into == queue)
+        && service.run(ListGroups(queue.to_owned())).await.is_ok_and(|groups| groups.len() > 1)
+    {
+        super::ignored::hint(
+            "scope",
+            "is not set, so a replay also reaches the groups that have completed its message, whatever the filter; to reach only the \
+             group that failed, set it to group in the body",
+        );
+    }
 }
 
 /// Logs and returns a warning if a conflating group receives replayed messages. `only` has the groups that get them, unless

@@ -25,7 +25,7 @@ use crate::auth::QueueScope;
 use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::CursorPosition;
 use crate::broker::evidence::request::AnyStep;
-use crate::broker::kv::Action;
+use crate::broker::kv::{Action, Op};
 use crate::broker::protocol::{PushGroup, Reference, RequestError, RollbackReason, TransactionAck};
 use crate::broker::riders::{RiderReply, RiderTransaction};
 use crate::format::sha256;
@@ -124,8 +124,13 @@ impl<'a> TransactionBatch<'a> {
                 "the transaction is empty: it needs a push, an ack, a step, or an entry in kv, timers or positions",
             ));
         }
-        if riders.timers.iter().any(|op| op.schedule.is_some()) && acks.is_empty() && steps.is_empty() {
-            warn_if_resend_repeats(&pushes, &riders);
+        let is_unprotected = steps.is_empty() && repeats_when_resent(&pushes, &riders);
+        if is_unprotected && acks.is_empty() && riders.timers.iter().any(|op| op.schedule.is_some()) {
+            super::ignored::advise(
+                "txn",
+                "of a timer does not make a resend of its transaction roll back, so the pushes without an id and each incr would be \
+                 repeated; give a push a transactionId, or add a required putIfAbsent",
+            );
         }
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
@@ -150,6 +155,17 @@ impl<'a> TransactionBatch<'a> {
             reply => reply?,
         };
         misdirection.iter().for_each(super::ack::warn_if_misdirected);
+        if let Ok((TransactionReply::Committed { acks, .. }, _)) = &reply
+            && is_unprotected
+            && !acks.is_empty()
+            && acks.iter().all(|ack| ack.noop)
+        {
+            super::ignored::advise(
+                "ack",
+                "had been applied before, so this transaction was probably resent, and has repeated its pushes without an id and each \
+                 incr; give a push a transactionId, or add a required putIfAbsent",
+            );
+        }
         if let Ok((_, Some(results))) = &reply {
             if results.misses_partitions {
                 super::ignored::hint(
@@ -177,18 +193,20 @@ impl<'a> TransactionBatch<'a> {
     }
 }
 
-/// Warns if the only ids of a transaction are those of its timers, although it has parts that a resend would repeat.
-fn warn_if_resend_repeats(pushes: &[PushGroup], riders: &Riders) {
+/// Whether a transaction has parts that a resend repeats, and no push or condition on a key that would make it roll back.
+fn repeats_when_resent(pushes: &[PushGroup], riders: &Riders) -> bool {
     let mut items = pushes.iter().flat_map(|batch| &batch.items);
-    let repeats =
-        items.clone().next().is_some() || riders.kv.iter().any(|op| matches!(op.action, Action::Incr(_)));
-    if repeats && items.all(|item| item.minted) && !riders.kv.iter().any(|op| op.required) {
-        super::ignored::advise(
-            "txn",
-            "of a timer does not make a resend of its transaction roll back, so the pushes without an id and each incr would be \
-             repeated; give a push a transactionId, or add a required putIfAbsent",
-        );
-    }
+    let has_counter = || riders.kv.iter().any(|op| matches!(op.action, Action::Incr(_)));
+    let fails_again = |op: &Op| {
+        op.required
+            && matches!(
+                op.action,
+                Action::PutIfAbsent { .. } | Action::Put { expect: Some(_), .. } | Action::Delete { .. }
+            )
+    };
+    (!pushes.is_empty() || has_counter())
+        && items.all(|item| item.minted)
+        && !riders.kv.iter().any(fails_again)
 }
 
 /// The code that callers see for a rollback.

@@ -547,6 +547,11 @@ async fn a_transaction_is_warned_if_only_its_timers_have_ids() {
     for (operations, kv, is_warned) in [
         (push(None), json!([]), true),
         (json!([]), json!([incr]), true),
+        (
+            push(None),
+            json!([{"op": "put", "ns": "n", "key": "v", "value": 1, "forever": true, "required": true}]),
+            true,
+        ),
         (push(Some("a")), json!([incr]), false),
         (push(None), json!([guard]), false),
         (json!([]), json!([]), false),
@@ -556,6 +561,35 @@ async fn a_transaction_is_warned_if_only_its_timers_have_ids() {
         let warnings = probe.warnings("post", "/api/v1/transaction", &body).await.concat();
         assert_eq!(warnings.contains("would be repeated"), is_warned, "{body}");
     }
+}
+
+#[tokio::test]
+async fn a_resent_transaction_is_warned_if_its_ack_in_the_middle_of_a_batch_has_let_it_commit() {
+    let (probe, lane) = fresh();
+    lane.push(&["a", "b"]).await;
+    let held = lane.pop(2).await;
+    let ack = json!({"type": "ack", "transactionId": "a", "partitionId": held.partition_id, "leaseId": held.lease_id, "consumerGroup": "g"});
+    let body = json!({"operations": [ack, {"type": "push", "queue": "out", "payload": 1}]});
+    for is_resent in [false, true] {
+        let warnings = probe.warnings("post", "/api/v1/transaction", &body).await.concat();
+        assert_eq!(warnings.contains("probably resent"), is_resent);
+    }
+}
+
+#[tokio::test]
+async fn a_replay_is_warned_if_it_reaches_other_groups_by_default_or_only_an_abandoned_one() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    assert!(lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await[0].success);
+    // The restart forgets when `g` has popped.
+    probe.api.daemon.kill();
+    probe.api.daemon.restart();
+    lane.group("successor").pop(1).await;
+    let route = "/api/v1/dlq/replay?queue=q&consumerGroup=g";
+    let warnings = probe.warnings("post", &format!("{route}&dryRun=true"), &json!({})).await.concat();
+    assert!(warnings.contains("whatever the filter"), "{warnings}");
+    let (_, said) = probe.send("post", route, &json!({"scope": "group"})).await;
+    assert!(said.contains("has no worker"), "{said}");
 }
 
 #[tokio::test]

@@ -130,7 +130,7 @@ pub(super) fn offsets_from(cx: &Staging<'_>, partition: &Partition, time: WallTi
     }
 }
 
-/// Whether `successor` has taken the place of a group at about this time: it has finished a later message that the group
+/// Whether `successor` has taken the place of a group at about this time: it has finished a message that the group
 /// will still receive, and the group has finished none from after the time of a rolling deployment.
 fn has_taken_over(cx: &Staging<'_>, successor: &Group, group: &Group, since: WallTime) -> bool {
     let from = |group: &Group, time: WallTime| match group.start {
@@ -141,7 +141,9 @@ fn has_taken_over(cx: &Staging<'_>, successor: &Group, group: &Group, since: Wal
         cx.state.resident_cursor((partition.id, group.id)).is_some_and(|cursor| offset < cursor.next)
     };
     let is_ahead = |it: &Partition| {
-        let first = offsets_from(cx, it, from(successor, since)).0;
+        // A new successor can also have finished the backlog from before its time.
+        let earliest = if since == successor.created { WallTime(0) } else { since };
+        let first = offsets_from(cx, it, from(successor, earliest)).0;
         let own = cx.state.position(it, Consumer::Registered(group.id));
         own.is_ok_and(|own| has_passed(successor, it, first.max(own.next)))
     };
@@ -242,30 +244,6 @@ impl GroupChanges {
         notices.into_iter().flatten().for_each(|notice| pop.presence.notify(notice));
     }
 
-    /// What a new named group does wrong if it is meant to replace another named one.
-    fn doubts_about(&mut self, cx: &mut Staging<'_>, group: &Group) -> [Option<Notice>; 2] {
-        let Some(queue) = cx.state.queues.get(&group.queue).filter(|it| it.groups.len() <= GROUPS_MAX) else {
-            return [None; 2];
-        };
-        let queue_name = Arc::clone(&queue.name);
-        let is_candidate =
-            |it: &&Group| it.created.0 + TOGETHER_US <= group.created.0 && *it.name != *QUEUE_MODE_GROUP;
-        let others: Vec<GroupId> =
-            newest_groups(cx, group.queue).filter(is_candidate).map(|it| it.id).collect();
-        let skips = others.iter().any(|other| {
-            let StartPolicy::From(start) = group.start else { return false };
-            backlog(cx, group.queue, *other).is_some_and(|backlog| is_skipped(cx, backlog, start))
-        });
-        let repeats =
-            others.iter().any(|other| GroupProgress::find(cx, group.queue, *other, group.start).is_some());
-        let notices = [skips.then_some(Notice::MaySkip), repeats.then_some(Notice::MayRepeat)];
-        if let Some(notice) = notices.into_iter().flatten().next().filter(|_| self.quiet_until <= cx.now) {
-            self.quiet_until = cx.now.plus_seconds(LOG_INTERVAL_SECONDS);
-            tracing::warn!(queue = &*queue_name, "{}", notice.about(&group.name));
-        }
-        notices
-    }
-
     /// Records the progress of a group that is being deleted. Call this while the group still has its cursors.
     pub(super) fn remember_deleted(&mut self, cx: &mut Staging<'_>, id: GroupId) {
         let Some((queue, name)) = cx.state.groups.get(&id).map(|it| (it.queue, Arc::clone(&it.name))) else {
@@ -345,7 +323,37 @@ impl Dispatcher {
             );
             Notice::Repeats
         });
-        if skips.or(repeats).is_some() { [skips, repeats] } else { self.changes.doubts_about(cx, &group) }
+        if skips.or(repeats).is_some() { [skips, repeats] } else { self.doubts_about(cx, &group) }
+    }
+
+    /// What a new group does wrong if it is meant to replace another one.
+    fn doubts_about(&mut self, cx: &mut Staging<'_>, group: &Group) -> [Option<Notice>; 2] {
+        let Some(queue) = cx.state.queues.get(&group.queue).filter(|it| it.groups.len() <= GROUPS_MAX) else {
+            return [None; 2];
+        };
+        let older =
+            || newest_groups(cx, group.queue).filter(|it| it.created.0 + TOGETHER_US <= group.created.0);
+        let is_shared =
+            older().any(|it| self.group_status(cx, queue, &it.name).has_worker(cx.wall_of(cx.now)));
+        // The other checks cover the default group, which a mere look at the queue also registers.
+        let named: Vec<GroupId> =
+            older().filter(|it| *it.name != *QUEUE_MODE_GROUP).map(|it| it.id).collect();
+        let queue_name = Arc::clone(&queue.name);
+        let skips = named.iter().any(|other| {
+            let StartPolicy::From(start) = group.start else { return false };
+            backlog(cx, group.queue, *other).is_some_and(|backlog| is_skipped(cx, backlog, start))
+        });
+        let repeats =
+            named.iter().any(|other| GroupProgress::find(cx, group.queue, *other, group.start).is_some());
+        let repetition = repeats.then_some(Notice::MayRepeat).or(is_shared.then_some(Notice::MayShare));
+        let notices = [skips.then_some(Notice::MaySkip), repetition];
+        if self.changes.quiet_until <= cx.now {
+            for notice in notices.into_iter().flatten() {
+                self.changes.quiet_until = cx.now.plus_seconds(LOG_INTERVAL_SECONDS);
+                tracing::warn!(queue = &*queue_name, "{}", notice.about(&group.name));
+            }
+        }
+        notices
     }
 
     fn what_it_skips(
@@ -508,6 +516,16 @@ mod tests {
     }
 
     #[test]
+    fn a_rollback_is_reported_if_the_newer_group_has_finished_only_the_backlog() {
+        let mut bench = finished_by("old");
+        bench.push("q", "p", 2);
+        deploy(&mut bench, 5, "new", StartRequest::All);
+        consume(&mut bench, "new", StartRequest::All);
+        deploy(&mut bench, 5, "old", StartRequest::All);
+        assert_eq!(reported(&bench), ["old"]);
+    }
+
+    #[test]
     fn a_rollback_is_reported_after_the_deletion_of_the_newer_group() {
         let mut bench = finished_by("old");
         deploy(&mut bench, 5, "new", StartRequest::New);
@@ -622,8 +640,9 @@ mod tests {
     fn a_group_that_may_replace_a_named_one_is_warned_without_a_problem() {
         for (backlog, start, seconds, expected) in [
             (0, StartRequest::All, 5, Notice::MayRepeat as u8),
-            (1, StartRequest::New, 5, Notice::MaySkip as u8),
-            (0, StartRequest::New, 5, 0),
+            (1, StartRequest::New, 90, Notice::MaySkip as u8),
+            (0, StartRequest::New, 5, Notice::MayShare as u8),
+            (0, StartRequest::New, 90, 0),
             (0, StartRequest::All, 0, 0),
         ] {
             let mut bench = finished_by("old");

@@ -61,6 +61,7 @@ fn is_listed(result: &str) -> bool {
             // A database has changed or found no row.
             || result.ends_with(" 0")
             || result.starts_with("0 ")
+            || result == "-1"
             || (code.len() == 3 && is_in(HTTP_ERRORS, code)))
         && result.bytes().all(|it| matches!(it, b' '..=b'~') && it != b'"')
 }
@@ -73,6 +74,7 @@ mod tests {
     fn statuses_are_told_from_ids() {
         for status in [
             "0",
+            "-1",
             "402",
             "Declined",
             "in_progress",

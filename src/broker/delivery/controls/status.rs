@@ -61,6 +61,12 @@ pub(crate) struct GroupStatus {
     pub(crate) last_pop: Option<WallTime>,
 }
 
+impl GroupStatus {
+    pub(crate) fn has_worker(&self, now: WallTime) -> bool {
+        self.waiting > 0 || self.last_pop.is_some_and(|at| now.0 < at.0 + ABSENT_SECONDS * 1_000_000)
+    }
+}
+
 /// The controls that are in effect now.
 pub(super) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
     let stored = cx.state.attributes.get::<GroupControls>(GroupControls::key(queue, group));
@@ -159,7 +165,12 @@ impl Dispatcher {
         own.max(self.ready.views.last_pop(group))
     }
 
-    pub(super) fn group_status(&self, cx: &Staging<'_>, queue: &Queue, name: &str) -> GroupStatus {
+    pub(in crate::broker::delivery) fn group_status(
+        &self,
+        cx: &Staging<'_>,
+        queue: &Queue,
+        name: &str,
+    ) -> GroupStatus {
         let group = queue.groups.get(name).copied();
         let last_pop = group.and_then(|group| self.controls.groups.get(&group)?.last_pop);
         let last_pop = last_pop.max(group.and_then(|group| self.last_open_pop(group)));

@@ -23,7 +23,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::dead_letters::{
     DeadLetterQuery, DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare,
-    replay_one, warn_of_absent_group, warn_of_conflation,
+    replay_one, warn_of_absent_group, warn_of_conflation, warn_of_default_scope,
 };
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -317,7 +317,8 @@ fn target(app: &App, received: &ReceivedBody) -> Result<Destination, ApiError> {
             text => Ok(text),
         }
     };
-    let scope = match name("scope", target.scope)?.as_deref() {
+    let named = name("scope", target.scope)?;
+    let scope = match named.as_deref() {
         None | Some("queue") => ReplayScope::Queue,
         Some("group") => ReplayScope::Group,
         Some(other) => {
@@ -327,7 +328,12 @@ fn target(app: &App, received: &ReceivedBody) -> Result<Destination, ApiError> {
     };
     let queue = name("queue", target.queue)?;
     queue.iter().try_for_each(|queue| app.check_queue(queue))?;
-    Ok(Destination { queue, partition: name("partition", target.partition)?, scope })
+    Ok(Destination {
+        queue,
+        partition: name("partition", target.partition)?,
+        scope,
+        names_scope: named.is_some(),
+    })
 }
 
 /// `POST /api/v1/messages/{partition}/{transaction}/retry`: moves the newest dead letter of a message.
@@ -393,6 +399,7 @@ async fn move_one(
     };
     let recipients = destination.recipient(&row).into_iter().collect();
     let conflation = if moved { warn_of_conflation(app, &queue, &recipients).await } else { None };
+    warn_of_default_scope(app, &row.queue, &destination).await;
     let absent = warn_of_absent_group(app, recipients).await;
     Ok(Some(json_value(&DeadLetterReplayed {
         success: true,

@@ -105,6 +105,10 @@ fn print_warning(header: &HeaderValue) {
     {
         return;
     }
+    // A group that a command creates is a reader beside the others, or a copy of one.
+    if text.contains(comb::unstable::REPLACEMENT_HINT) {
+        return;
+    }
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     if printed.len() < WARNINGS_MAX && printed.insert(text.to_string()) {
         warn(&format!("the daemon warns: {text}"));

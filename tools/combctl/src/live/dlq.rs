@@ -407,6 +407,12 @@ impl Replay {
                 "this replay also reaches the groups that completed the messages; to avoid that, add --scope group",
             );
         }
+        if let Some(into) = self.into.as_ref().filter(|_| groups.is_empty() && !self.is_into_source()) {
+            warn(&format!(
+                "no group reads queue {into:?}; check its spelling. A new group skips the replayed messages unless its first pop has \
+                 subscriptionMode=all"
+            ));
+        }
         if let Some((map, into)) = self.into.as_ref().and_then(|into| Some((client.discover().ok()??, into)))
             && map.shards_of(into) != map.shards_of(&self.queue)
         {

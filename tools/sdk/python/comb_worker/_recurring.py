@@ -17,7 +17,7 @@ from ._transport import encode, log, segment
 WATCH_SECONDS = 5
 LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600
 # If one of these changes, another program or an operator may have set the previous value.
-IDENTITY = ("cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished")
+IDENTITY = ("cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished")
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:

@@ -14,8 +14,8 @@ use crate::transport::{escape, segment};
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_INTERVAL_SECONDS: u32 = 366 * 24 * 3600;
 /// If one of these changes, another program or an operator may have set the previous value.
-const IDENTITY: [&str; 7] =
-    ["cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished"];
+const IDENTITY: [&str; 8] =
+    ["cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished"];
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ import { secondsBetween } from "./time.js";
 const WATCH_SECONDS = 5;
 const LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600;
 // If one of these changes, another program or an operator may have set the previous value.
-const IDENTITY = ["cron", "timezone", "everySeconds", "payload", "partition", "catchUp", "skipIfUnfinished"];
+const IDENTITY = ["cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished"];
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */

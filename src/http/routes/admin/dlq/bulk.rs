@@ -11,6 +11,7 @@ use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
 use crate::service::dead_letters::{
     Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group, warn_of_conflation,
+    warn_of_default_scope,
 };
 
 /// Default and maximum number of dead letters per request.
@@ -70,6 +71,9 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         } else {
             None
         };
+    if matched > 0 {
+        warn_of_default_scope(app, &queue, &destination).await;
+    }
     let warning = joined([warn_of_absent_group(app, progress.recipients).await, conflation, plaintext]);
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
