@@ -9,6 +9,7 @@ mod binary;
 mod conflation;
 mod console;
 mod controls;
+mod doubtful_repeats;
 mod doubtful_values;
 mod ephemeral;
 mod headers;
