@@ -7,21 +7,24 @@
 //! A copied timer can also fire in a source that still runs. Its message is then newer than the copy, but has an id from
 //! the time at which the timer was set.
 
-use std::ops::Range;
+use std::collections::HashSet;
+use std::ops::{Range, RangeInclusive};
 
+use comb::broker::state::State;
 use comb::format::id_hash;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::destination::{Status, Verdict};
 use crate::directory::Directory;
 use crate::export::{Selection, creation_time, parse_time};
 use crate::failure::Failure;
 use crate::import_line::Line;
 use crate::live::{Client, Route};
 use crate::output::warn;
-use crate::pending_timers::{Delay, now};
-use crate::target_view::time_in;
+use crate::pending_timers::{Delay, now, transaction_ids};
+use crate::target_view::{TargetTimer, TargetView, time_in};
 
 const NAMESPACE: &str = "comb-replay";
 
@@ -41,6 +44,8 @@ struct Copied {
     versions: Range<u64>,
     /// The time of the source's last change, in microseconds.
     at: u64,
+    /// The times in the message ids of the timers that this run has created in the target.
+    ids: Option<RangeInclusive<u64>>,
 }
 
 impl Copied {
@@ -92,6 +97,7 @@ impl CopiedTimers {
         let current = Copied {
             partition: selection.partition.clone(),
             versions: first..first,
+            ids: None,
             at: source.state.last_stamp.0,
         };
         let (client, into) = (client.clone(), into.to_owned());
@@ -116,6 +122,41 @@ impl CopiedTimers {
         })
     }
 
+    pub(crate) fn note_created(&mut self, verdict: &Verdict) {
+        if let Some(time) =
+            verdict.message_id.as_deref().filter(|_| verdict.status == Status::Queued).and_then(time_in)
+        {
+            let (first, last) =
+                self.current.0.ids.take().map_or((time.0, time.0), RangeInclusive::into_inner);
+            self.current.0.ids = Some(first.min(time.0)..=last.max(time.0));
+        }
+    }
+
+    /// Names the copies that are pending in the target although the source has ended their timers early, and returns whether
+    /// there are any.
+    pub(crate) fn report_cancelled(&self, source: &State, selection: &Selection, view: &TargetView) -> bool {
+        if self.earlier.selections.is_empty() {
+            return false;
+        }
+        let pending: HashSet<String> = transaction_ids(source, &selection.queue).collect();
+        let is_copy =
+            |time: u64| self.earlier.selections.iter().flat_map(|it| &it.ids).any(|ids| ids.contains(&time));
+        let is_cancelled = |timer: &TargetTimer| {
+            timer.message_id.as_deref().and_then(time_in).is_some_and(|time| is_copy(time.0))
+                && parse_time(&timer.deliver_at).is_some_and(|due| due > now())
+                && !pending.contains(&timer.txn)
+        };
+        let cancelled: Vec<_> = view.timers(&self.into).into_iter().flatten().filter(is_cancelled).collect();
+        cancelled.first().inspect(|first| {
+            warn(&format!(
+                "timers that an earlier run has copied, and that the source has cancelled since: {}, such as {:?}. They still fire in \
+                 the target, unless you use `combctl timers cancel` there",
+                cancelled.len(),
+                first.txn
+            ));
+        }).is_some()
+    }
+
     /// The command that makes the next run copy all timers again.
     pub(crate) fn reset_command(&self) -> String {
         format!("combctl kv delete {NAMESPACE} {}", self.key)
@@ -124,7 +165,7 @@ impl CopiedTimers {
     /// Records that the target has got every timer that was noted.
     pub(crate) fn save(self) {
         let CopiedTimers { client, key, into, earlier: mut receipt, current: (current, due) } = self;
-        if !receipt.selections.iter().any(|it| it.covers(&current)) {
+        if current.ids.is_some() || !receipt.selections.iter().any(|it| it.covers(&current)) {
             receipt.selections.insert(0, current);
         }
         receipt.selections.truncate(SELECTIONS_MAX);

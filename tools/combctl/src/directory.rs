@@ -165,7 +165,7 @@ impl Directory {
     }
 
     /// Names such a commit, because a copy has no trace of it.
-    fn with_cut_noted(mut self) -> Directory {
+    pub(crate) fn with_cut_noted(mut self) -> Directory {
         let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) else { return self };
         if self.has_corrupt_tail() {
             let problem = format!(

@@ -162,6 +162,20 @@ pub(crate) fn now() -> WallTime {
     WallTime(jiff::Timestamp::now().as_microsecond().unsigned_abs())
 }
 
+/// The transaction ids of all timers of a queue.
+pub(crate) fn transaction_ids<'a>(state: &'a State, queue: &str) -> impl Iterator<Item = String> + use<'a> {
+    let rows: Vec<_> = state.rows(Space::Timers).scan(&comb::unstable::timer_prefix(queue), None).collect();
+    rows.into_iter().filter_map(|row| {
+        Some(
+            Entry::decode(Timer::decode(row.key(), row.value()).ok()?.entry)
+                .ok()?
+                .0
+                .transaction_id
+                .to_string(),
+        )
+    })
+}
+
 /// The selected timers, each with the line of its message. They have no offset or seq, so a selection by these has none.
 pub(crate) fn selected<'a>(
     state: &'a State,

@@ -3,8 +3,8 @@
 //! The target recognizes an earlier copy only within its deduplication window, so older copies are looked up by their
 //! transaction id. To save requests, this looks up only the first message of each batch until it finds one. Earlier
 //! copies are the first messages of their partitions, so from then on it looks up the message after each copy, and the
-//! first of each partition. A target that was restored, or that has lost partitions, can have any of them, so there it
-//! looks up each one.
+//! first of each partition. A target that was restored, that has lost partitions, or whose queue is older than its window
+//! and not empty, can have any of them, so there it looks up each old one.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -36,6 +36,8 @@ struct Known {
     queue: TargetQueue,
     /// The pending timers by transaction id. They fit into the target's `timers.memory_bytes`.
     timers: HashMap<String, Vec<TargetTimer>>,
+    /// When the queue was created, if it had messages before this command.
+    used_since: Option<WallTime>,
     has_exported_lines: bool,
     was_spread: bool,
     was_repeated: bool,
@@ -73,8 +75,8 @@ pub(crate) struct Precheck {
     pub(crate) view: TargetView,
     /// `None` if the queue cannot be read.
     queues: BTreeMap<String, Option<Known>>,
-    /// The transaction ids of each queue's timers, for `is_pending`.
-    pending: BTreeMap<String, HashSet<String>>,
+    /// The transaction ids and partitions of each queue's timers, for `is_pending`.
+    pending: BTreeMap<String, HashSet<(String, String)>>,
     /// The partition of the last message that was looked up, and whether it had a copy.
     previous: (String, bool),
     copies: u64,
@@ -124,6 +126,7 @@ impl Precheck {
         }
         let originals = Originals::default();
         Ok(Some(Known {
+            used_since: queue.exists.then(|| self.view.used_since(name)).flatten(),
             queue,
             timers,
             has_exported_lines: false,
@@ -221,8 +224,9 @@ impl Precheck {
                 item.transaction_id, item.partition
             ));
         }
-        let may_have_any =
-            is_undo || (self.is_restored && self.restored_at.is_none_or(|time| known.is_old(time)));
+        let may_have_any = is_undo
+            || known.used_since.is_some_and(|time| known.is_old(time))
+            || (self.is_restored && self.restored_at.is_none_or(|time| known.is_old(time)));
         let may_be_there = may_have_any && item.created.is_some_and(|created| known.is_old(created));
         let (known, is_next) = (&*known, self.previous.1 || self.previous.0 != item.partition);
         let mut failure = None;
@@ -263,13 +267,21 @@ impl Precheck {
         found.inspect_err(|failure| self.note_failure(failure)).ok()?
     }
 
-    /// Whether the target has a timer with the transaction id of a message. It reads the timers of a queue only once.
+    /// Whether the target has a timer with the transaction id and the partition of a message. It reads the timers of a queue only once.
     pub(crate) fn is_pending(&mut self, item: &Item) -> Result<bool, Failure> {
         if !self.pending.contains_key(&item.queue) {
-            let ids = patiently(|| self.view.timers(&item.queue))?.into_iter().map(|timer| timer.txn);
+            let ids = patiently(|| self.view.timers(&item.queue))?
+                .into_iter()
+                .map(|timer| (timer.txn, timer.partition));
             self.pending.insert(item.queue.clone(), ids.collect());
         }
-        Ok(self.pending.get(&item.queue).is_some_and(|ids| ids.contains(&item.transaction_id)))
+        let has = |partition: &str| {
+            self.pending
+                .get(&item.queue)
+                .is_some_and(|ids| ids.contains(&(item.transaction_id.clone(), partition.to_owned())))
+        };
+        // A timer for the default partition can fire into an automatic one.
+        Ok(has(&item.partition) || (item.partition.starts_with(DEFAULT_PARTITION) && has(DEFAULT_PARTITION)))
     }
 
     /// Whether an earlier run has copied a timer, and it has fired.

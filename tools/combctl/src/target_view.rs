@@ -44,6 +44,7 @@ pub(crate) struct TargetTimer {
     pub(crate) partition: String,
     pub(crate) created_at: String,
     pub(crate) deliver_at: String,
+    pub(crate) message_id: Option<String>,
 }
 
 /// Whether a stored payload is that of an item. An encrypted one cannot be compared, and passes.
@@ -116,6 +117,19 @@ impl TargetView {
         })
     }
 
+    /// When a queue was created, if it may have messages.
+    pub(crate) fn used_since(&self, name: &str) -> Option<WallTime> {
+        match self {
+            TargetView::Running(client) => {
+                let queue: Value = client.get(&Route::api(&["resources", "queues", name])).ok()?;
+                parse_time(queue.get("createdAt")?.as_str()?)
+                    .filter(|_| queue.pointer("/totals/total").is_none_or(|it| it != 0))
+            }
+            TargetView::Offline(view) => view.0.state.queue_named(name).map(|it| it.created),
+            TargetView::Empty => None,
+        }
+    }
+
     pub(crate) fn timers(&self, queue: &str) -> Result<Vec<TargetTimer>, Failure> {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
@@ -139,9 +153,11 @@ impl TargetView {
             TargetView::Offline(view) => {
                 for row in view.0.state.rows(Space::Timers).scan(&timer_prefix(queue), None) {
                     let timer = Timer::decode(row.key(), row.value())?;
+                    let (entry, _) = Entry::decode(timer.entry)?;
                     timers.push(TargetTimer {
                         timer_key: timer.key.to_owned(),
-                        txn: Entry::decode(timer.entry)?.0.transaction_id.to_string(),
+                        txn: entry.transaction_id.to_string(),
+                        message_id: Some(entry.id.text()),
                         partition: timer.partition.to_owned(),
                         created_at: comb::http::wire_time(timer.created),
                         deliver_at: comb::http::wire_time(timer.deliver_at),

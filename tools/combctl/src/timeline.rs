@@ -88,7 +88,7 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
         // Only a recovery can tell the end of the log from corruption that hides more commits.
         let whole = Directory::open(path)?;
         if whole.last_seq <= seq {
-            let whole = member::extend(whole, Until::Time(time))?;
+            let whole = member::extend(whole.with_cut_noted(), Until::Time(time))?;
             if !whole.is_rewound {
                 warn(&format!(
                     "the source has no commit after {}; restoring all of it, which can end much earlier",

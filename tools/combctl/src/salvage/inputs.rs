@@ -50,8 +50,8 @@ impl Inputs {
                         new id, or use `combctl groups seek`, which also repeats the later messages. "
             .to_owned();
         text += match self.0.is_empty() {
-            true => "The commits since the last usable checkpoint show no such input\n",
-            false => "The commits since the last usable checkpoint show these candidates:\n",
+            true => "This salvage cannot name such inputs\n",
+            false => "These are the candidates that this salvage can name:\n",
         };
         for Input { queue, partition, group, offsets } in self.0.iter().take(LISTED_MAX) {
             text += &format!(

@@ -87,6 +87,12 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
             assert_eq!(said.status, i32::from(is_corrupt), "{at}: {said:?}");
         }
         if is_corrupt {
+            let (_home, restored) = target();
+            assert_eq!(
+                ctl(&data, &["restore", restored.to_str().unwrap(), "--to-time", "2100-01-01T00:00:00Z"])
+                    .status,
+                1
+            );
             let init = ["cluster", "init", "--address", "127.0.0.1:1", "--yes"];
             let import = ["import", "/dev/null", "--to-data", data.to_str().unwrap()];
             for said in [ctl(&data, &init), ctl(&data, &import)] {
