@@ -213,6 +213,13 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                 );
                 self.report.cut = Some(stop);
             }
+            Verdict::CleanEnd if !is_member && self.superblock.0.clean_seq < self.last_seq => {
+                tracing::info!(
+                    "the previous run did not stop cleanly, so a commit after seq {} that the disk has erased would leave no trace. If \
+                     the disk has reported errors, run `combctl contracts declare-restore` before workers under a contract resume",
+                    self.last_seq
+                );
+            }
             Verdict::CleanEnd => {}
         }
         self.withdraw_unread_checkpoint(version)?;

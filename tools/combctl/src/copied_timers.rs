@@ -37,7 +37,7 @@ const SELECTIONS_MAX: usize = 64;
 /// A plain message can be stored this long after it got its id, in microseconds.
 const PUSH_US_MAX: u64 = 1_000_000;
 
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 struct Copied {
     /// `None` stands for all partitions.
     partition: Option<String>,
@@ -68,6 +68,8 @@ struct Receipt {
     /// The latest due time, in microseconds.
     due: u64,
     selections: Vec<Copied>,
+    /// Whether the last run has begun to copy timers, and was interrupted or has left some out.
+    is_unfinished: bool,
 }
 
 pub(crate) struct CopiedTimers {
@@ -162,26 +164,35 @@ impl CopiedTimers {
         format!("combctl kv delete {NAMESPACE} {}", self.key)
     }
 
+    /// Records that this run is about to create timers. Returns whether an earlier one has done so without finishing.
+    pub(crate) fn begin(&mut self) -> bool {
+        let was_unfinished = std::mem::replace(&mut self.earlier.is_unfinished, true);
+        // `finish` reports a failure.
+        let _ = self.save();
+        was_unfinished
+    }
+
     /// Records that the target has got every timer that was noted.
-    pub(crate) fn save(self) {
-        let CopiedTimers { client, key, into, earlier: mut receipt, current: (current, due) } = self;
-        if current.ids.is_some() || !receipt.selections.iter().any(|it| it.covers(&current)) {
-            receipt.selections.insert(0, current);
+    pub(crate) fn finish(mut self) {
+        let ((current, due), receipt) = (&mut self.current, &mut self.earlier);
+        if current.ids.is_some() || !receipt.selections.iter().any(|it| it.covers(current)) {
+            receipt.selections.insert(0, current.clone());
         }
         receipt.selections.truncate(SELECTIONS_MAX);
-        receipt.due = receipt.due.max(due);
-        let saved = creation_time(&client, &into).and_then(|created| -> Result<Value, Failure> {
-            receipt.queue_created = created;
-            let ttl = receipt.due.saturating_sub(now().0) / 1_000_000 + KEPT_SECONDS;
-            let put =
-                json!([{"op": "put", "ns": NAMESPACE, "key": key, "value": receipt, "ttlSeconds": ttl}]);
-            client.change(Method::POST, &Route::api(&["kv"]), put)
-        });
-        if let Err(failure) = saved {
+        (receipt.due, receipt.is_unfinished) = (receipt.due.max(*due), false);
+        if let Err(failure) = self.save() {
             warn(&format!(
                 "cannot record in the target that the timers are copied ({failure}), so a repeated replay would bring back those \
                  that are cancelled there meanwhile"
             ));
         }
+    }
+
+    fn save(&mut self) -> Result<Value, Failure> {
+        let CopiedTimers { client, key, into, earlier: receipt, .. } = self;
+        receipt.queue_created = creation_time(client, into)?;
+        let ttl = receipt.due.saturating_sub(now().0) / 1_000_000 + KEPT_SECONDS;
+        let put = json!([{"op": "put", "ns": NAMESPACE, "key": key, "value": receipt, "ttlSeconds": ttl}]);
+        client.change(Method::POST, &Route::api(&["kv"]), put)
     }
 }

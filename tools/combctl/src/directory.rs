@@ -34,6 +34,9 @@ use crate::progress::Progress;
 use crate::second_checkpoint;
 use crate::view::{Horizon, Retired as _, View};
 
+pub(crate) const UNCERTAIN_END: &str =
+    "the daemon did not stop cleanly, so a last commit that the disk has erased would leave no trace";
+
 /// A directory that a daemon writes to is read anew so often.
 const TRIES: u32 = 10;
 
@@ -159,6 +162,13 @@ impl Directory {
         self.report.cut.is_some() && self.live.is_none() && !comb::replication::is_member(self.layout.root())
     }
 
+    /// Whether a single node has stopped without recording its last commit.
+    pub(crate) fn has_crashed(&self) -> bool {
+        self.live.is_none()
+            && self.superblock.clean_seq < self.last_seq
+            && !comb::replication::is_member(self.layout.root())
+    }
+
     /// Whether that commit was written completely, so that a crash does not explain it.
     pub(crate) fn has_corrupt_tail(&self) -> bool {
         self.has_discarded_commit() && self.is_cut_corrupt
@@ -166,7 +176,12 @@ impl Directory {
 
     /// Names such a commit, because a copy has no trace of it.
     pub(crate) fn with_cut_noted(mut self) -> Directory {
-        let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) else { return self };
+        let Some(seq) = self.report.cut.filter(|_| self.has_discarded_commit()) else {
+            if self.has_crashed() {
+                warn(UNCERTAIN_END);
+            }
+            return self;
+        };
         if self.has_corrupt_tail() {
             let problem = format!(
                 "the commits from seq {seq} on are corrupt, and are left out although they may have been confirmed; check the disk \

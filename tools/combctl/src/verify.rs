@@ -299,6 +299,9 @@ impl Check {
     /// What a start would cut, which the recovery in memory has copied to its quarantine.
     fn tail(&mut self) -> Result<(), Failure> {
         let Some(cut) = self.directory.as_ref().and_then(|directory| directory.report.cut) else {
+            if self.directory.as_ref().is_some_and(Directory::has_crashed) {
+                crate::output::warn(crate::directory::UNCERTAIN_END);
+            }
             return Ok(());
         };
         let quarantine = self.layout.quarantine_dir();

@@ -31,7 +31,7 @@ impl Pusher<'_> {
             ));
             return Ok(false);
         };
-        let mut has_receipt = false;
+        let (was_unfinished, mut has_receipt) = (copied.begin(), false);
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         let (new_messages, is_repeated) = (self.stored - self.duplicates, self.duplicates > 0);
         for timer in timers {
@@ -90,12 +90,12 @@ impl Pusher<'_> {
         }
         self.send_timers(shard, &batch, &mut copied)?;
         if self.conflicts.lacks_no_timer() {
-            copied.save();
+            copied.finish();
         }
         let added = self.stored - self.duplicates - new_messages;
-        if let (1.., count @ 1.., false) = (self.duplicates, added, has_receipt) {
+        if added > 0 && (was_unfinished || (self.duplicates > 0 && !has_receipt)) {
             warn(&format!(
-                "{count} timer(s) were added to an earlier copy; if any of them had been cancelled in the target, it is pending \
+                "{added} timer(s) were added to an earlier copy; if any of them had been cancelled in the target, it is pending \
                  again, so cancel it again"
             ));
         }

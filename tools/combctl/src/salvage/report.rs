@@ -10,7 +10,7 @@ use super::inputs::Inputs;
 use super::later_commits::Gap;
 use super::rest::Rest;
 use crate::completeness::Completeness;
-use crate::directory::Directory;
+use crate::directory::{Directory, UNCERTAIN_END};
 use crate::failure::Failure;
 use crate::losses;
 use crate::output::{Output, relative};
@@ -48,9 +48,7 @@ impl Rest<'_> {
                 "seq {seq} is incomplete, and is left out. If a crash has torn it, it was never confirmed; if the disk has damaged \
                  it, confirmed changes are lost\n"
             ),
-            Some(Doubt::Crash) => {
-                "the daemon did not stop cleanly, so a last commit that the disk has erased would leave no trace\n".to_owned()
-            }
+            Some(Doubt::Crash) => format!("{UNCERTAIN_END}\n"),
             Some(Doubt::Member) | None => String::new(),
         };
         for queue in &self.nameless {
