@@ -153,6 +153,19 @@ async fn has_other_worker(service: &Service, queue: &Arc<str>, group: &str, now:
     Some(statuses.iter().flatten().any(|it| it.has_worker(now)))
 }
 
+/// Logs and returns a warning if dead letters go to another queue that no group reads.
+pub(crate) async fn warn_of_unread_queue(service: &Service, source: &str, into: &str) -> Option<String> {
+    if into == source || !service.find_group(into, "").await.ok()?.others.is_empty() {
+        return None;
+    }
+    let warning = format!(
+        "no group reads queue {into:?}; check its spelling. A new group skips the replayed messages unless its first pop has \
+         subscriptionMode=all"
+    );
+    tracing::warn!("{warning}");
+    Some(warning)
+}
+
 /// Warns if a replay that names no scope has reached several groups, of which only one has failed.
 pub(crate) async fn warn_of_default_scope(service: &Service, queue: &str, destination: &Destination) {
     if !destination.names_scope

@@ -97,3 +97,17 @@ async fn a_replay_is_warned_if_a_conflating_group_receives_it() {
         assert_eq!(said.contains("conflates"), scope == "queue", "{said}");
     }
 }
+
+#[tokio::test]
+async fn a_replay_into_a_queue_without_a_group_is_warned() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    assert!(lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await[0].success);
+    for (into, query, is_warned) in
+        [("q", "&dryRun=true", false), ("typo", "&dryRun=true", true), ("typo", "", true)]
+    {
+        let (_, said) =
+            probe.send("post", &format!("/api/v1/dlq/replay?queue=q{query}"), &json!({"queue": into})).await;
+        assert_eq!(said.contains("no group reads"), is_warned, "{said}");
+    }
+}

@@ -23,7 +23,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::dead_letters::{
     DeadLetterQuery, DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare,
-    replay_one, warn_of_absent_group, warn_of_conflation, warn_of_default_scope,
+    replay_one, warn_of_absent_group, warn_of_conflation, warn_of_default_scope, warn_of_unread_queue,
 };
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -375,7 +375,7 @@ async fn replay(request: &mut Request) -> Reply {
     }))
 }
 
-fn joined(warnings: [Option<String>; 3]) -> Option<String> {
+fn joined(warnings: [Option<String>; 4]) -> Option<String> {
     warnings.into_iter().flatten().reduce(|first, second| format!("{first}. Also, {second}"))
 }
 
@@ -400,6 +400,7 @@ async fn move_one(
     let recipients = destination.recipient(&row).into_iter().collect();
     let conflation = if moved { warn_of_conflation(app, &queue, &recipients).await } else { None };
     warn_of_default_scope(app, &row.queue, &destination).await;
+    let unread = warn_of_unread_queue(app, &row.queue, &queue).await;
     let absent = warn_of_absent_group(app, recipients).await;
     Ok(Some(json_value(&DeadLetterReplayed {
         success: true,
@@ -411,6 +412,6 @@ async fn move_one(
         original_transaction_id: &original,
         replayed_as: PushResult::single(&queue, &transaction, PushVerdict { duplicate: !moved, ..verdict }),
         dlq_row_removed: moved,
-        warning: joined([absent, conflation, app.warn_about_plaintext_copy(&row.queue, &queue)]),
+        warning: joined([absent, unread, conflation, app.warn_about_plaintext_copy(&row.queue, &queue)]),
     })))
 }

@@ -11,7 +11,7 @@ use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
 use crate::service::dead_letters::{
     Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group, warn_of_conflation,
-    warn_of_default_scope,
+    warn_of_default_scope, warn_of_unread_queue,
 };
 
 /// Default and maximum number of dead letters per request.
@@ -74,7 +74,9 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     if matched > 0 {
         warn_of_default_scope(app, &queue, &destination).await;
     }
-    let warning = joined([warn_of_absent_group(app, progress.recipients).await, conflation, plaintext]);
+    let unread = warn_of_unread_queue(app, &queue, into).await;
+    let warning =
+        joined([warn_of_absent_group(app, progress.recipients).await, unread, conflation, plaintext]);
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
         error: stopped,
