@@ -95,6 +95,12 @@ impl CopiedTimers {
         let earlier = stored.and_then(|it| Receipt::deserialize(it.get("value")?).ok()).filter(|it| {
             it.queue_created.is_none() || creation_time(client, into).is_ok_and(|now| now == it.queue_created)
         });
+        if earlier.as_ref().is_some_and(|it| it.is_unfinished) {
+            warn(
+                "an earlier run has copied only some timers. If you have cancelled any of them in the target, this run copies it \
+                 again, or its message if it has fired in the source",
+            );
+        }
         let first = selection.since.map_or(0, |since| since.0);
         let current = Copied {
             partition: selection.partition.clone(),
@@ -164,12 +170,11 @@ impl CopiedTimers {
         format!("combctl kv delete {NAMESPACE} {}", self.key)
     }
 
-    /// Records that this run is about to create timers. Returns whether an earlier one has done so without finishing.
-    pub(crate) fn begin(&mut self) -> bool {
-        let was_unfinished = std::mem::replace(&mut self.earlier.is_unfinished, true);
+    /// Records that this run is about to create timers.
+    pub(crate) fn begin(&mut self) {
+        self.earlier.is_unfinished = true;
         // `finish` reports a failure.
         let _ = self.save();
-        was_unfinished
     }
 
     /// Records that the target has got every timer that was noted.

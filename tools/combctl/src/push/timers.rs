@@ -31,7 +31,8 @@ impl Pusher<'_> {
             ));
             return Ok(false);
         };
-        let (was_unfinished, mut has_receipt) = (copied.begin(), false);
+        copied.begin();
+        let mut has_receipt = false;
         let (mut batch, mut bytes, mut shard) = (Vec::new(), 0, 0);
         let (new_messages, is_repeated) = (self.stored - self.duplicates, self.duplicates > 0);
         for timer in timers {
@@ -93,7 +94,7 @@ impl Pusher<'_> {
             copied.finish();
         }
         let added = self.stored - self.duplicates - new_messages;
-        if added > 0 && (was_unfinished || (self.duplicates > 0 && !has_receipt)) {
+        if added > 0 && self.duplicates > 0 && !has_receipt {
             warn(&format!(
                 "{added} timer(s) were added to an earlier copy; if any of them had been cancelled in the target, it is pending \
                  again, so cancel it again"

@@ -113,3 +113,15 @@ async fn a_move_copies_its_timers_again_after_the_target_queue_was_deleted() {
     replay(&source, &cli, "", 0);
     assert_eq!(cli.rows("timers list Q").len(), 1);
 }
+
+#[tokio::test]
+async fn a_replay_warns_if_the_previous_one_has_not_copied_all_timers() {
+    let ((source, from), (_moved, cli)) = (fresh(), fresh());
+    from.text("push Q 1 --id taken --delay 5h");
+    cli.text("push Q 2 --id taken --delay 9h");
+    assert!(!replay(&source, &cli, "", 1).error.contains("only some timers"));
+    cli.text("timers cancel Q --id taken --yes");
+    for is_warned in [true, false] {
+        assert_eq!(replay(&source, &cli, "", 0).error.contains("only some timers"), is_warned);
+    }
+}
