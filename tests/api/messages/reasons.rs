@@ -135,8 +135,13 @@ async fn a_corrupt_reason_hides_no_dead_letter_and_stops_no_checkpoint_or_purge(
     let (daemon, lane) = start(&[]);
     fail(&lane, 0..4).await;
     replace_files(&daemon).await;
-    // The purges are followed by checkpoints. After the last one, no cursor file holds a purged reason.
-    let is_settled = || copies_of(&daemon, "failure 63:").is_empty() && checkpoints(&daemon).len() == 2;
+    // The purged dead letters began with the same reasons. Their last cursor file can stay, if a checkpoint's replay begins in it.
+    let is_settled = || {
+        let kept = checkpoints(&daemon);
+        kept.len() == 2
+            && copies_of(&daemon, "failure 63:").iter().all(|(file, _)| !kept.contains(file))
+            && copies_of(&daemon, &reason(2)).iter().all(|(file, _)| kept.contains(file))
+    };
     eventually(async || is_settled().then_some(())).await;
     // Dropping the segments of the purged messages causes further checkpoints, five seconds after the last append.
     let mut last = Vec::new();
