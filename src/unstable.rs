@@ -56,6 +56,8 @@ pub mod view {
     pub use crate::engine::overlay::{Horizon, Retired, View, ViewFile};
 }
 
+pub use crate::engine::recovery::confirmed::last_confirmed;
+
 /// Whether a recovery has discarded a last commit that looks corrupt instead of torn.
 #[must_use]
 pub fn had_corrupt_tail<File>(parts: &crate::engine::commit::Parts<File>) -> bool {

@@ -108,7 +108,7 @@ pub fn broker_options(settings: &Settings) -> Result<BrokerOptions, ConfigError>
                 "eager" => compression::Mode::Eager,
                 _ => compression::Mode::Idle,
             },
-            replayable: Default::default(),
+            known: Default::default(),
             index_reads: if settings.maps_index_files() {
                 IndexReads::Mapped
             } else {

@@ -10,8 +10,7 @@ pub struct EngineOptions {
     pub recovery_window_seconds: u64,
     pub(crate) erase_within_seconds: u64,
     pub(crate) compression: super::compression::Mode,
-    /// The commits that a cluster member can apply again from its Raft log.
-    pub(crate) replayable: std::ops::Range<crate::types::Seq>,
+    pub(crate) known: super::recovery::confirmed::KnownCommits,
 }
 
 /// How sealed index files are read.

@@ -19,6 +19,7 @@ mod clock;
 #[cfg(test)]
 mod conformance;
 pub(crate) mod deletion;
+pub(crate) mod durable_end;
 pub(crate) mod entropy;
 mod filesystem;
 mod fs;

@@ -19,6 +19,7 @@ use crate::broker::query::segments::LiveSegment;
 use crate::broker::runtime::start::{BrokerOptions, BrokerSettings, Workers, open_ring};
 use crate::broker::runtime::status::Status;
 use crate::engine::Layout;
+use crate::io::durable_end::DurableEndWriter;
 use crate::io::{AnyRing, Backend, Clock, IdSource, LockGuard, OsFs, Waker, create_data_dir, spawn};
 use crate::types::{FileNumber, Seq};
 
@@ -118,7 +119,8 @@ impl Node {
         let thread = spawn("raft", move || {
             let _held = (lock, alive);
             crate::io::schedule::prefer_short_slices();
-            match Consensus::open(cx, &node, &engine, status) {
+            let writer = DurableEndWriter::open(cx.layout.root());
+            match Consensus::open(cx, &node, &engine, status).map(|it| it.publish_end_to(writer)) {
                 Ok(consensus) => run_consensus(consensus, &inputs_receiver, &inbox_bytes),
                 Err(exit) => exit,
             }

@@ -55,7 +55,13 @@ impl RaftTail {
     /// A file cannot be read, or a newer build wrote it.
     pub fn read(data: &Path, seq: Seq, log_time: LogTime) -> io::Result<RaftTail> {
         let ids = IdSource::system(Clock::system());
-        let place = Place { fs: OsFs::uncached(), layout: Layout::new(data), ids, retained_bytes: u64::MAX };
+        let place = Place {
+            fs: OsFs::uncached(),
+            layout: Layout::new(data),
+            ids,
+            retained_bytes: u64::MAX,
+            durable_end: Default::default(),
+        };
         let (mut found, mut tail) =
             (Vec::<Found>::new(), RaftTail { last_seq: seq, log_time, ..RaftTail::default() });
         let scanned = place.scan(&mut |mut next| {
@@ -260,7 +266,13 @@ mod tests {
     fn tail(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> RaftTail {
         let data = tempfile::tempdir().unwrap();
         let (layout, ids) = (Layout::new(data.path()), IdSource::system(Clock::system()));
-        let place = Place { fs: OsFs::buffered(), layout, ids, retained_bytes: u64::MAX };
+        let place = Place {
+            fs: OsFs::buffered(),
+            layout,
+            ids,
+            retained_bytes: u64::MAX,
+            durable_end: Default::default(),
+        };
         let mut log =
             RaftLog::create(place, crate::format::FORMAT_VERSION, |_| Base { term: 2, ..Base::default() })
                 .unwrap();

@@ -116,7 +116,7 @@ impl<P: Platform> Replica<P> {
     pub(super) fn handle(&mut self, order: Order) {
         match (order, &mut self.state) {
             (Order::Open(geometry, format, replayable), State::Idle) => {
-                self.options.engine.replayable = replayable;
+                self.options.engine.known.replayable = replayable;
                 self.version = WrittenVersion::new(format);
                 let report = self.open(geometry).unwrap_or_else(|error| match error {
                     StartError::Recovery(error) if error.is_corruption() => {
@@ -221,7 +221,7 @@ impl<P: Platform> Replica<P> {
         };
         let (follower, workers) =
             Follower::open(seams, settings, options, Arc::clone(&status), &self.version)?;
-        if follower.seq().next() >= options.engine.replayable.start {
+        if follower.seq().next() >= options.engine.known.replayable.start {
             incoming::discard(fs, layout)?;
         }
         self.platform.attach(workers, follower.waker())?;

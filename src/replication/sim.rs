@@ -88,8 +88,13 @@ impl SimNode {
         node: &NodeSettings,
         settings: &BrokerSettings,
     ) -> io::Result<()> {
-        let place =
-            Place { fs: disk.fs(), layout: Layout::new(&settings.data), ids, retained_bytes: u64::MAX };
+        let place = Place {
+            fs: disk.fs(),
+            layout: Layout::new(&settings.data),
+            ids,
+            retained_bytes: u64::MAX,
+            durable_end: Default::default(),
+        };
         super::init::init_at(place, &node.address, &settings.engine, node.newest_format).map(drop)
     }
 

@@ -8,6 +8,7 @@ use super::status::Status;
 use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
 use crate::broker::protocol::RequestError;
 use crate::broker::shards::membership::ChangeShard;
+use crate::engine::recovery::confirmed::LossMarker;
 use crate::engine::{Layout, superblock};
 use crate::format::superblock::Superblock;
 use crate::io::OsFs;
@@ -66,6 +67,9 @@ pub(crate) async fn settle(
         let remedy = "check the disk, and resend what was confirmed just before the crash";
         handle.status().meters().problems.note_harm(problem.remedy(remedy));
         handle.run(ReportLoss::new(Loss::certain(LossCause::Corruption))).await?;
+        if let Err(error) = LossMarker::remove(&OsFs::buffered(), &Layout::new(directory)) {
+            tracing::warn!(%error, "the next start will report the corrupt commit again");
+        }
     }
     if let Some(DirectoryCopy { loss, is_outdated }) = copy {
         let change = if is_outdated { outdated(handle) } else { ChangeShard::Copied };

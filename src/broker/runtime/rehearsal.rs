@@ -6,8 +6,10 @@ use crate::broker::state::memory::sizer::{CountTables, Sizer};
 use crate::engine::overlay::{Horizon, View};
 use crate::engine::recovery::RecoveryError;
 use crate::engine::recovery::bounded::read_only;
+use crate::engine::recovery::confirmed::{KnownCommits, last_confirmed};
 use crate::engine::{Layout, superblock};
 use crate::format::FORMAT_VERSION;
+use crate::io::OsFs;
 use crate::memory::Budget;
 use crate::types::LogId;
 
@@ -17,7 +19,8 @@ pub(crate) fn rehearse(settings: &BrokerSettings, options: &BrokerOptions) -> Re
     let (fs, layout, budget) =
         (View::new(Horizon::default()), Layout::new(&settings.data), Budget::default());
     options.memory_limit.inspect(|limit| budget.set_limit(*limit));
-    let cluster = (FORMAT_VERSION, options.engine.replayable.clone());
+    let confirmed = last_confirmed(&OsFs::buffered(), &layout);
+    let cluster = (FORMAT_VERSION, KnownCommits { confirmed, ..options.engine.known.clone() });
     recover(&fs, &layout, &settings.engine, LogId(1), &|_, _| (), &budget, cluster)
         .map(|it| it.parts.cursors.had_corrupt_tail)
 }

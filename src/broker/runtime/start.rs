@@ -31,11 +31,13 @@ use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
 use crate::engine::recovery::RecoveryError;
+use crate::engine::recovery::confirmed::last_confirmed;
 use crate::engine::removal::Removal;
 use crate::engine::superblock::WrittenVersion;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
 use crate::format::attribute::lost_interval::Run;
 use crate::io as seam;
+use crate::io::durable_end::DurableEndWriter;
 use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
 use crate::memory::Limit;
 use crate::types::{Epoch, LogId, WallTime};
@@ -311,7 +313,7 @@ pub(super) fn open<F: Fs, R: Ring<File = F::File>>(
             LogId(ids.random_u128()),
             &progress,
             &status.memory,
-            (version.get(), options.engine.replayable.clone()),
+            (version.get(), options.engine.known.clone()),
         )
     };
     let repair = || options.repair.as_ref().is_some_and(|repair| (repair.0)(&layout));
@@ -498,7 +500,7 @@ impl StartupArguments {
         requests: mpsc::Receiver<Request>,
         answers: mpsc::UnboundedSender<Answers>,
     ) -> Result<Ended, StartError> {
-        let StartupArguments { settings, options, status, clock, ids, ready } = self;
+        let StartupArguments { settings, mut options, status, clock, ids, ready } = self;
         let root = &settings.data;
         Layout::new(root).check_location()?;
         seam::create_data_dir(root)?;
@@ -510,7 +512,9 @@ impl StartupArguments {
         let ring = open_ring(&fs, settings.backend, &status)?;
         let waker = ring.waker();
         let seams = Seams { fs, ring, clock, ids };
-        let (opened, workers) = open(seams, &settings, &options, &status, &WrittenVersion::default())?;
+        options.engine.known.confirmed = last_confirmed(&seams.fs, &Layout::new(root));
+        let (mut opened, workers) = open(seams, &settings, &options, &status, &WrittenVersion::default())?;
+        opened.engine.publish_watermark_to(DurableEndWriter::open(root));
         let (epoch, log) = (opened.engine.epoch(), opened.state.log());
         let storage = opened.serve(epoch, &settings, &options, (requests, answers), status)?;
         let join_workers = workers.spawn(&waker)?;

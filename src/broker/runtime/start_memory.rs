@@ -13,6 +13,7 @@ use crate::broker::state::memory::{Meter, READY_BYTES};
 use crate::broker::state::store::deferred::Focus;
 use crate::engine::reasons::LongReasons;
 use crate::engine::recovery::bounded::{MemoryGuard, WithoutIndex, read_only};
+use crate::engine::recovery::confirmed::KnownCommits;
 use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
 use crate::engine::tables::work::TableJob;
 use crate::engine::tables::{self, Directory};
@@ -36,7 +37,7 @@ pub(super) fn recover<F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     budget: &Budget,
-    cluster: (u16, std::ops::Range<crate::types::Seq>),
+    cluster: (u16, KnownCommits),
 ) -> Result<Recovered<State, F::File>, StartError> {
     let mut guard = RecoveryGuard::new(fs, layout, budget, new_log, cluster.0)?;
     let recovered = recover_within(fs, layout, settings, new_log, progress, &mut guard, cluster);

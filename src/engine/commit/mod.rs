@@ -79,11 +79,13 @@ use crate::engine::preparation::FrameSizes;
 use crate::engine::readers::Readers;
 use crate::engine::reads::SegmentReads;
 use crate::engine::reasons::Reasons;
+use crate::engine::recovery::confirmed::durable_end;
 use crate::engine::replicated::Replication;
 use crate::engine::space::DiskSpace;
 use crate::format::attribute::previous_commit::PreviousCommit;
 use crate::format::file_header::FileKind;
 use crate::format::frame::{FRAME_HEADER_BYTES, MessageRef, frame_bytes};
+use crate::io::durable_end::DurableEndWriter;
 use crate::io::{Clock, Ring, Waker, shared_bytes};
 use crate::log::appender::{Frame, Stamp};
 use crate::meters::Meters;
@@ -176,6 +178,7 @@ pub struct Engine<R: Ring> {
     pub(super) purge: super::purge::Purge,
     /// Whether the directory's format allows `PreviousCommit` records.
     repeats_commits: bool,
+    durable_end: DurableEndWriter,
 }
 
 impl<R: Ring> Engine<R> {
@@ -220,7 +223,18 @@ impl<R: Ring> Engine<R> {
             replication: None,
             purge: Default::default(),
             repeats_commits: false,
+            durable_end: DurableEndWriter::default(),
         }
+    }
+
+    /// Records the watermark outside the log from now on, so that the next start knows what was confirmed.
+    pub(crate) fn publish_watermark_to(&mut self, writer: DurableEndWriter) {
+        self.durable_end = writer;
+        self.publish_watermark();
+    }
+
+    fn publish_watermark(&self) {
+        self.durable_end.write(durable_end(self.log, self.epoch, self.watermark()));
     }
 
     /// Enables what the directory's format version allows.
@@ -593,6 +607,7 @@ impl<R: Ring> Engine<R> {
 
     /// Removes the durable commits from the front of the pipeline, and passes sealed segments on to be indexed.
     fn raise_watermark(&mut self) {
+        let before = self.watermark();
         while let Some(commit) = self.pipeline.pop_durable() {
             if let Some(segment) = commit.seals {
                 self.indexing.note_sealed(segment);
@@ -600,6 +615,9 @@ impl<R: Ring> Engine<R> {
             if let Some(began_us) = commit.began_us {
                 self.meters.commits.sync_us.note(self.clock.boot_us().saturating_sub(began_us));
             }
+        }
+        if self.watermark() > before {
+            self.publish_watermark();
         }
     }
 

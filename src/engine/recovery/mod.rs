@@ -15,6 +15,7 @@
 
 pub(crate) mod bounded;
 mod checkpoint;
+pub(crate) mod confirmed;
 mod error;
 mod listed;
 pub mod marks;
@@ -27,6 +28,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use self::confirmed::{KnownCommits, LossMarker};
 use crate::cursor::read_body;
 use crate::engine::commit::Parts;
 use crate::engine::index_file::{self, IndexFileError};
@@ -107,11 +109,19 @@ pub fn recover<M: Machine + Default, F: Fs>(
     progress: Progress<'_>,
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
     let version = crate::format::FORMAT_VERSION;
-    recover_within(fs, layout, settings, new_log, progress, &mut Unbounded, (version, Seq(0)..Seq(0)))
+    recover_within(
+        fs,
+        layout,
+        settings,
+        new_log,
+        progress,
+        &mut Unbounded,
+        (version, KnownCommits::default()),
+    )
 }
 
-/// Like [`recover`], and leaves the directory at format `version`. Corrupt commits in the range `replayable` can be
-/// discarded, because the Raft log has them. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
+/// Like [`recover`], and leaves the directory at format `version`. `known` says which corrupt commits the Raft log
+/// can replace, and which were confirmed. It fails with `io::ErrorKind::OutOfMemory` if the guard stops it.
 pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -119,7 +129,7 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     new_log: LogId,
     progress: Progress<'_>,
     guard: &mut dyn MemoryGuard<M>,
-    (version, replayable): (u16, std::ops::Range<Seq>),
+    (version, known): (u16, KnownCommits),
 ) -> Result<Recovered<M, F::File>, RecoveryError> {
     layout.create(fs)?;
     let superblock = || open_superblock(fs, layout, new_log, version);
@@ -127,13 +137,13 @@ pub(crate) fn recover_within<M: Machine + Default, F: Fs>(
     let newest = Recovery::<M, F>::begin(fs, layout, settings, found, progress, guard, false)?;
     let tables = if checks_tables { &newest.tables[..] } else { &[] };
     let Some(lost) = find_rebuildable(fs, layout, &found.0, tables) else {
-        return newest.complete(version, &replayable);
+        return newest.complete(version, &known);
     };
     drop(newest);
     tracing::error!("{lost}. Its partitions are now rebuilt from the older checkpoint and the log");
     let mut attempt = |skips_newest| {
         Recovery::<M, F>::begin(fs, layout, settings, superblock()?, progress, guard, skips_newest)?
-            .complete(version, &replayable)
+            .complete(version, &known)
     };
     attempt(true).or_else(|error| {
         tracing::error!(
@@ -264,7 +274,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             segment_end: None,
             cursor_end: None,
             torn_messages: None,
-            had_corrupt_tail: false,
+            had_corrupt_tail: LossMarker::exists(fs, layout),
             cursor_bytes: 0,
             message_bytes: 0,
             read_bytes: 0,
@@ -326,7 +336,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
     fn complete(
         mut self,
         version: u16,
-        replayable: &std::ops::Range<Seq>,
+        known: &KnownCommits,
     ) -> Result<Recovered<M, F::File>, RecoveryError> {
         // Ignore cursor files before the checkpoint's. They are being removed, and a crash can leave gaps among them.
         let first = self.checkpoint.map_or(FileNumber(1), |info| FileNumber(info.cursor_file));
@@ -346,7 +356,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             return Err(self.reject_newer_frames().err().filter(|it| !it.is_corruption()).unwrap_or(error));
         }
         self.checks.complete(&mut self.machine)?;
-        self.resolve_tail(version, replayable)?;
+        self.resolve_tail(version, known)?;
         self.redo.write(self.fs, self.layout)?;
         self.finish(version)
     }

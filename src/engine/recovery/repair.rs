@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::confirmed::{KnownCommits, LossMarker};
 use super::marks::{Mark, hit};
 use super::{ListedFile, Recovered, Recovery, RecoveryError};
 use crate::engine::commit::Parts;
@@ -25,8 +26,8 @@ use crate::types::{Epoch, FileNumber, Seq, WallTime};
 
 /// The explanation in the warning about a torn write. No later frame shows whether the last commit was durable, so
 /// a disk that has erased a part of it leaves the same bytes.
-const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. A disk that has \
-    erased a part of the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
+const CUT_ADVICE: &str = "After a power cut or a crash this is normal, and the write was not confirmed. After a power cut, a \
+    disk that has erased a part of the last confirmed write looks the same, so if the disk has reported errors, check it, and run \
     `combctl contracts declare-restore` before workers under a contract resume";
 
 /// Where the valid frames of a file end.
@@ -74,7 +75,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     pub(super) fn resolve_tail(
         &mut self,
         version: u16,
-        replayable: &std::ops::Range<Seq>,
+        KnownCommits { replayable, confirmed }: &KnownCommits,
     ) -> Result<(), RecoveryError> {
         let stop = self.last_seq.next();
         let [(segment_at, segment_from), (cursor_at, cursor_from)] = self.reject_newer_frames()?;
@@ -176,6 +177,15 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     ),
                 });
             }
+            _ if !is_member && *confirmed >= stop => {
+                tracing::error!(
+                    "the commits from seq {stop} to {confirmed} were durable, but are corrupt or missing at {} byte \
+                     {cursor_from}, and are discarded; check the disk. Copies of their remains are saved in {}",
+                    cursor.display(),
+                    self.layout.quarantine_dir().display()
+                );
+                self.record_corrupt_tail(stop)?;
+            }
             // The file was sealed, and the next one has no commit yet. Removing the seal reopens it, and loses nothing.
             Verdict::TornTail if has_only_frames => {}
             Verdict::CutInFlight | Verdict::TornTail if is_member => {
@@ -193,8 +203,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
                     cursor.display(),
                     self.layout.quarantine_dir().display()
                 );
-                self.report.cut = Some(stop);
-                self.had_corrupt_tail = true;
+                self.record_corrupt_tail(stop)?;
             }
             Verdict::CutInFlight => {
                 tracing::warn!(
@@ -215,8 +224,8 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             }
             Verdict::CleanEnd if !is_member && self.superblock.0.clean_seq < self.last_seq => {
                 tracing::info!(
-                    "the previous run did not stop cleanly, so a commit after seq {} that the disk has erased would leave no trace. If \
-                     the disk has reported errors, run `combctl contracts declare-restore` before workers under a contract resume",
+                    "the previous run did not stop cleanly. If the machine went down too, a commit after seq {} that the disk has \
+                     erased would leave no trace. If the disk has reported errors, run `combctl contracts declare-restore` before workers under a contract resume",
                     self.last_seq
                 );
             }
@@ -227,6 +236,13 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
             self.cut(kind, index, from, to)?;
         }
         Ok(())
+    }
+
+    /// Durably records that the commits from `first` on may have been confirmed. This must precede their erasure, after
+    /// which the next start could not tell.
+    fn record_corrupt_tail(&mut self, first: Seq) -> io::Result<()> {
+        (self.report.cut, self.had_corrupt_tail) = (Some(first), true);
+        LossMarker::create(self.fs, self.layout)
     }
 
     /// Walks past the valid frames after the last complete commit, in the file of this kind that appends would go to.

@@ -37,6 +37,7 @@ use super::wire::{Body, Envelope, PING, Payload, RaftMessage, Sender};
 use crate::engine::EngineSettings;
 use crate::engine::integrity::Flaw;
 use crate::engine::replicated::Space;
+use crate::io::durable_end::DurableEndWriter;
 use crate::io::{Clock, Fs};
 use crate::sorted::SortedSet;
 
@@ -119,7 +120,13 @@ impl<F: Fs> Consensus<F> {
         status: SharedStatus,
     ) -> Result<Consensus<F>, Exit> {
         let Context { fs, layout, clock, ids, outlets, counters, .. } = cx;
-        let place = Place { fs, layout, ids, retained_bytes: settings.retained_bytes };
+        let place = Place {
+            fs,
+            layout,
+            ids,
+            retained_bytes: settings.retained_bytes,
+            durable_end: Default::default(),
+        };
         let log = open_log(place, &settings.address, Geometry::of(engine))?;
         let tick_us = (settings.heartbeat_ms * 1000 / TICKS_PER_HEARTBEAT).max(1);
         let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
@@ -410,6 +417,11 @@ impl<F: Fs> Consensus<F> {
         self.formats.due = None;
         self.me = Identity::new(log, self.timing);
         Ok(())
+    }
+
+    pub(super) fn publish_end_to(mut self, writer: DurableEndWriter) -> Consensus<F> {
+        self.me.raft.log_mut().publish_end_to(writer);
+        self
     }
 
     fn warn(&mut self, message: impl std::fmt::Display) {

@@ -25,6 +25,7 @@ use super::membership::{Base, Geometry};
 use super::wire::Entry;
 use crate::engine::Layout;
 use crate::format::FIRST_CLUSTER_VERSION;
+use crate::io::durable_end::{DurableEnd, DurableEndWriter};
 use crate::io::{AlignedBuf, Fs, FsFile, IdSource, OpenMode, remove_if_there};
 use crate::types::FileNumber;
 
@@ -70,9 +71,16 @@ pub(super) struct Place<F> {
     pub(super) ids: IdSource,
     /// Bytes of applied entries to keep.
     pub(super) retained_bytes: u64,
+    pub(super) durable_end: DurableEndWriter,
 }
 
 impl<F: Fs> Place<F> {
+    /// The file and the position up to which the log of a node was durable, if that is known.
+    fn last_durable(&self) -> impl Fn(NodeId) -> Option<(FileNumber, u64)> + use<F> {
+        let end = DurableEnd::read(&self.fs, self.layout.root());
+        move |node| end.filter(|end| end.owner == node.0).map(|end| (FileNumber(end.part), end.position))
+    }
+
     fn path(&self, number: FileNumber) -> PathBuf {
         self.layout.raft_dir().join(format!("{:016}.log", number.0))
     }
@@ -217,6 +225,11 @@ impl<F: Fs> RaftLog<F> {
         &self.place
     }
 
+    /// Records the end of each batch outside the log from now on, so that its loss shows as corruption.
+    pub(super) fn publish_end_to(&mut self, writer: DurableEndWriter) {
+        self.place.durable_end = writer;
+    }
+
     pub(super) fn node(&self) -> NodeId {
         self.node
     }
@@ -253,6 +266,11 @@ impl<F: Fs> RaftLog<F> {
         if must_confirm {
             self.place.write(|| file.append(hard, &[], 0, &mut self.buffer))?;
         }
+        self.place.durable_end.write(DurableEnd {
+            owner: self.node.0,
+            part: file.number.0,
+            position: file.end,
+        });
         self.budget.free_bytes = self.budget.free_bytes.saturating_sub(file.file_bytes - size);
         if self.buffer.capacity() > BUFFER_BYTES {
             self.buffer = AlignedBuf::new();

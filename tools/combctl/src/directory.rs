@@ -34,8 +34,7 @@ use crate::progress::Progress;
 use crate::second_checkpoint;
 use crate::view::{Horizon, Retired as _, View};
 
-pub(crate) const UNCERTAIN_END: &str =
-    "the daemon did not stop cleanly, so a last commit that the disk has erased would leave no trace";
+pub(crate) const UNCERTAIN_END: &str = "the daemon did not stop cleanly, so after a power cut, a last commit that the disk has erased would leave no trace";
 
 /// A directory that a daemon writes to is read anew so often.
 const TRIES: u32 = 10;
@@ -132,8 +131,21 @@ impl Directory {
                 Some(_) => horizon(&layout).map(|(block, horizon)| (block, Some(horizon)))?,
                 None => (block, second_checkpoint::in_place_of_corrupt(&layout, &block)),
             };
-            Directory::recover(layout, block, live, horizon)
+            let mut directory = Directory::recover(layout, block, live, horizon)?;
+            if directory.lacks_confirmed_commit() {
+                (directory.report.cut, directory.is_cut_corrupt) = (Some(directory.last_seq.next()), true);
+            }
+            Ok(directory)
         })
+    }
+
+    /// Whether a stopped single node is known to have had a later commit, even if the log has no trace of it.
+    pub(crate) fn lacks_confirmed_commit(&self) -> bool {
+        let was_discarded = self.is_cut_corrupt && self.report.cut.is_none();
+        self.live.is_none()
+            && !comb::replication::is_member(self.layout.root())
+            && (was_discarded
+                || comb::unstable::last_confirmed(&OsFs::buffered(), &self.layout) > self.last_seq)
     }
 
     /// Like `open`, with the commits that only a member's Raft log holds.
@@ -169,7 +181,7 @@ impl Directory {
             && !comb::replication::is_member(self.layout.root())
     }
 
-    /// Whether that commit was written completely, so that a crash does not explain it.
+    /// Whether that commit was confirmed or written completely, so that a crash does not explain it.
     pub(crate) fn has_corrupt_tail(&self) -> bool {
         self.has_discarded_commit() && self.is_cut_corrupt
     }

@@ -305,8 +305,16 @@ impl Check {
             return Ok(());
         };
         let quarantine = self.layout.quarantine_dir();
-        let is_new = |name: &String| !quarantine.join(name).exists();
-        for name in self.view.list(&quarantine)?.into_iter().map(|entry| entry.name).filter(is_new) {
+        let names = self.view.list(&quarantine)?.into_iter().map(|entry| entry.name);
+        let names: Vec<String> = names.filter(|name| !quarantine.join(name).exists()).collect();
+        if let Some(directory) =
+            self.directory.as_ref().filter(|it| names.is_empty() && it.has_corrupt_tail())
+        {
+            let path = self.layout.path(FileKind::Cursor, directory.cursor_file);
+            let cost = "that commit, which may have been confirmed; startup holds the work under a contract";
+            self.find(&path, 0, format!("the last commit, seq {cut}, is erased"), cost);
+        }
+        for name in names {
             // number.extension.position.seq.epoch, as recovery names them
             let mut parts = name.split('.');
             let (Some(number), Some(kind), Some(position)) = (parts.next(), parts.next(), parts.next())

@@ -40,7 +40,7 @@ pub fn recover_salvaging(
     let survey: Survey = read_only(view, layout, settings, &mut Remnants::default())?;
     let mut remnants: Remnants =
         Arc::new(survey.lost.iter().map(|(id, clues)| (*id, survey.remnant(clues))).collect());
-    recover_within(view, layout, settings, log, progress, &mut remnants, (FORMAT_VERSION, Range::default()))
+    recover_within(view, layout, settings, log, progress, &mut remnants, (FORMAT_VERSION, Default::default()))
 }
 
 impl<M> MemoryGuard<M> for Remnants {

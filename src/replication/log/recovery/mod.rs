@@ -95,6 +95,13 @@ impl<F: Fs> RaftLog<F> {
             }
             files.push_back(file);
         }
+        if let Some((number, end)) = place.last_durable()(node)
+            && files.back().is_some_and(|last| (last.number, last.end) < (number, end))
+        {
+            let problem =
+                format!("it was durable up to byte {end}, but its last batch is invalid or missing");
+            return Err(corrupt(&place.path(number), problem));
+        }
         if has_gap || hard.commit > entries.last_index() {
             return Err(corrupt(&place.path(last), format!("entry {} is missing", entries.last_index() + 1)));
         }

@@ -84,6 +84,8 @@ impl<F: Fs> Place<F> {
         &self,
         visit: &mut dyn FnMut(Found),
     ) -> Result<Option<Scanned>, LogError> {
+        // Read this first, because a running member advances it.
+        let last_durable = self.last_durable();
         let numbers = self.layout.raft_files(&self.fs)?;
         let newest = numbers.iter().rev().find_map(|number| self.read_only(*number).transpose());
         let Some(newest) = newest.transpose()?.map(|opened| opened.header) else { return Ok(None) };
@@ -114,6 +116,8 @@ impl<F: Fs> Place<F> {
         }
         let is_torn =
             previous.as_ref().is_some_and(|last| last.file.starts_batch(&last.contents, last.file.end));
+        let end = previous.as_ref().map(|last| (last.file.number, last.file.end));
+        let lacks_end = end < last_durable(node);
         let rest = previous.map(|Opened { file, contents, .. }| Stretch {
             range: contents.len().min(file.end as usize)..contents.len(),
             source: contents,
@@ -124,7 +128,7 @@ impl<F: Fs> Place<F> {
             node,
             base,
             hard,
-            ends_corrupt: visitor.is_corrupt,
+            ends_corrupt: visitor.is_corrupt || lacks_end,
             has_corrupt_header,
             is_torn,
         }))

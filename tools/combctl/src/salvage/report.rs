@@ -19,6 +19,8 @@ use crate::partitions::Loading;
 /// Why confirmed commits may have followed the last one that a salvage has found.
 #[derive(Clone, Copy)]
 pub(super) enum Doubt {
+    /// The commits from this one on were durable.
+    Lost(Seq),
     /// Recovery has discarded this commit as incomplete.
     Discarded(Seq),
     /// The daemon did not stop cleanly.
@@ -31,6 +33,7 @@ impl Doubt {
     pub(super) fn about(directory: &Directory, clean_seq: Seq, is_raft_log_torn: bool) -> Option<Doubt> {
         let is_member = comb::replication::is_member(directory.layout.root());
         match directory.report.cut.filter(|cut| *cut > directory.last_seq) {
+            _ if directory.lacks_confirmed_commit() => Some(Doubt::Lost(directory.last_seq.next())),
             Some(cut) => Some(Doubt::Discarded(cut)),
             None if is_raft_log_torn => Some(Doubt::Discarded(directory.last_seq.next())),
             None if is_member => Some(Doubt::Member),
@@ -48,6 +51,11 @@ impl Rest<'_> {
                 "seq {seq} is incomplete, and is left out. If a crash has torn it, it was never confirmed; if the disk has damaged \
                  it, confirmed changes are lost\n"
             ),
+            Some(Doubt::Lost(seq)) => {
+                format!(
+                    "the commits from seq {seq} on are corrupt or missing, so confirmed changes are lost\n"
+                )
+            }
             Some(Doubt::Crash) => format!("{UNCERTAIN_END}\n"),
             Some(Doubt::Member) | None => String::new(),
         };
@@ -78,7 +86,7 @@ impl Rest<'_> {
         let last = restored.map(|directory| directory.last_seq.0);
         let groups = self.reached.0.saturating_sub(last.unwrap_or(0));
         let lost_commits = self.gap.as_ref().map_or(0, Gap::lost_commits);
-        let is_discarded = matches!(self.doubt, Some(Doubt::Discarded(_)));
+        let is_discarded = matches!(self.doubt, Some(Doubt::Lost(_) | Doubt::Discarded(_)));
         let is_whole = !is_discarded
             && self.lost.is_empty()
             && restored.is_some()

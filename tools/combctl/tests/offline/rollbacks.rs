@@ -64,6 +64,20 @@ fn replace_with_copy(daemon: &Daemon) {
     fs::write(&origin, content).unwrap();
 }
 
+/// Does what a start has done if it is killed just after its recovery.
+fn recover_without_serving(data: &Path) {
+    let settings = comb::wiring::broker_settings(&comb::config::Config::defaults()).engine;
+    let (fs, layout) = (comb::io::OsFs::buffered(), comb::engine::Layout::new(data));
+    comb::engine::recovery::recover::<comb::broker::state::State, _>(
+        &fs,
+        &layout,
+        &settings,
+        comb::types::LogId(1),
+        &|_, _| (),
+    )
+    .unwrap();
+}
+
 #[tokio::test]
 async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
     let flags = [SMALL_FILES, &["--log-noop-idle-ms=60000"]].concat();
@@ -77,9 +91,18 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
     let last = last_change(&data);
     let (file, frame) = (last["file"].as_str().unwrap(), last["position"].as_u64().unwrap() / 4096 * 4096);
     let whole = copy(&data);
-    for (at, bytes, is_corrupt) in [(1024, &[0; 512][..], false), (1024, b"?", true), (20, b"?", true)] {
+    for (at, bytes, is_power_cut, is_corrupt) in [
+        (1024, &[0; 512][..], true, false),
+        (1024, b"?", true, true),
+        (20, b"?", true, true),
+        (1024, &[0; 512], false, true),
+        (0, &[0; 4096], false, true),
+    ] {
         roll_back(&data, &whole);
         write(&data, file, frame + at, bytes);
+        if is_power_cut {
+            fs::remove_file(data.join("DURABLE")).unwrap();
+        }
         let (_home, backup) = target();
         for command in [&["verify"][..], &["backup", backup.to_str().unwrap()], &["export", &desk.lane.queue]]
         {
@@ -99,12 +122,19 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
                 assert!(said.status == 2 && said.error.contains("may have been confirmed"), "{said:?}");
             }
             assert_eq!(loss(&start_on(&backup, &desk)).await.1, 2);
+            let (_home, saved) = target();
+            assert_eq!(ctl(&data, &["salvage", saved.to_str().unwrap()]).status, 1, "{at}");
+        }
+        if is_corrupt && is_power_cut {
+            recover_without_serving(&data);
+            assert_eq!(ctl(&data, &["verify"]).status, 1, "{at}");
         }
         desk.lane.api.daemon.restart();
         let problems = desk.lane.api.get("/api/v1/problems").await.json().to_string();
         assert_eq!(problems.contains("corrupt last commit"), is_corrupt, "{problems}");
         let expected = if is_corrupt { (json!("corruption"), 2) } else { (Value::Null, 0) };
         assert_eq!(loss(&desk).await, expected, "{at}");
+        assert!(!data.join("LOST-COMMIT").exists());
         desk.lane.api.daemon.kill();
     }
 }

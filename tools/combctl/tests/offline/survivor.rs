@@ -198,6 +198,32 @@ async fn the_erasure_of_a_followers_last_entry_before_a_clean_stop_shows_as_corr
 }
 
 #[tokio::test]
+async fn the_erasure_of_a_killed_members_last_entry_shows_as_corruption_unless_the_power_was_cut() {
+    let cluster = cluster(1, &[]).await;
+    let node = &cluster.nodes[0];
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let behind = copy(&node.daemon.data());
+    node.rejoin().await;
+    Lane::on(Arc::clone(&node.daemon), "survivor").push(&["findable-entry"]).await;
+    node.daemon.kill();
+    fs::remove_dir_all(behind.path().join("raft")).unwrap();
+    for name in ["raft", "DURABLE"] {
+        fs::rename(node.daemon.data().join(name), behind.path().join(name)).unwrap();
+    }
+    for path in testkit::fixtures::children(&behind.path().join("raft")) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(14).position(|it| it == b"findable-entry") {
+            bytes[at / 4096 * 4096..].fill(0);
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    let said = ctl(behind.path(), &["verify"]);
+    assert!(said.status == 1 && said.out.contains("the end of the Raft log is corrupt"), "{said:?}");
+    fs::remove_file(behind.path().join("DURABLE")).unwrap();
+    assert_eq!(ctl(behind.path(), &["verify"]).status, 0);
+}
+
+#[tokio::test]
 async fn the_raft_log_continues_data_whose_damage_it_cannot_replace() {
     let cluster = cluster(1, &[]).await;
     let node = &cluster.nodes[0];

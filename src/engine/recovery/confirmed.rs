@@ -1,0 +1,65 @@
+//! What recovery knows about confirmed commits from outside the log, and how it remembers that it has lost one.
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use crate::engine::{Layout, superblock};
+use crate::io::durable_end::DurableEnd;
+use crate::io::{Fs, OpenMode, remove_if_there};
+use crate::types::{Epoch, LogId, Seq};
+
+/// The commits that are known to have existed, whatever the files of the log show.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KnownCommits {
+    /// The commits that a cluster member can apply again from its Raft log.
+    pub(crate) replayable: Range<Seq>,
+    /// The result of [`last_confirmed`].
+    pub(crate) confirmed: Seq,
+}
+
+pub(crate) fn durable_end(log: LogId, epoch: Epoch, seq: Seq) -> DurableEnd {
+    DurableEnd { owner: log.0 as u64, part: epoch.0, position: seq.0 }
+}
+
+/// The last commit that the latest run of a single node is known to have made durable, or 0.
+#[must_use]
+pub fn last_confirmed(fs: &impl Fs, layout: &Layout) -> Seq {
+    let (block, end) = (superblock::read(fs, layout).ok().flatten(), DurableEnd::read(fs, layout.root()));
+    // A later run that did not write the file may have used the same seqs again.
+    let is_current = |end: &DurableEnd| {
+        block.is_some_and(|(block, _)| end.owner == block.log.0 as u64 && end.part >= block.epoch.0)
+    };
+    Seq(end.filter(is_current).map_or(0, |end| end.position))
+}
+
+/// An empty file that exists from before a corrupt last commit is erased until the ledger has recorded that loss.
+pub(crate) struct LossMarker;
+
+impl LossMarker {
+    fn path(layout: &Layout) -> PathBuf {
+        layout.root().join("LOST-COMMIT")
+    }
+
+    pub(super) fn exists(fs: &impl Fs, layout: &Layout) -> bool {
+        fs.links(&LossMarker::path(layout)).is_ok()
+    }
+
+    pub(super) fn create(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
+        match fs.open(&LossMarker::path(layout), OpenMode::Create) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                tracing::warn!(
+                    "{error}; if this start is interrupted, run `combctl contracts declare-restore`"
+                );
+                Ok(())
+            }
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+            _ => fs.sync_dir(layout.root()),
+        }
+    }
+
+    pub(crate) fn remove(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
+        remove_if_there(fs, &LossMarker::path(layout))?;
+        fs.sync_dir(layout.root())
+    }
+}
