@@ -177,6 +177,18 @@ async def test_a_cancellation_reaches_every_shard_before_the_next_row_with_its_i
     assert await timers(deployment) == [1, 0]
 
 
+async def test_a_cancellation_for_a_wrong_partition_on_another_shard_is_logged(
+    db: Database, deployment: Deployment, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    db.add("old", partition=A, transaction_id="x", delay=3600)
+    await relay().drain()
+    for name, is_logged in (("unknown", False), ("x", True)):
+        db.cancel(name, partition=B)
+        await relay().drain()
+        assert ("waits in another partition" in caplog.text) == is_logged
+    assert await timers(deployment) == [1, 0]
+
+
 async def test_a_row_that_breaks_the_naming_rules_is_kept(db: Database, deployment: Deployment, relay: Any) -> None:
     await configure(*deployment.shards, queue="q", dedupWindowSeconds=3600)
     for shard in deployment.shards:

@@ -27,6 +27,26 @@ File = str | os.PathLike[str]
 FAILURES = ("failed", "retry", "dlq")
 # With the other names that the daemon has for "completed".
 ACK_STATUSES = (*FAILURES, "completed", "success", "acked", "ok", None)
+WRITE_PATHS = ("/api/v1/push", "/api/v1/transaction", "/api/v1/kv")
+UNSAFE_REQUEST = (
+    "request() resends after a lost response, which would repeat a push without a transactionId or an incr; "
+    "give each push an id, or guard the request with a required putIfAbsent"
+)
+
+
+def _repeats_when_resent(body: object) -> bool:
+    """Whether a push, a transaction or a batch of keys has a part that a resend repeats, and no guard."""
+
+    def listed(parent: object, *names: str) -> list[Json]:
+        lists = [parent.get(name) for name in names] if isinstance(parent, dict) else [parent]
+        return [it for each in lists if isinstance(each, list | tuple) for it in each if isinstance(it, dict)]
+
+    operations = listed(body, "operations", "kv")
+    items = [item for parent in (body, *operations) for item in listed(parent, "items")]
+    ids = [bool(item.get("transactionId")) for item in items if "queue" in item]
+    # In a transaction, one duplicate rolls back everything.
+    is_guarded = any(it.get("required") for it in operations) or (operations and any(ids))
+    return not is_guarded and (not all(ids) or any(it.get("op") == "incr" for it in operations))
 
 
 def _tls_context(ca_file: File | None, cert_file: File | None, key_file: File | None) -> ssl.SSLContext | None:
@@ -134,6 +154,8 @@ class Client:
         """
         if not path.startswith("/"):
             raise ConfigurationError(f"the path {path!r} must start with a slash")
+        if method.upper() == "POST" and path.partition("?")[0] in WRITE_PATHS and _repeats_when_resent(body):
+            self._transport.warn_once(UNSAFE_REQUEST)
         shard, asked = None, set[int | None]()
         while True:
             try:

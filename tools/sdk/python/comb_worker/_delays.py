@@ -65,14 +65,19 @@ def _counter(transport: Transport, queue: str, name: str) -> Callable[[Route, fl
     return count
 
 
-async def _warn_if_elsewhere(transport: Transport, queue: str, name: str, asked: int) -> None:
-    """Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see."""
+async def warn_if_elsewhere(transport: Transport, queue: str, name: str, asked: int) -> bool:
+    """Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see.
+
+    Returns whether all of them have responded.
+    """
     plan = transport.map
     if routes := [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards if shard != asked]:
         with contextlib.suppress(MapChanged):
             counts = await ask_shards(transport, routes, _counter(transport, queue, name), lambda _: True)
             if any(responses(counts).values()):
                 transport.warn_once(f"queue {queue!r}: {ELSEWHERE}")
+            return len(responses(counts)) == len(routes)
+    return not routes
 
 
 async def _holders(transport: Transport, retry_for: float, routes: list[Route], queue: str, name: str) -> list[Route]:
@@ -118,5 +123,5 @@ async def withdraw(transport: Transport, retry_for: float, queue: str, name: str
     if unanswered and not cancelled:
         raise Unavailable(f"{name!r} is not pending, but a request without a response may have cancelled it")
     if partition is not None and not cancelled:
-        await _warn_if_elsewhere(transport, queue, name, shards[0])
+        await warn_if_elsewhere(transport, queue, name, shards[0])
     return bool(cancelled)

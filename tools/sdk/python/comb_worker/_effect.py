@@ -23,6 +23,10 @@ from ._threads import Job
 from ._transport import log, segment
 from ._window import Window
 
+OWN_ID = (
+    "the failed step has returned its message's id, which gives the verdict compensated; "
+    "return nothing unless the step has made a compensation"
+)
 CONTENTION_SECONDS = 0.5
 INVALID_PAYLOAD = "invalid payload"
 CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
@@ -340,6 +344,8 @@ class EffectRunner(Subscription):
                 return ack_item(message, "failed", cause, self.backoff(message))
             log.warning("operation %s: the failed step is skipped, because the payload is invalid", operation["id"])
             result, step["reason"] = None, self._terms.reason(f"skipped: {INVALID_PAYLOAD}")
+        if isinstance(result, str) and result == message.transaction_id:
+            log.warning("operation %s: %s", operation["id"], OWN_ID)
         if result is not None:
             try:
                 batch.steps.append(step | {"resultId": self._terms.compensation(result)})

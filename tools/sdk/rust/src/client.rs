@@ -16,6 +16,7 @@ use crate::delays::{MAX_OPERATIONS, withdraw};
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
 use crate::producer::{Gathered, Producer};
+use crate::resends::{UNSAFE_REQUEST, WRITE_PATHS, repeats_when_resent};
 use crate::router::Target;
 use crate::telemetry::Span;
 use crate::transport::{Outgoing, Token, Transport, root_cause, segment};
@@ -179,6 +180,13 @@ impl Client {
     ) -> Result<T, Error> {
         if !path.starts_with('/') {
             return Err(Error::Configuration(format!("the path {path:?} must start with a slash")));
+        }
+        let is_write = path.split('?').next().is_some_and(|route| WRITE_PATHS.contains(&route));
+        if method == Method::POST
+            && is_write
+            && serde_json::to_value(&body).is_ok_and(|it| repeats_when_resent(&it))
+        {
+            self.transport.warn_once(UNSAFE_REQUEST);
         }
         self.transport.request(Target::Any, method, path, body, self.retry_for).await
     }

@@ -63,6 +63,7 @@ mod positions;
 mod producer;
 mod reconciler;
 mod recurring;
+mod resends;
 mod router;
 mod runner;
 mod schedule;

@@ -304,6 +304,13 @@ impl EffectRunner {
         let span = Span::step("conclude", message, &self.subscription().group);
         let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
         let result_id = result.map_err(|aborted| aborted.reason)??.and_then(|result_id| {
+            if result_id == message.transaction_id {
+                tracing::warn!(
+                    operation = operation.id,
+                    "the failed step has returned its message's id, which gives the verdict compensated; return nothing \
+                     unless the step has made a compensation"
+                );
+            }
             let warn = |error: &String| {
                 tracing::warn!(operation = operation.id, error, "the failed step's result is not recorded")
             };

@@ -23,6 +23,26 @@ import { Transport } from "./transport.js";
 const FAILURES = ["failed", "retry", "dlq"];
 // With the other names that the daemon has for "completed".
 const ACK_STATUSES = [...FAILURES, "completed", "success", "acked", "ok", null];
+const WRITE_PATHS = /^\/api\/v1\/(push|transaction|kv)($|\?)/;
+const UNSAFE_REQUEST =
+  "request() resends after a lost response, which would repeat a push without a transactionId or an incr; " +
+  "give each push an id, or guard the request with a required putIfAbsent";
+
+/** Whether a push, a transaction or a batch of keys has a part that a resend repeats, and no guard. */
+function repeatsWhenResent(body: unknown): boolean {
+  type Part = Record<string, unknown>;
+  const listed = (parent: unknown, ...names: string[]) =>
+    (Array.isArray(parent) ? [parent] : names.map((name) => (parent as Part | undefined)?.[name]))
+      .flatMap((each) => (Array.isArray(each) ? (each as unknown[]) : []))
+      .filter((it): it is Part => typeof it === "object" && it !== null);
+  const operations = listed(body, "operations", "kv");
+  const items = [body, ...operations].flatMap((parent) => listed(parent, "items"));
+  const ids = items.filter((item) => "queue" in item).map((item) => Boolean(item.transactionId));
+  // In a transaction, one duplicate rolls back everything.
+  const isGuarded =
+    operations.some((it) => Boolean(it.required)) || (operations.length > 0 && ids.includes(true));
+  return !isGuarded && (ids.includes(false) || operations.some((it) => it.op === "incr"));
+}
 
 export interface ClientOptions {
   /** One daemon, or the nodes of a cluster. Default: COMB_URL, or the local daemon. */
@@ -126,6 +146,8 @@ export class Client {
     checkOptions(options, { signal: is.signal });
     if (!/^\/[!-~]*$/.test(path))
       throw new ConfigurationError(`the path ${show(path)} must start with a slash and be URL-encoded`);
+    if (method.toUpperCase() === "POST" && WRITE_PATHS.test(path) && repeatsWhenResent(body))
+      this.transport.warnOnce(UNSAFE_REQUEST);
     return this.transport.request(method, path, body, { retryFor: this.#retryFor, ...options });
   }
 

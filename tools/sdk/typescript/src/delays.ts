@@ -58,6 +58,35 @@ function ambiguous(outcome: string): Rejected {
   return new Rejected(400, "timers_bad_request", `${AMBIGUOUS}, ${outcome}; name the partition`);
 }
 
+type Delayed = { queue: string; txn: string };
+
+async function isPending(
+  transport: Transport,
+  { queue, txn }: Delayed,
+  target: Target & { retryFor: number; signal?: AbortSignal },
+): Promise<boolean> {
+  const path = `${TIMERS_PATH}/${segment(queue)}?mode=count&prefix=${keyPrefix(txn)}`;
+  return (await transport.request<{ count: number }>("GET", path, null, target)).count > 0;
+}
+
+/**
+ * Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see.
+ * Returns whether all of them have responded.
+ */
+export async function warnIfElsewhere(
+  transport: Transport,
+  message: Delayed,
+  asked: number[],
+  signal?: AbortSignal,
+): Promise<boolean> {
+  const others = shardsOf(transport.deployment.map, message.queue).filter((shard) => !asked.includes(shard));
+  const ask = (shard: number, signal: AbortSignal) =>
+    isPending(transport, message, { retryFor: 0, route: () => shard, signal });
+  const { responses } = await askShards(transport, others, ask, () => true, signal);
+  if ([...responses.values()].includes(true)) transport.warnOnce(`queue ${show(message.queue)}: ${ELSEWHERE}`);
+  return responses.size === others.length;
+}
+
 /** With several shards, it first reads which of them has the message. A token that may not read cancels on all. */
 export async function withdraw(
   transport: Transport,
@@ -90,12 +119,8 @@ export async function withdraw(
     };
   };
   let shards = select(map);
-  const isPending = async (target: Target & typeof limits) => {
-    const path = `${TIMERS_PATH}/${segment(queue)}?mode=count&prefix=${keyPrefix(transactionId)}`;
-    return (await transport.request<{ count: number }>("GET", path, null, target)).count > 0;
-  };
   if (shards.length > 1) {
-    const { found, error } = await find(shards, isPending);
+    const { found, error } = await find(shards, (target) => isPending(transport, message, target));
     if (!(error instanceof Rejected && error.status === 403)) {
       if (found.length > 1) throw ambiguous("so none was cancelled");
       if (error) throw error;
@@ -116,12 +141,7 @@ export async function withdraw(
     throw new Unavailable(
       `${show(message.txn)} is not pending, but a request without a response may have cancelled it`,
     );
-  if (partition !== undefined && !found.length && !error) {
-    // The daemon's own warning about a wrong partition cannot see the other shards.
-    const others = shardsOf(map, queue).filter((shard) => !shards.includes(shard));
-    const ask = (shard: number, signal: AbortSignal) => isPending({ retryFor: 0, route: () => shard, signal });
-    const { responses } = await askShards(transport, others, ask, () => true, limits.signal);
-    if ([...responses.values()].includes(true)) transport.warnOnce(`queue ${show(queue)}: ${ELSEWHERE}`);
-  }
+  if (partition !== undefined && !found.length && !error)
+    await warnIfElsewhere(transport, message, shards, limits.signal);
   return found.length > 0;
 }

@@ -305,6 +305,12 @@ export class Effect extends Subscription<EffectOptions> {
       session.log.warn(`operation ${id}: the failed step is skipped, because the payload is invalid`);
       step.reason = terms.fit("skipped: invalid payload");
     }
+    if (result === message.transactionId) {
+      session.log.warn(
+        `operation ${id}: the failed step has returned its message's id, which gives the verdict compensated; ` +
+          "return nothing unless the step has made a compensation",
+      );
+    }
     try {
       if (result !== undefined && result !== null) batch.steps.push({ ...step, resultId: terms.compensation(result) });
     } catch (error) {

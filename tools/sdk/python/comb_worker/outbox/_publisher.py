@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
-from .._delays import key_prefix
+from .._delays import key_prefix, warn_if_elsewhere
 from .._errors import Rejected, Unavailable
 from .._messages import Json
 from .._producer import may_concern_headers
@@ -385,8 +385,12 @@ class Publisher:
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]
         self.version = stored["version"]
-        outcomes = zip(timers, results, strict=True)
+        outcomes = list(zip(timers, results, strict=True))
         repeats = [timer for timer, result in outcomes if result["status"] == "duplicate" or result.get("duplicate")]
         if names := [(timer["queue"], timer["txn"]) for timer in repeats]:
             message = "deleted delayed rows of %s whose transaction ids are already pending or stored: %r"
             log.warning(message, self._table.name, names)
+        for timer, result in outcomes:
+            is_missed = timer["op"] == "withdraw" and "partition" in timer and result["status"] != "cancelled"
+            if is_missed and not await warn_if_elsewhere(self._transport, timer["queue"], timer["txn"], self._shard):
+                break

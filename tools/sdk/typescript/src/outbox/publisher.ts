@@ -7,7 +7,7 @@
  */
 
 import { segment } from "../checks.js";
-import { keyPrefix } from "../delays.js";
+import { keyPrefix, warnIfElsewhere } from "../delays.js";
 import { hasCode, Rejected, Rerouted, Unavailable } from "../errors.js";
 import { stringify } from "../json.js";
 import { show, textOf } from "../log.js";
@@ -16,7 +16,7 @@ import { now } from "../time.js";
 import type { Transport } from "../transport.js";
 import { type Laggards, matches } from "./laggards.js";
 import { KEY_PREFIX, SET_ASIDE } from "./sql.js";
-import { encode, identity, InvalidRow, isUnordered, type Key, type Row, type Table } from "./table.js";
+import { encode, identity, InvalidRow, isUnordered, type Key, partitionOf, type Row, type Table } from "./table.js";
 
 export const MAX_RETRY_SECONDS = 30;
 export const PAUSE_SECONDS = 1;
@@ -397,5 +397,8 @@ export class Publisher {
           names(duplicates),
       );
     }
+    const missed = timers.filter((row, index) => !row.payload && results[index]?.status !== "cancelled");
+    for (const row of missed.filter((row) => partitionOf(row) !== undefined))
+      if (!(await warnIfElsewhere(this.transport, row, [this.shard], this.signal))) break;
   }
 }
