@@ -11,7 +11,7 @@ use super::evidence::admission::asked_before;
 use super::json::put_text;
 use super::names::check_names;
 use super::{Error, Service, headers, read};
-use crate::broker::delivery::controls::status::{GroupName, ReadStatuses};
+use crate::broker::delivery::controls::status::{GroupName, GroupStatus, ReadStatuses};
 use crate::broker::protocol::{PushGroup, PushItem};
 use crate::broker::query::catalog::ListGroups;
 use crate::broker::query::dead_letters::by_error::{CountByError, ErrorCounts};
@@ -29,6 +29,9 @@ pub(crate) use crate::broker::query::dead_letters::LetterFilter;
 pub(crate) use crate::broker::query::dead_letters::list::{DeadLetterQuery, DeadLetterRow};
 pub(crate) use crate::broker::queue::dead_letters::bulk::{ReplayScope, SelectLetters};
 pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
+
+/// Maximum number of the groups of one replay that are checked for a worker.
+const RECIPIENTS_MAX: usize = 64;
 
 impl Service {
     pub(crate) async fn dead_letters(&self, query: DeadLetterQuery) -> Result<DeadLetterPage, Error> {
@@ -130,14 +133,20 @@ pub(crate) async fn warn_of_absent_group(
     // The replay has succeeded, whatever becomes of this.
     let statuses = service.run(ReadStatuses::new(recipients.clone())).await.ok()?;
     let now = service.wall_time().ok()?;
-    let known =
-        || recipients.iter().zip(&statuses).filter_map(|(name, status)| Some((name, status.as_ref()?)));
-    let ((queue, group), status) =
-        known().find(|(_, it)| !it.is_registered).or_else(|| known().find(|(_, it)| !it.has_worker(now)))?;
-    if status.is_registered && !has_other_worker(service, queue, group, now).await? {
-        return None;
+    let mut absent = None;
+    for (name @ (queue, group), status) in recipients.iter().zip(&statuses).take(RECIPIENTS_MAX) {
+        let Some(status) = status.as_ref().filter(|it| it.waiting == 0) else { continue };
+        if !status.is_registered {
+            absent = Some((name, "does not read"));
+            break;
+        } else if absent.is_none() && may_be_replaced(service, queue, group, status, now).await? {
+            absent = Some((
+                name,
+                if status.has_worker(now) { "may have no worker for" } else { "has no worker for" },
+            ));
+        }
     }
-    let state = if status.is_registered { "has no worker for" } else { "does not read" };
+    let ((queue, group), state) = absent?;
     let warning = format!(
         "the group {group:?} {state} queue {queue:?}, so no worker gets its replayed messages until one pops as that \
          group. If another group has replaced it, replay further dead letters with the scope queue"
@@ -146,11 +155,17 @@ pub(crate) async fn warn_of_absent_group(
     Some(warning)
 }
 
-async fn has_other_worker(service: &Service, queue: &Arc<str>, group: &str, now: WallTime) -> Option<bool> {
+async fn may_be_replaced(
+    service: &Service,
+    queue: &Arc<str>,
+    group: &str,
+    status: &GroupStatus,
+    now: WallTime,
+) -> Option<bool> {
     let groups = service.run(ListGroups(queue.to_string())).await.ok()?.into_iter();
     let others = groups.filter(|(name, _)| **name != *group).map(|(name, _)| (Arc::clone(queue), name));
     let statuses = service.run(ReadStatuses::new(others.collect())).await.ok()?;
-    Some(statuses.iter().flatten().any(|it| it.has_worker(now)))
+    Some(statuses.iter().flatten().any(|other| status.may_be_replaced_by(other, now)))
 }
 
 /// Logs and returns a warning if dead letters go to another queue that no group reads.

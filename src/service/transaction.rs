@@ -124,8 +124,10 @@ impl<'a> TransactionBatch<'a> {
                 "the transaction is empty: it needs a push, an ack, a step, or an entry in kv, timers or positions",
             ));
         }
-        let is_unprotected = steps.is_empty() && repeats_when_resent(&pushes, &riders);
-        if is_unprotected && acks.is_empty() && riders.timers.iter().any(|op| op.schedule.is_some()) {
+        let is_unguarded = steps.is_empty() && repeats_when_resent(&pushes, &riders);
+        let has_ids = pushes.iter().flat_map(|batch| &batch.items).any(|item| !item.minted);
+        if is_unguarded && !has_ids && acks.is_empty() && riders.timers.iter().any(|op| op.schedule.is_some())
+        {
             super::ignored::advise(
                 "txn",
                 "of a timer does not make a resend of its transaction roll back, so the pushes without an id and each incr would be \
@@ -156,15 +158,18 @@ impl<'a> TransactionBatch<'a> {
         };
         misdirection.iter().for_each(super::ack::warn_if_misdirected);
         if let Ok((TransactionReply::Committed { acks, .. }, _)) = &reply
-            && is_unprotected
+            && is_unguarded
             && !acks.is_empty()
             && acks.iter().all(|ack| ack.noop)
         {
-            super::ignored::advise(
-                "ack",
+            let advice = if has_ids {
+                "had been applied before, but the pushes were not duplicates, so a resend has stored them again; keep their \
+                 transactionIds and a dedupWindowSeconds that covers the resend, or add a required putIfAbsent"
+            } else {
                 "had been applied before, so this transaction was probably resent, and has repeated its pushes without an id and each \
-                 incr; give a push a transactionId, or add a required putIfAbsent",
-            );
+                 incr; give a push a transactionId, or add a required putIfAbsent"
+            };
+            super::ignored::advise("ack", advice);
         }
         if let Ok((_, Some(results))) = &reply {
             if results.misses_partitions {
@@ -193,9 +198,8 @@ impl<'a> TransactionBatch<'a> {
     }
 }
 
-/// Whether a transaction has parts that a resend repeats, and no push or condition on a key that would make it roll back.
+/// Whether a transaction has parts that a resend repeats, and no condition on a key that would make it roll back.
 fn repeats_when_resent(pushes: &[PushGroup], riders: &Riders) -> bool {
-    let mut items = pushes.iter().flat_map(|batch| &batch.items);
     let has_counter = || riders.kv.iter().any(|op| matches!(op.action, Action::Incr(_)));
     let fails_again = |op: &Op| {
         op.required
@@ -204,9 +208,7 @@ fn repeats_when_resent(pushes: &[PushGroup], riders: &Riders) -> bool {
                 Action::PutIfAbsent { .. } | Action::Put { expect: Some(_), .. } | Action::Delete { .. }
             )
     };
-    (!pushes.is_empty() || has_counter())
-        && items.all(|item| item.minted)
-        && !riders.kv.iter().any(fails_again)
+    (!pushes.is_empty() || has_counter()) && !riders.kv.iter().any(fails_again)
 }
 
 /// The code that callers see for a rollback.

@@ -41,6 +41,11 @@ async fn a_resent_transaction_is_warned_if_its_ack_in_the_middle_of_a_batch_has_
         let warnings = probe.warnings("post", "/api/v1/transaction", &body).await.concat();
         assert_eq!(warnings.contains("probably resent"), is_resent);
     }
+    let options = json!({"queue": "plain", "options": {"dedupWindowSeconds": 0}});
+    assert!(probe.warnings("post", "/api/v1/configure", &options).await.concat().contains("stored again"));
+    let push = json!({"type": "push", "queue": "plain", "transactionId": "x", "payload": 1});
+    let warnings = probe.warnings("post", "/api/v1/transaction", &json!({"operations": [ack, push]})).await;
+    assert!(warnings.concat().contains("were not duplicates"), "{warnings:?}");
 }
 
 #[tokio::test]
@@ -57,6 +62,26 @@ async fn a_replay_is_warned_if_it_reaches_other_groups_by_default_or_only_an_aba
     assert!(warnings.contains("whatever the filter"), "{warnings}");
     let (_, said) = probe.send("post", route, &json!({"scope": "group"})).await;
     assert!(said.contains("has no worker"), "{said}");
+}
+
+#[tokio::test]
+async fn a_replay_is_warned_if_its_group_may_just_have_been_replaced() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    assert!(lane.settle(&lane.pop(1).await, &[("a", "dlq")]).await[0].success);
+    let (route, body) = ("/api/v1/dlq/replay?queue=q&consumerGroup=g", json!({"scope": "group"}));
+    let is_warned =
+        async |route: &str| probe.send("post", route, &body).await.1.contains("may have no worker");
+    let dry_run = format!("{route}&dryRun=true");
+    assert!(!is_warned(&dry_run).await);
+    // Only a group that is a second newer counts as a successor.
+    testkit::wait::until(async || {
+        probe.send("delete", "/api/v1/consumer-groups/successor", &Value::Null).await;
+        pop(&probe, "consumerGroup=successor").await;
+        is_warned(&dry_run).await
+    })
+    .await;
+    assert!(is_warned(route).await);
 }
 
 #[tokio::test]

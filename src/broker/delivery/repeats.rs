@@ -8,7 +8,8 @@
 //! - A deleted group skips work if it returns and starts after messages that it had not finished. So does the first named
 //!   group if it starts after the backlog of a default group that is in use.
 //! - The only group of a queue loses work if it starts after unread messages, and retention then removes them as completed.
-//! - A group repeats work if it returns after a newer group has taken its place, as in a rollback.
+//! - A group repeats work if it returns after a newer group has taken its place, as in a rollback. If both have run together
+//!   for long, or the return is not certain, that too looks like fan-out, and only its client gets a warning.
 //!
 //! The checks read nothing from disk and examine a bounded number of partitions, so they can miss a case. Deleted groups
 //! and rollbacks are forgotten at a restart or a change of leader.
@@ -46,11 +47,19 @@ const REMEMBERED_MAX: usize = 1024;
 /// A running consumer pops more often than this.
 const ABSENT_SECONDS: u64 = 60;
 
+/// No worker is stopped and started again sooner than this.
+const RESTART_SECONDS: u64 = 1;
+
 /// Groups that were registered within this time belong to one deployment, so neither replaces the other.
 const TOGETHER_US: u64 = 1_000_000;
 
 /// How long the old and the new workers of a rolling deployment may run together.
 const OVERLAP_US: u64 = 900_000_000;
+
+/// Whether one of two groups was registered after the other, so recently that a deployment may be changing the name.
+pub(super) fn may_be_changing(one: WallTime, other: WallTime, now: WallTime) -> bool {
+    one.0.abs_diff(other.0) >= TOGETHER_US && now.0 < one.max(other).0 + OVERLAP_US
+}
 
 /// Minimum time between two log entries about possible fan-out, because some programs create a group for each process.
 const LOG_INTERVAL_SECONDS: u64 = 10;
@@ -133,23 +142,32 @@ pub(super) fn offsets_from(cx: &Staging<'_>, partition: &Partition, time: WallTi
 /// Whether `successor` has taken the place of a group at about this time: it has finished a message that the group
 /// will still receive, and the group has finished none from after the time of a rolling deployment.
 fn has_taken_over(cx: &Staging<'_>, successor: &Group, group: &Group, since: WallTime) -> bool {
-    let from = |group: &Group, time: WallTime| match group.start {
+    // A new successor can also have finished the backlog from before its time.
+    let earliest = if since == successor.created { WallTime(0) } else { since };
+    let overlap_end = start_or(group, WallTime(since.0 + OVERLAP_US));
+    is_ahead(cx, successor, group, earliest)
+        && !examined(cx, group.queue).any(|it| has_passed(cx, group, it, offsets_from(cx, it, overlap_end).1))
+}
+
+/// The later of a group's start and this time.
+fn start_or(group: &Group, time: WallTime) -> WallTime {
+    match group.start {
         StartPolicy::From(start) => start.max(time),
         StartPolicy::All => time,
-    };
-    let has_passed = |group: &Group, partition: &Partition, offset: Offset| {
-        cx.state.resident_cursor((partition.id, group.id)).is_some_and(|cursor| offset < cursor.next)
-    };
-    let is_ahead = |it: &Partition| {
-        // A new successor can also have finished the backlog from before its time.
-        let earliest = if since == successor.created { WallTime(0) } else { since };
-        let first = offsets_from(cx, it, from(successor, earliest)).0;
+    }
+}
+
+fn has_passed(cx: &Staging<'_>, group: &Group, partition: &Partition, offset: Offset) -> bool {
+    cx.state.resident_cursor((partition.id, group.id)).is_some_and(|cursor| offset < cursor.next)
+}
+
+/// Whether `other` has finished a message from this time on that `group` will still receive.
+fn is_ahead(cx: &Staging<'_>, other: &Group, group: &Group, since: WallTime) -> bool {
+    examined(cx, group.queue).any(|it| {
+        let first = offsets_from(cx, it, start_or(other, since)).0;
         let own = cx.state.position(it, Consumer::Registered(group.id));
-        own.is_ok_and(|own| has_passed(successor, it, first.max(own.next)))
-    };
-    let overlap_end = from(group, WallTime(since.0 + OVERLAP_US));
-    examined(cx, group.queue).any(is_ahead)
-        && !examined(cx, group.queue).any(|it| has_passed(group, it, offsets_from(cx, it, overlap_end).1))
+        own.is_ok_and(|own| has_passed(cx, other, it, first.max(own.next)))
+    })
 }
 
 /// The first message that a group has not finished in one partition, or `None` if only the summary shows a backlog.
@@ -225,6 +243,8 @@ pub(super) struct GroupChanges {
     undelivered: VecDeque<(GroupId, [Option<Notice>; 2])>,
     /// When possible fan-out may be logged again.
     quiet_until: LogTime,
+    /// When a possible rollback may be logged again. A scheduled consumer looks like one at each run.
+    returns_quiet_until: LogTime,
 }
 
 impl GroupChanges {
@@ -434,252 +454,42 @@ impl Dispatcher {
         let is_starting =
             pop.presence.hints.as_ref().is_some_and(|it| it.starting.swap(false, Ordering::Relaxed));
         self.report_start(cx, pop, id, is_starting, previous.is_some());
-        let returns =
-            is_starting || previous.is_some_and(|previous| previous.plus_seconds(ABSENT_SECONDS) <= cx.now);
+        let has_paused = |seconds| previous.is_some_and(|previous| previous.plus_seconds(seconds) <= cx.now);
+        let returns = is_starting || has_paused(ABSENT_SECONDS);
         if returns && let Some((group, name)) = self.changes.note_return(cx, id) {
             let what =
                 format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
             report(cx, Code::MessagesRepeated, group, &what);
             pop.presence.notify(Notice::Repeats);
+        } else if is_starting || (pop.presence.hints.is_none() && has_paused(RESTART_SECONDS)) {
+            self.doubt_return(cx, pop, id, has_paused(ABSENT_SECONDS) || previous.is_none());
+        }
+    }
+
+    /// Warns a group that may be returning beside a newer one. After a short pause, it does so only if that one is recent.
+    #[cold]
+    fn doubt_return(&mut self, cx: &Staging<'_>, pop: &Pop, id: GroupId, was_absent: bool) {
+        let Some(group) = cx.state.groups.get(&id) else { return };
+        let Some(queue) = cx.state.queues.get(&group.queue) else { return };
+        if !(2..=GROUPS_MAX).contains(&queue.groups.len()) {
+            return;
+        }
+        let now = cx.wall_of(cx.now);
+        let is_rival = |other: &Group| {
+            other.created.0 >= group.created.0 + TOGETHER_US
+                && (was_absent || may_be_changing(group.created, other.created, now))
+                && (self.group_status(cx, queue, &other.name).has_worker(now)
+                    || is_ahead(cx, other, group, WallTime(0)))
+        };
+        if newest_groups(cx, group.queue).any(is_rival) {
+            pop.presence.notify(Notice::MayReturn);
+            if self.changes.returns_quiet_until <= cx.now {
+                self.changes.returns_quiet_until = cx.now.plus_us(OVERLAP_US);
+                tracing::warn!(queue = &*queue.name, "{}", Notice::MayReturn.about(&group.name));
+            }
         }
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::super::groups::GroupWork;
-    use super::super::registration::{GroupStart, RegisterGroup};
-    use super::*;
-    use crate::broker::protocol::pop::{Hints, Presence, StartRequest};
-    use crate::broker::protocol::{GroupChange, Patch};
-    use crate::broker::tests::bench::{Bench, named, pop};
-
-    fn consume(bench: &mut Bench, group: &str, start: StartRequest) {
-        bench.pop(Pop { start, auto_ack: true, ..named(group, pop("q")) });
-    }
-
-    fn finished_by(group: &str) -> Bench {
-        let mut bench = Bench::new();
-        bench.push("q", "p", 2);
-        consume(&mut bench, group, StartRequest::All);
-        bench
-    }
-
-    fn delete(bench: &mut Bench, group: &str) {
-        let change = GroupChange::Delete { group: group.to_owned(), queue: None, forget: true, force: false };
-        bench.run_task(GroupWork::new(change));
-    }
-
-    fn listed(bench: &Bench, code: Code) -> Vec<String> {
-        let problems = bench.core.shared.meters.all.problems.current().into_iter();
-        problems.filter(|it| it.code == code).map(|it| it.affected.group.unwrap()).collect()
-    }
-
-    fn reported(bench: &Bench) -> Vec<String> {
-        listed(bench, Code::MessagesRepeated)
-    }
-
-    /// Starts a worker after some seconds, which finishes the available messages.
-    fn deploy(bench: &mut Bench, seconds: u64, group: &str, start: StartRequest) {
-        let hints = Arc::new(Hints { starting: true.into(), ..Hints::default() });
-        let presence = Arc::new(Presence::new(None, None, Some(hints), None, false));
-        bench.pass_ms(seconds * 1000);
-        bench.pop(Pop { start, auto_ack: true, presence, ..named(group, pop("q")) });
-    }
-
-    fn finish_one(bench: &mut Bench, groups: &[&str]) {
-        bench.pass_ms(1);
-        bench.push("q", "p", 1);
-        groups.iter().for_each(|group| consume(bench, group, StartRequest::All));
-    }
-
-    #[test]
-    fn a_group_that_returns_after_its_successor_has_worked_is_reported() {
-        // When the second group begins, how long both run together, and whether that is a rollback.
-        for (later, overlap, is_reported) in [(5, 0, true), (5, 30, true), (5, 3600, false), (0, 0, false)] {
-            for start in [StartRequest::New, StartRequest::All] {
-                let mut bench = finished_by("old");
-                deploy(&mut bench, later, "new", start);
-                bench.pass_ms(overlap * 1000);
-                // These fill several segments, so that their times are known without an index file.
-                (0..20).for_each(|_| finish_one(&mut bench, &["old", "new"]));
-                finish_one(&mut bench, &["new"]);
-                deploy(&mut bench, 1, "old", StartRequest::All);
-                assert_eq!(
-                    reported(&bench),
-                    Vec::from_iter(is_reported.then_some("old")),
-                    "{later} {overlap}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn a_rollback_is_reported_if_the_newer_group_has_finished_only_the_backlog() {
-        let mut bench = finished_by("old");
-        bench.push("q", "p", 2);
-        deploy(&mut bench, 5, "new", StartRequest::All);
-        consume(&mut bench, "new", StartRequest::All);
-        deploy(&mut bench, 5, "old", StartRequest::All);
-        assert_eq!(reported(&bench), ["old"]);
-    }
-
-    #[test]
-    fn a_rollback_is_reported_after_the_deletion_of_the_newer_group() {
-        let mut bench = finished_by("old");
-        deploy(&mut bench, 5, "new", StartRequest::New);
-        finish_one(&mut bench, &["new"]);
-        delete(&mut bench, "new");
-        deploy(&mut bench, 1, "old", StartRequest::All);
-        assert_eq!(reported(&bench), ["old"]);
-    }
-
-    #[test]
-    fn another_client_counts_as_returning_after_a_minute() {
-        for (seconds, is_reported) in [(10, false), (60, true)] {
-            let mut bench = finished_by("old");
-            deploy(&mut bench, 5, "new", StartRequest::New);
-            finish_one(&mut bench, &["new"]);
-            bench.pass_ms(seconds * 1000);
-            consume(&mut bench, "old", StartRequest::All);
-            assert_eq!(reported(&bench), Vec::from_iter(is_reported.then_some("old")));
-        }
-    }
-
-    #[test]
-    fn a_change_that_is_deployed_again_after_its_rollback_is_reported() {
-        let mut bench = finished_by("old");
-        deploy(&mut bench, 5, "new", StartRequest::New);
-        finish_one(&mut bench, &["new"]);
-        deploy(&mut bench, 5, "old", StartRequest::All);
-        finish_one(&mut bench, &["old"]);
-        deploy(&mut bench, 5, "new", StartRequest::New);
-        assert_eq!(reported(&bench), ["new", "old"]);
-    }
-
-    #[test]
-    fn a_deleted_group_is_reported_if_it_returns_after_its_backlog() {
-        for (backlog, start, is_reported) in
-            [(1, StartRequest::New, true), (1, StartRequest::All, false), (0, StartRequest::New, false)]
-        {
-            let mut bench = finished_by("g");
-            (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
-            bench.pass_ms(1);
-            delete(&mut bench, "g");
-            consume(&mut bench, "g", start);
-            assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("g")));
-        }
-    }
-
-    #[test]
-    fn a_group_that_starts_after_the_backlog_of_the_default_group_is_reported() {
-        for (former, backlog, is_reported) in
-            [(QUEUE_MODE_GROUP, 1, true), (QUEUE_MODE_GROUP, 0, false), ("other", 1, false)]
-        {
-            let mut bench = finished_by(former);
-            (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
-            deploy(&mut bench, 5, "new", StartRequest::New);
-            assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("new")));
-        }
-    }
-
-    #[test]
-    fn a_first_group_is_reported_if_retention_will_remove_the_backlog_that_it_skips() {
-        for (seconds, start, is_finished, is_reported) in [
-            (3600, StartRequest::New, false, true),
-            (3600, StartRequest::All, false, false),
-            (3600, StartRequest::New, true, false),
-            (0, StartRequest::New, false, false),
-        ] {
-            let mut bench = Bench::new();
-            bench.push("q", "p", 2);
-            bench.options("q", |change| {
-                change.options.retention_enabled = Patch::Set(true);
-                change.options.completed_retention_seconds = Patch::Set(seconds);
-            });
-            if is_finished {
-                consume(&mut bench, "old", StartRequest::All);
-                delete(&mut bench, "old");
-            }
-            deploy(&mut bench, 5, "look", start);
-            assert_eq!(listed(&bench, Code::MessagesSkipped), Vec::from_iter(is_reported.then_some("look")));
-        }
-    }
-
-    #[test]
-    fn a_rollback_is_reported_in_a_queue_with_many_groups() {
-        let mut bench = finished_by("old");
-        (0..2 * SUCCESSORS_MAX).for_each(|other| consume(&mut bench, &other.to_string(), StartRequest::New));
-        deploy(&mut bench, 5, "new", StartRequest::New);
-        finish_one(&mut bench, &["new"]);
-        deploy(&mut bench, 1, "old", StartRequest::All);
-        assert_eq!(reported(&bench), ["old"]);
-    }
-
-    #[test]
-    fn a_group_that_starts_before_the_default_group_is_reported() {
-        let mut bench = finished_by(QUEUE_MODE_GROUP);
-        consume(&mut bench, "all", StartRequest::All);
-        consume(&mut bench, "early", StartRequest::From(WallTime(1)));
-        consume(&mut bench, "new", StartRequest::New);
-        let (queue, group) = ("q".to_owned(), "registered".to_owned());
-        bench.run_task(RegisterGroup { queue, group, start: Some(GroupStart::All) });
-        assert_eq!(reported(&bench), ["all", "early", "registered"]);
-    }
-
-    #[test]
-    fn the_only_group_is_reported_if_it_repeats_the_work_of_a_deleted_one() {
-        let mut bench = finished_by("old");
-        delete(&mut bench, "old");
-        consume(&mut bench, "new", StartRequest::All);
-        assert_eq!(reported(&bench), ["new"]);
-    }
-
-    #[test]
-    fn a_group_that_may_replace_a_named_one_is_warned_without_a_problem() {
-        for (backlog, start, seconds, expected) in [
-            (0, StartRequest::All, 5, Notice::MayRepeat as u8),
-            (1, StartRequest::New, 90, Notice::MaySkip as u8),
-            (0, StartRequest::New, 5, Notice::MayShare as u8),
-            (0, StartRequest::New, 90, 0),
-            (0, StartRequest::All, 0, 0),
-        ] {
-            let mut bench = finished_by("old");
-            (0..backlog).for_each(|_| drop(bench.push("q", "other", 1)));
-            bench.pass_ms(seconds * 1000);
-            let presence = Arc::new(Presence::default());
-            bench.pop(Pop { start, presence: Arc::clone(&presence), ..named("new", pop("q")) });
-            assert_eq!(presence.notices(), expected, "{backlog} {seconds}");
-            assert!(!presence.has_urgent_notice());
-            assert!(reported(&bench).is_empty() && listed(&bench, Code::MessagesSkipped).is_empty());
-        }
-    }
-
-    #[test]
-    fn fan_out_is_not_reported() {
-        let mut bench = finished_by("first");
-        consume(&mut bench, "second", StartRequest::All);
-        assert!(reported(&bench).is_empty());
-        // The name was probably left out. The default group then has its messages, but has finished none.
-        bench.pop(named(QUEUE_MODE_GROUP, pop("q")));
-        consume(&mut bench, "third", StartRequest::All);
-        assert_eq!(reported(&bench), [QUEUE_MODE_GROUP]);
-    }
-
-    #[test]
-    fn a_deleted_group_is_reported_if_it_returns_at_an_old_position() {
-        for (group, start, is_reported) in [
-            ("g", StartRequest::All, true),
-            (QUEUE_MODE_GROUP, StartRequest::All, true),
-            ("g", StartRequest::New, false),
-        ] {
-            let mut bench = finished_by(group);
-            consume(&mut bench, "first", StartRequest::New);
-            delete(&mut bench, group);
-            consume(&mut bench, "other", StartRequest::All);
-            consume(&mut bench, group, start);
-            assert_eq!(reported(&bench), Vec::from_iter(is_reported.then_some(group)));
-        }
-    }
-}
+mod tests;

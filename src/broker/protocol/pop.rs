@@ -143,6 +143,8 @@ pub(crate) enum Notice {
     MaySkip = 32,
     /// The group is new, and another one is reading its queue.
     MayShare = 64,
+    /// The group may have returned, and a newer one is reading its queue or is ahead of it.
+    MayReturn = 128,
 }
 
 /// The condition in every warning that does not apply to fan-out.
@@ -151,7 +153,7 @@ pub(crate) const REPLACEMENT_HINT: &str = "If it is meant to replace that group"
 const RENAME: &str = "`combctl groups rename` changes a name without that";
 
 impl Notice {
-    pub(crate) const ALL: [Notice; 7] = [
+    pub(crate) const ALL: [Notice; 8] = [
         Notice::Repeats,
         Notice::Skips,
         Notice::StartsLater,
@@ -159,6 +161,7 @@ impl Notice {
         Notice::MayRepeat,
         Notice::MaySkip,
         Notice::MayShare,
+        Notice::MayReturn,
     ];
 
     /// The warning, in printable ASCII.
@@ -183,6 +186,10 @@ impl Notice {
             Notice::MayShare => &format!(
                 "is new, and another group reads its queue, so both get every message. {REPLACEMENT_HINT}, each message is handled \
                  twice until that one stops; {RENAME}"
+            ),
+            Notice::MayReturn => &format!(
+                "receives messages that a newer group has finished or also receives. {REPLACEMENT_HINT}, as in a rollback, it \
+                 repeats its work; stop that one, and pass what it has finished with `combctl groups seek`"
             ),
             Notice::MaySkip => &format!(
                 "is new, and starts after messages that another group has not finished. {REPLACEMENT_HINT}, keep that one running \
@@ -234,7 +241,7 @@ impl Presence {
         let patient = if self.hints.is_some() {
             0
         } else {
-            Notice::MayRepeat as u8 | Notice::MaySkip as u8 | Notice::MayShare as u8
+            Notice::MayRepeat as u8 | Notice::MaySkip as u8 | Notice::MayShare as u8 | Notice::MayReturn as u8
         };
         self.notices() & !patient != 0
     }

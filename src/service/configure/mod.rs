@@ -341,6 +341,14 @@ impl Fields {
     fn options(&self, lease_max: u32) -> Result<OptionsPatch, Error> {
         // Signed 32 bits, which is what the published clients can read back.
         const SECONDS: u32 = i32::MAX as u32;
+        let dedup_window_seconds = self.clamped("dedupWindowSeconds", SECONDS)?;
+        if matches!(self.number("dedupWindowSeconds")?, Patch::Set(0)) {
+            super::ignored::hint(
+                "dedupWindowSeconds",
+                "is 0, so a push or a transaction that a client resends after a lost response is stored again, even with a \
+                 transactionId; to prevent that, use a few minutes",
+            );
+        }
         Ok(OptionsPatch {
             lease_seconds: self.range("leaseTime", 1, lease_max)?,
             retry_limit: self.range("retryLimit", 0, SECONDS)?,
@@ -348,7 +356,7 @@ impl Fields {
             dlq_after_max_retries: self.flag("dlqAfterMaxRetries")?,
             delayed_processing_seconds: self.range("delayedProcessing", 0, SECONDS)?,
             window_buffer_seconds: self.range("windowBuffer", 0, SECONDS)?,
-            dedup_window_seconds: self.clamped("dedupWindowSeconds", SECONDS)?,
+            dedup_window_seconds,
             retention_enabled: self.flag("retentionEnabled")?,
             retention_seconds: self.range("retentionSeconds", 0, SECONDS)?,
             completed_retention_seconds: self.range("completedRetentionSeconds", 0, SECONDS)?,

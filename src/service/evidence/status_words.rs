@@ -14,6 +14,9 @@ const REFUSALS: &str = "declined denied rejected refused cancelled canceled expi
 const SUCCESSES: &str =
     "ok done sent success successful succeeded completed confirmed accepted approved created paid delivered";
 
+/// What programs return if they had nothing to do, in lower case and without separators.
+const NO_ACTIONS: &str = "noop na noaction norefund notneeded nothingtodo alreadydone";
+
 const HTTP_ERRORS: &str = "400 401 402 403 404 408 409 410 422 429 500 502 503 504";
 
 /// Whether a result id is probably a status. If so, it is short and in printable ASCII, without quotes.
@@ -37,6 +40,9 @@ pub(super) fn is_no_compensation(result: &str) -> bool {
     result.contains('@')
         || (matches!(result.len(), 1..=3) && result.bytes().all(|it| it.is_ascii_digit()))
         || SUCCESSES.split(' ').any(|it| it.eq_ignore_ascii_case(result))
+        || is_status(result)
+        || is_prose(result)
+        || NO_ACTIONS.split(' ').any(|it| it.eq_ignore_ascii_case(&result.replace(['-', '/'], "")))
 }
 
 fn is_listed(result: &str) -> bool {
@@ -106,6 +112,18 @@ mod tests {
             "failed-7",
         ] {
             assert!(!is_status(id), "{id}");
+        }
+    }
+
+    #[test]
+    fn a_failure_step_that_did_nothing_is_told_from_a_compensation() {
+        for words in
+            ["skipped", "no-op", "N/A", "nothing to refund", "not_needed", "not-found", "None", "ok", "1"]
+        {
+            assert!(is_no_compensation(words), "{words}");
+        }
+        for id in ["re_3Nq", "refund-alice", "refunds/a", "4711"] {
+            assert!(!is_no_compensation(id), "{id}");
         }
     }
 

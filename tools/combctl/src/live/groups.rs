@@ -346,6 +346,15 @@ impl Seek {
         })
     }
 
+    /// The cursors of the queue's other groups. With many groups there are none, because that is fan-out.
+    fn other_cursors(&self, shard: &Client) -> Result<Vec<HashMap<String, u64>>, Failure> {
+        const OTHERS_MAX: usize = 16;
+        let groups = found(matching(shard, Some(&self.queue), None))?.unwrap_or_default();
+        let names = groups.iter().map(|it| text(&it["name"])).filter(|name| *name != self.group);
+        let names = names.filter(|_| groups.len() <= OTHERS_MAX);
+        names.filter_map(|name| found(cursors(shard, &self.queue, name)).transpose()).collect()
+    }
+
     fn plan(&self, client: &Client, position: &Position) -> Result<Plan, Failure> {
         let Seek { group, queue, .. } = self;
         let mut cursors = found(cursors(client, queue, group))?;
@@ -354,7 +363,7 @@ impl Seek {
             return Err(missing(Some(queue), group).note("to register it, add --create"));
         }
         let (mut moves, mut total, mut unknown, mut skipped, mut repeated) = (Vec::new(), 0, 0, 0, 0);
-        let only = self.partition.as_deref();
+        let (only, mut unfinished) = (self.partition.as_deref(), 0);
         let shards = Partitions { client, queue, only }.shards()?;
         if only.is_some() && client.shards(Some(queue), only)?.len() > 1 {
             return Err(deployment::needs_one_shard("each shard has an automatic partition with this name"));
@@ -365,6 +374,7 @@ impl Seek {
             if client.map().is_some() {
                 cursors = found(self::cursors(shard, queue, group))?;
             }
+            let others = self.other_cursors(shard)?;
             partitions.pages(None, |mut page| {
                 let starts: Vec<_> = page.iter().map(|partition| partition.next).collect();
                 partitions.locate(&mut page, position)?;
@@ -374,6 +384,14 @@ impl Seek {
                         .map_or(Some(start), |cursors| Some(start.max(*cursors.get(&partition.name)?)));
                     unknown += u64::from(from.is_none());
                     skipped += from.map_or(0, |from| partition.next.saturating_sub(from));
+                    let furthest = others.iter().try_fold(from, |furthest, other| {
+                        Some(furthest.max(Some(*other.get(&partition.name)?)))
+                    });
+                    if let Some(furthest) =
+                        furthest.flatten().filter(|_| !others.is_empty() && from.is_some())
+                    {
+                        unfinished += partition.next.saturating_sub(furthest);
+                    }
                     repeated += from.map_or(0, |from| from.saturating_sub(partition.next));
                     if from != Some(partition.next) {
                         total += 1;
@@ -390,6 +408,13 @@ impl Seek {
         );
         if unknown > 0 {
             action += &format!(" (not counting {} with an unlisted cursor)", count(unknown, "partition"));
+        }
+        if unfinished > 0 {
+            warn(&format!(
+                "this skips at least {} that no other group has finished either. If the group {group:?} takes over from \
+                 another one, let that finish them first, or they are never handled",
+                count(unfinished, "message")
+            ));
         }
         if skipped > 0 && !contracts::matching(client, Some(queue), Some(group))?.is_empty() {
             action += ", and terminate the operations of the skipped messages";

@@ -41,6 +41,7 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     };
     let ReplayQuery { limit, dry_run, error_hash } = ReplayQuery::read(query)?;
     let limit = limit.unwrap_or(MAX_LETTERS).min(MAX_LETTERS);
+    let named_group = filter.group.clone().filter(|_| dry_run && destination.scope == ReplayScope::Group);
     let mut select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
     if let Some(hash) = error_hash.0 {
         let invalid =
@@ -65,6 +66,9 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     }
     let plaintext = destination.queue.as_ref().and_then(|into| app.warn_about_plaintext_copy(&queue, into));
     let into = destination.queue.as_ref().unwrap_or(&queue);
+    if let Some(group) = named_group.filter(|_| matched > 0) {
+        progress.recipients.insert((into.as_str().into(), group.into()));
+    }
     let conflation =
         if progress.replayed > 0 || (dry_run && matched > 0 && destination.scope == ReplayScope::Queue) {
             warn_of_conflation(app, into, &progress.recipients).await

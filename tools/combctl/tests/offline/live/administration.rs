@@ -131,6 +131,18 @@ async fn seek_predicts_what_is_skipped_and_redelivered() {
 }
 
 #[tokio::test]
+async fn seek_names_the_messages_that_no_group_has_finished() {
+    let lane = Lane::with("unfinished", &["a", "b", "c", "d"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let (cli, successor) = (Cli::of(&lane), lane.group("successor"));
+    for (batch, is_warned) in [(2, true), (2, false)] {
+        successor.complete(&successor.pop(batch).await).await;
+        let said = cli.feed("groups seek G -q Q --to-end --dry-run", "", 0);
+        assert_eq!(said.error.contains("2 messages that no other group has finished"), is_warned, "{said:?}");
+    }
+}
+
+#[tokio::test]
 async fn dead_letters_are_shown_replayed_and_purged_by_filter() {
     let lane = Lane::new("dlq");
     for id in ["a", "b", "c", "d", "e"] {
