@@ -39,8 +39,7 @@ function repeatsWhenResent(body: unknown): boolean {
   const items = [body, ...operations].flatMap((parent) => listed(parent, "items"));
   const ids = items.filter((item) => "queue" in item).map((item) => Boolean(item.transactionId));
   // In a transaction, one duplicate rolls back everything.
-  const isGuarded =
-    operations.some((it) => Boolean(it.required)) || (operations.length > 0 && ids.includes(true));
+  const isGuarded = operations.some((it) => Boolean(it.required)) || (operations.length > 0 && ids.includes(true));
   return !isGuarded && (ids.includes(false) || operations.some((it) => it.op === "incr"));
 }
 
