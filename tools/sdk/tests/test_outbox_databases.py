@@ -97,6 +97,25 @@ async def test_a_row_that_cannot_be_deleted_is_published_once(
 
 
 @each_postgres_relay
+async def test_an_unlogged_table_is_reported(db: Database, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
+    for kind in ("LOGGED", "UNLOGGED"):
+        db.sql(f"ALTER TABLE comb_outbox SET {kind}")
+        await relay().drain()
+        assert ("is unlogged" in caplog.text) == (kind == "UNLOGGED")
+
+
+@each_relay
+async def test_the_first_use_of_another_namespace_is_reported(
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    for namespace, is_reported in (("comb-outbox", False), ("other", True), ("other", False)):
+        db.add(1)
+        caplog.clear()
+        await relay(namespace=namespace).drain()
+        assert ("has no receipt" in caplog.text) == is_reported
+
+
+@each_postgres_relay
 async def test_other_missing_policies_are_reported(db: Database, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
     db.add("x" * 300_000)
     restrict(db, *policies("comb_outbox"))

@@ -21,6 +21,7 @@ from ._laggards import Laggards, matches
 from ._sql import SET_ASIDE
 from ._table import Row, Table, UnusableTable
 
+DEFAULT_NAMESPACE = "comb-outbox"
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
 # Limits the timer keys that one transaction cancels, so that it fits a daemon with small files.
@@ -145,6 +146,11 @@ class Publisher:
         if self._shard or self._plan.rule(self._namespace).shards[0]:
             self._key = f"comb-shard-{self._shard}:{self._key}"
         version, published = await self._receipt()
+        if not version and self._namespace != DEFAULT_NAMESPACE:
+            self._transport.warn_once(
+                f"{self._table.name} has no receipt in the namespace {self._namespace!r} yet; give every relay of this "
+                "table that namespace, and change it only while the table is empty, or rows are published twice"
+            )
         await self._table.delete(published)
         self.version = version
         if tests_writes:

@@ -110,6 +110,16 @@ class Statements:
     def hides_rows(self) -> str:
         return f"SELECT row_security_active('{self._table}')" if self._postgres else "SELECT false"
 
+    def hazards(self) -> str:
+        """The ways in which a crash of the database can lose committed rows. The table may be partitioned."""
+        if not self._postgres:
+            return "SELECT '' WHERE false"
+        return (
+            "SELECT 'is on a server with fsync=off' WHERE current_setting('fsync') = 'off' "
+            "UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p' "
+            f"AND oid IN (SELECT '{self._table}'::regclass UNION SELECT relid FROM pg_partition_tree('{self._table}'))"
+        )
+
     def queues(self) -> str:
         return f"SELECT DISTINCT queue FROM {self._table}"
 

@@ -143,7 +143,7 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
-        self._hides_rows, self._check_at = False, -math.inf
+        self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
 
     async def identity(self) -> str:
         """The random name that the first relay gave to this outbox."""
@@ -155,7 +155,7 @@ class Table:
         return str(found[0][0])
 
     async def _check_policies(self) -> None:
-        """Warns when row-level security begins to apply, which a migration can cause at any time."""
+        """Warns when row-level security begins to apply or durability ends. A migration can do that at any time."""
         if time.monotonic() < self._check_at:
             return
         hid_rows, self._hides_rows = self._hides_rows, bool((await self._execute(Statements.hides_rows, {}))[0][0])
@@ -165,6 +165,14 @@ class Table:
                 "row-level security applies to %s, so the relay neither publishes nor reports the rows that it hides; "
                 "the relay's role needs a policy for all rows and commands",
                 self.name,
+            )
+        known, self._hazards = self._hazards, {row[0] for row in await self._execute(Statements.hazards, {})}
+        for hazard in self._hazards - known:
+            log.warning(
+                "%s %s, so a crash can lose committed messages, or undo the transactions of published ones; "
+                "use a logged table and fsync=on",
+                self.name,
+                hazard,
             )
 
     async def ready(self, limit: int, paused: Collection[str]) -> list[Row]:

@@ -20,6 +20,7 @@ import { encode, identity, InvalidRow, isUnordered, type Key, partitionOf, type 
 
 export const MAX_RETRY_SECONDS = 30;
 export const PAUSE_SECONDS = 1;
+export const DEFAULT_NAMESPACE = "comb-outbox";
 /** Limits the timer keys that one transaction cancels, so that it fits a daemon with small files. */
 const PAGE_BYTES = 1 << 15;
 const NEVER_SECONDS = 50 * 365 * 24 * 3600;
@@ -131,6 +132,12 @@ export class Publisher {
     const isPlain = this.shard === 0 && shardsOf(this.map, this.namespace)[0] === 0;
     this.#key = (isPlain ? "" : `comb-shard-${this.shard}:`) + (await this.table.identity());
     const { version, value } = await this.#receipt();
+    if (!version && this.namespace !== DEFAULT_NAMESPACE) {
+      this.transport.warnOnce(
+        `${this.table.sql.name} has no receipt in the namespace ${show(this.namespace)} yet; give every relay of this ` +
+          "table that namespace, and change it only while the table is empty, or rows are published twice",
+      );
+    }
     await this.table.delete(value.rows);
     this.version = version;
     if (testsWrites) await this.#commit([], []);

@@ -103,6 +103,7 @@ export class Table {
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
   #hidesRows = false;
+  #hazards: string[] = [];
   #checkAt = -Infinity;
 
   constructor(
@@ -121,7 +122,7 @@ export class Table {
     return name;
   }
 
-  /** Warns when row-level security begins to apply, which a migration can cause at any time. */
+  /** Warns when row-level security begins to apply or durability ends. A migration can do that at any time. */
   async #checkPolicies(): Promise<void> {
     if (performance.now() < this.#checkAt) return;
     const { database, sql } = this;
@@ -132,6 +133,14 @@ export class Table {
       this.log.warn(
         `row-level security applies to ${sql.name}, so the relay neither publishes nor reports the rows that it ` +
           "hides; the relay's role needs a policy for all rows and commands",
+      );
+    }
+    const known = this.#hazards;
+    this.#hazards = (await database.execute<{ hazard: string }>(sql.hazards)).map((row) => row.hazard);
+    for (const hazard of this.#hazards.filter((it) => !known.includes(it))) {
+      this.log.warn(
+        `${sql.name} ${hazard}, so a crash can lose committed messages, or undo the transactions of published ones; ` +
+          "use a logged table and fsync=on",
       );
     }
   }
