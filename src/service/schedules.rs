@@ -234,6 +234,15 @@ impl Service {
                 task.cron
             )));
         }
+        if task.catch_up != CatchUp::All
+            && matches!(self.waiting_rule(queue, name).await, Ok(Some(CatchUp::All)))
+        {
+            super::ignored::advise(
+                "catchUp",
+                "was all, and the change gives up runs that are due and waiting; if they are needed, start them with \
+                 `combctl schedules run`",
+            );
+        }
         let (status, stored) = self.run(task).await??;
         let schedule = self.describe_schedule(&stored)?;
         if !is_dry_run && status != "unchanged" {
@@ -244,19 +253,21 @@ impl Service {
         Ok((status, schedule))
     }
 
+    /// The `catchUp` of a schedule, if one of its runs is due and waiting.
+    async fn waiting_rule(&self, queue: &str, name: &str) -> Result<Option<CatchUp>, Error> {
+        let read = ControlSchedule { queue: queue.to_owned(), name: name.to_owned(), action: Action::Read };
+        let (Some(Ok(stored)), now) = (self.run(read).await?, self.wall_time()?) else { return Ok(None) };
+        let waiting = Recurring::of(&stored.row).filter(|it| it.next().is_some_and(|due| due <= now));
+        Ok(waiting.map(|it| it.recurrence.rule.catch_up))
+    }
+
     pub(crate) async fn control_schedule(
         &self,
         queue: String,
         name: String,
         action: Action,
     ) -> Result<Schedule, Error> {
-        if action == Action::Pause
-            && let Some(Ok(before)) = self
-                .run(ControlSchedule { queue: queue.clone(), name: name.clone(), action: Action::Read })
-                .await?
-            && let Some(due) = Recurring::of(&before.row).and_then(|it| it.next())
-            && due <= self.wall_time()?
-        {
+        if action == Action::Pause && self.waiting_rule(&queue, &name).await?.is_some() {
             super::ignored::hint(
                 "pause",
                 "gives up the runs that were due and waiting; if they are needed, start them with `combctl schedules run`",

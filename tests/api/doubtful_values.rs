@@ -650,7 +650,7 @@ async fn replacing_or_cancelling_the_timer_of_another_partition_is_warned() {
 }
 
 #[tokio::test]
-async fn a_pause_says_that_it_gives_up_waiting_runs() {
+async fn a_pause_or_a_change_says_that_it_gives_up_waiting_runs() {
     let (probe, lane) = fresh();
     lane.configure(json!({"maxBacklog": {"messages": 1}})).await;
     lane.push(&["fills"]).await;
@@ -667,6 +667,12 @@ async fn a_pause_says_that_it_gives_up_waiting_runs() {
         pause("blocked", json!({"everySeconds": 1, "catchUp": "all"})).await.contains("gives up the runs")
     );
     probe.api.daemon.expect_log("the schedule was paused while it was waiting");
+    let route = "/api/v1/schedules/q/changed";
+    probe.api.put(route, &json!({"everySeconds": 1, "catchUp": "all"})).await;
+    testkit::wait::until(async || probe.api.get(route).await.json()["lastError"].is_string()).await;
+    assert!(
+        probe.warnings("put", route, &json!({"everySeconds": 1})).await.concat().contains("gives up runs")
+    );
 }
 
 #[tokio::test]

@@ -316,10 +316,21 @@ async fn no_route_ignores_a_misspelled_name_silently() {
 }
 
 #[tokio::test]
+async fn a_parameter_with_two_values_gets_a_warning() {
+    let probe = Probe::new();
+    for (second, is_warned) in [("a", false), ("b", true)] {
+        let target = format!("/api/v1/pop/queue/q?consumerGroup=a&consumerGroup={second}");
+        let warnings = probe.warnings("get", &target, &Value::Null).await.concat();
+        assert_eq!(warnings.contains("several values"), is_warned, "{warnings}");
+    }
+}
+
+#[tokio::test]
 async fn a_header_that_protects_a_write_elsewhere_gets_a_warning() {
     let probe = Probe::new();
     for (method, target, body, header, remedy) in [
         ("POST", "/api/v1/push", push_with("partition", "p"), "Idempotency-Key", "transactionId"),
+        ("POST", "/api/v1/push", push_with("partition", "p"), "X-Delay", "delayMs"),
         ("PUT", "/api/v1/kv/n/k", json!({"value": 1, "forever": true}), "If-None-Match", "expect"),
     ] {
         let url = format!("{}{target}", probe.api.daemon.url());

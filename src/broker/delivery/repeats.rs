@@ -165,9 +165,18 @@ fn has_passed(cx: &Staging<'_>, group: &Group, partition: &Partition, offset: Of
 fn is_ahead(cx: &Staging<'_>, other: &Group, group: &Group, since: WallTime) -> bool {
     examined(cx, group.queue).any(|it| {
         let first = offsets_from(cx, it, start_or(other, since)).0;
+        // The start of a group without a cursor can need an index file.
         let own = cx.state.position(it, Consumer::Registered(group.id));
-        own.is_ok_and(|own| has_passed(cx, other, it, first.max(own.next)))
+        let own = own.map_or_else(|_| offsets_from(cx, it, start_or(group, WallTime(0))).0, |own| own.next);
+        has_passed(cx, other, it, first.max(own))
     })
+}
+
+/// Like `is_ahead` for the partitions on disk, which may be all of them after a restart.
+fn is_ahead_on_disk(cx: &mut Staging<'_>, queue: QueueId, other: GroupId, group: GroupId) -> bool {
+    let [other, own] =
+        [other, group].map(|id| cx.state.stored_sum(queue, Position::Of(Consumer::Registered(id))));
+    other.advanced > 0 && other.messages < own.messages
 }
 
 /// The first message that a group has not finished in one partition, or `None` if only the summary shows a backlog.
@@ -442,7 +451,7 @@ impl Dispatcher {
     #[inline]
     pub(super) fn report_return(
         &mut self,
-        cx: &Staging<'_>,
+        cx: &mut Staging<'_>,
         pop: &Pop,
         groups: &PopGroups,
         previous: Option<LogTime>,
@@ -454,38 +463,54 @@ impl Dispatcher {
         let is_starting =
             pop.presence.hints.as_ref().is_some_and(|it| it.starting.swap(false, Ordering::Relaxed));
         self.report_start(cx, pop, id, is_starting, previous.is_some());
-        let has_paused = |seconds| previous.is_some_and(|previous| previous.plus_seconds(seconds) <= cx.now);
+        let now = cx.now;
+        let has_paused = |seconds| previous.is_some_and(|previous| previous.plus_seconds(seconds) <= now);
         let returns = is_starting || has_paused(ABSENT_SECONDS);
         if returns && let Some((group, name)) = self.changes.note_return(cx, id) {
             let what =
                 format!("has returned, and receives messages that the group {name:?} has finished meanwhile");
             report(cx, Code::MessagesRepeated, group, &what);
             pop.presence.notify(Notice::Repeats);
-        } else if is_starting || (pop.presence.hints.is_none() && has_paused(RESTART_SECONDS)) {
-            self.doubt_return(cx, pop, id, has_paused(ABSENT_SECONDS) || previous.is_none());
+        } else if is_starting
+            || (pop.presence.hints.is_none() && (previous.is_none() || has_paused(RESTART_SECONDS)))
+        {
+            self.doubt_return(cx, pop, id, is_starting, previous.is_none() || has_paused(ABSENT_SECONDS));
         }
     }
 
-    /// Warns a group that may be returning beside a newer one. After a short pause, it does so only if that one is recent.
+    /// Warns a group that may be returning in place of another one, whichever is older. It needs no memory of earlier
+    /// changes, so it also works after a restart. A short pause may be a slow handler, and counts only if one of them is recent.
     #[cold]
-    fn doubt_return(&mut self, cx: &Staging<'_>, pop: &Pop, id: GroupId, was_absent: bool) {
-        let Some(group) = cx.state.groups.get(&id) else { return };
+    fn doubt_return(
+        &mut self,
+        cx: &mut Staging<'_>,
+        pop: &Pop,
+        id: GroupId,
+        is_starting: bool,
+        was_absent: bool,
+    ) {
+        let Some(group) = cx.state.groups.get(&id).cloned() else { return };
         let Some(queue) = cx.state.queues.get(&group.queue) else { return };
-        if !(2..=GROUPS_MAX).contains(&queue.groups.len()) {
+        let about_new_group = Notice::Repeats as u8 | Notice::MayRepeat as u8 | Notice::MayShare as u8;
+        if !(2..=GROUPS_MAX).contains(&queue.groups.len()) || pop.presence.notices() & about_new_group != 0 {
             return;
         }
-        let now = cx.wall_of(cx.now);
-        let is_rival = |other: &Group| {
-            other.created.0 >= group.created.0 + TOGETHER_US
-                && (was_absent || may_be_changing(group.created, other.created, now))
-                && (self.group_status(cx, queue, &other.name).has_worker(now)
-                    || is_ahead(cx, other, group, WallTime(0)))
+        let (now, queue_name) = (cx.wall_of(cx.now), Arc::clone(&queue.name));
+        let may_return = |other: &Group| was_absent || may_be_changing(group.created, other.created, now);
+        let is_rival = |other: &&Group| {
+            other.created.0.abs_diff(group.created.0) >= TOGETHER_US && (is_starting || may_return(other))
         };
-        if newest_groups(cx, group.queue).any(is_rival) {
+        let rivals: Vec<&Group> = newest_groups(cx, group.queue).filter(is_rival).collect();
+        let is_repeating = rivals.iter().any(|other| {
+            (may_return(other) && self.group_status(cx, queue, &other.name).has_worker(now))
+                || is_ahead(cx, other, &group, WallTime(0))
+        });
+        let rivals: Vec<GroupId> = rivals.iter().map(|it| it.id).collect();
+        if is_repeating || rivals.into_iter().any(|other| is_ahead_on_disk(cx, group.queue, other, id)) {
             pop.presence.notify(Notice::MayReturn);
             if self.changes.returns_quiet_until <= cx.now {
                 self.changes.returns_quiet_until = cx.now.plus_us(OVERLAP_US);
-                tracing::warn!(queue = &*queue.name, "{}", Notice::MayReturn.about(&group.name));
+                tracing::warn!(queue = &*queue_name, "{}", Notice::MayReturn.about(&group.name));
             }
         }
     }

@@ -143,7 +143,7 @@ pub(crate) enum Notice {
     MaySkip = 32,
     /// The group is new, and another one is reading its queue.
     MayShare = 64,
-    /// The group may have returned, and a newer one is reading its queue or is ahead of it.
+    /// The group may have returned, and another one is reading its queue or is ahead of it.
     MayReturn = 128,
 }
 
@@ -188,7 +188,7 @@ impl Notice {
                  twice until that one stops; {RENAME}"
             ),
             Notice::MayReturn => &format!(
-                "receives messages that a newer group has finished or also receives. {REPLACEMENT_HINT}, as in a rollback, it \
+                "receives messages that another group has finished or also receives. {REPLACEMENT_HINT}, as in a rollback, it \
                  repeats its work; stop that one, and pass what it has finished with `combctl groups seek`"
             ),
             Notice::MaySkip => &format!(

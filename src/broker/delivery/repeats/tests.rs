@@ -96,6 +96,21 @@ fn a_return_that_may_be_fan_out_is_warned_without_a_problem() {
 }
 
 #[test]
+fn a_group_that_is_deployed_again_is_warned_although_no_rollback_was_noticed() {
+    for (former, pause) in [(QUEUE_MODE_GROUP, 0), ("old", 20), ("old", 7200)] {
+        let mut bench = finished_by(former);
+        deploy(&mut bench, 5, "new", StartRequest::New);
+        bench.pass_ms(pause * 1000);
+        (0..20).for_each(|_| finish_one(&mut bench, &[former]));
+        bench.pass_ms(pause * 1000);
+        let hints = Arc::new(Hints { starting: true.into(), ..Hints::default() });
+        let presence = Arc::new(Presence::new(None, None, Some(hints), None, false));
+        bench.pop(Pop { presence: Arc::clone(&presence), ..named("new", pop("q")) });
+        assert_eq!(presence.notices(), Notice::MayReturn as u8, "{former} {pause}");
+    }
+}
+
+#[test]
 fn a_rollback_is_reported_if_the_newer_group_has_finished_only_the_backlog() {
     let mut bench = finished_by("old");
     bench.push("q", "p", 2);

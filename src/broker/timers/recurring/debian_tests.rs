@@ -232,6 +232,8 @@ fn an_expression_that_may_be_misread_gets_a_warning_and_an_ordinary_one_gets_non
         ("0 9 L * MON-FRI", "UTC", "last working"),
         ("* */5 * * * *", "UTC", "60 times"),
         ("* */2 * * *", "UTC", "60 times"),
+        ("* 4 * * *", "UTC", "60 times"),
+        ("* 0 4 * * *", "UTC", "60 times"),
         ("*/15 2 * * *", "Europe/Rome", "on 2027-10-31 the clocks repeat one of its hours"),
         ("@daily", "est", "no daylight-saving time"),
         ("@daily", "Etc/GMT+5", "behind UTC"),

@@ -49,9 +49,10 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
         }
     }
     for (smaller, larger, name) in [(second, minute, "second"), (minute, hour, "minute")] {
-        if smaller == "*" && steps(larger).any(|(_, step)| step > 1) {
+        let has_single_values = larger.bytes().all(|it| it.is_ascii_digit() || it == b',');
+        if smaller == "*" && (has_single_values || steps(larger).any(|(_, step)| step > 1)) {
             found.push(format!(
-                "the * in the {name} field makes it run 60 times at each step of the next field; write 0 to run once, or 0-59 \
+                "the * in the {name} field makes it run 60 times at each value of the next field; write 0 to run once, or 0-59 \
                  to keep that"
             ));
         }

@@ -125,6 +125,11 @@ pub(crate) fn check_headers(request: &Request) {
                 "is a header without an effect, so a repeated request is executed again; give each message a \"transactionId\", \
                  and a write of a key \"expect\"",
             ),
+            "x-delay" | "delay" | "upstash-delay" | "upstash-not-before" => ignored::advise(
+                name.as_str(),
+                "is a header without an effect, so the message is not delayed; send it to POST /api/v1/timers with op \"push\" and \
+                 \"delayMs\"",
+            ),
             "if-match" | "if-none-match" => ignored::advise(
                 name.as_str(),
                 "is a header without an effect, so the write is unconditional; for a key, set \"expect\" to its version, or to 0 \
@@ -138,6 +143,12 @@ pub(crate) fn check_headers(request: &Request) {
 fn note_parameters(route: &Route, query: &Query<'_>) {
     let is_declared =
         |name: &&str| route.parameters.contains(name) || route.ignored_parameters.contains(name);
+    for &name in &route.parameters {
+        let mut values = query.pairs().filter(|pair| pair.0 == name).map(|pair| pair.1);
+        if values.next().is_some_and(|first| values.any(|value| value != first)) {
+            ignored::advise(name, "has several values, and only the last one counts; send one");
+        }
+    }
     let mut unknown = query.unread().filter(|name| !is_declared(name)).peekable();
     if unknown.peek().is_some() {
         let is_sent = |known: &str| query.pairs().any(|(name, _)| name == known);
