@@ -58,6 +58,15 @@ pub mod view {
 
 pub use crate::engine::recovery::confirmed::last_confirmed;
 
+/// Records in a copy that its source has lost a last commit.
+///
+/// # Errors
+/// The file cannot be created.
+pub fn mark_lost_commit(directory: &std::path::Path) -> std::io::Result<()> {
+    let (fs, layout) = (crate::io::OsFs::buffered(), crate::engine::Layout::new(directory));
+    crate::engine::recovery::confirmed::LossMarker::create(&fs, &layout)
+}
+
 /// Whether a recovery has discarded a last commit that looks corrupt instead of torn.
 #[must_use]
 pub fn had_corrupt_tail<File>(parts: &crate::engine::commit::Parts<File>) -> bool {

@@ -25,8 +25,8 @@ const BYTES: usize = 32;
 pub(crate) struct DurableEnd {
     /// The low half of the log's id, or the id of the member that owns the Raft log.
     pub(crate) owner: u64,
-    /// The epoch, or the number of the Raft log's file.
-    pub(crate) part: u64,
+    /// The number of the Raft log's file, or 0.
+    pub(crate) file: u64,
     /// The seq, or the byte position in that file.
     pub(crate) position: u64,
 }
@@ -36,14 +36,14 @@ impl DurableEnd {
     pub(crate) fn read(fs: &impl Fs, directory: &Path) -> Option<DurableEnd> {
         let bytes = fs.open(&directory.join(NAME), OpenMode::Cached).ok()?.read_at(0, BYTES).ok()?;
         let mut fields = &bytes[..];
-        let [owner, part, position] = [(); 3].map(|()| fields.get_u64_le());
-        Some(DurableEnd { owner, part, position }).filter(|end| end.encode() == bytes[..])
+        let [owner, file, position] = [(); 3].map(|()| fields.get_u64_le());
+        Some(DurableEnd { owner, file, position }).filter(|end| end.encode() == bytes[..])
     }
 
     fn encode(self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
         let (fields, hash) = bytes.split_at_mut(BYTES - 8);
-        fields.copy_from_slice([self.owner, self.part, self.position].map(u64::to_le_bytes).as_flattened());
+        fields.copy_from_slice([self.owner, self.file, self.position].map(u64::to_le_bytes).as_flattened());
         hash.copy_from_slice(&xxh3_64(fields).to_le_bytes());
         bytes
     }
@@ -88,7 +88,7 @@ mod tests {
             (|| DurableEnd::read(&OsFs::buffered(), directory.path()), directory.path().join(NAME));
         assert_eq!(read(), None);
         let (writer, end) =
-            (DurableEndWriter::open(directory.path()), DurableEnd { owner: 1, part: 2, position: 3 });
+            (DurableEndWriter::open(directory.path()), DurableEnd { owner: 1, file: 2, position: 3 });
         assert_eq!(read(), None);
         writer.write(end);
         assert_eq!(read(), Some(end));

@@ -124,7 +124,8 @@ pub(super) fn has_data<F: Fs>(fs: &F, layout: &Layout) -> io::Result<bool> {
 pub(super) fn report_lost_log(error: &LogError) {
     tracing::error!(
         "the Raft log is corrupt ({error}). It moves to quarantine/, and the leader will add this node again under a new \
-         id. If this was the only member, stop it and run `combctl cluster init`; its last commits may be missing"
+         id. If this was the only member, stop it and run `combctl salvage`, which still reads that log, and then \
+         `combctl cluster init` on the result"
     );
 }
 
@@ -179,7 +180,10 @@ pub(super) fn open_log<F: Fs>(
     };
     mark_member(log.place());
     let base = log.entries.base_at(log.entries.last_index());
-    if base.is_blank() {
+    if base.is_blank() && has_data(&log.place().fs, &log.place().layout).map_err(refused)? {
+        tracing::warn!(id = %log.node(), "this node has lost its Raft log, and waits for the leader to add it again; start the other members");
+        return Ok(log);
+    } else if base.is_blank() {
         tracing::info!(id = %log.node(), "waiting to be added to a cluster: run `combctl cluster add {address}`. If there is no \
              cluster yet, stop this node and run `combctl cluster init`");
         return Ok(log);

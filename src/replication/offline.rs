@@ -35,6 +35,8 @@ pub struct RaftTail {
     pub is_torn: bool,
     /// Something unreadable precedes an entry.
     pub(crate) has_corruption: bool,
+    /// The log belongs to no cluster.
+    is_blank: bool,
     /// Each with its term.
     commits: Vec<(u64, Commit)>,
     /// The commits after a corrupt one, each with what is left of the entries before it.
@@ -51,9 +53,28 @@ pub struct RaftTail {
 impl RaftTail {
     /// Reads the Raft log of a directory whose data ends with commit `seq` at `log_time`.
     ///
+    /// If a start has replaced a corrupt log with an empty one, it reads the former in the quarantine.
+    ///
     /// # Errors
     /// A file cannot be read, or a newer build wrote it.
     pub fn read(data: &Path, seq: Seq, log_time: LogTime) -> io::Result<RaftTail> {
+        let current = RaftTail::read_log(data, None, seq, log_time)?;
+        let Some(node) = current.node.filter(|_| current.is_blank) else { return Ok(current) };
+        let replaced = RaftTail::read_log(data, Some(node), seq, log_time)?;
+        if replaced.node.is_none() || replaced.is_blank {
+            return Ok(current);
+        }
+        let problem =
+            replaced.problem.or_else(|| Some("a start has moved the Raft log to quarantine/".to_owned()));
+        Ok(RaftTail { node: current.node, problem, ..replaced })
+    }
+
+    fn read_log(
+        data: &Path,
+        replaced_by: Option<NodeId>,
+        seq: Seq,
+        log_time: LogTime,
+    ) -> io::Result<RaftTail> {
         let ids = IdSource::system(Clock::system());
         let place = Place {
             fs: OsFs::uncached(),
@@ -64,7 +85,7 @@ impl RaftTail {
         };
         let (mut found, mut tail) =
             (Vec::<Found>::new(), RaftTail { last_seq: seq, log_time, ..RaftTail::default() });
-        let scanned = place.scan(&mut |mut next| {
+        let scanned = place.scan(replaced_by, &mut |mut next| {
             tail.has_corruption |= next.follows_corruption;
             if let Payload::Commit(commit) = &mut next.entry.payload
                 && commit.mark.seq <= seq
@@ -80,7 +101,7 @@ impl RaftTail {
         };
         (tail.node, tail.term, tail.geometry) = (Some(log.node), log.hard.term, log.base.geometry);
         (tail.is_torn, tail.has_corruption) = (log.is_torn, tail.has_corruption || log.has_corrupt_header);
-        tail.rest = log.rest;
+        (tail.rest, tail.is_blank) = (log.rest, log.base.is_blank() && found.is_empty());
         found.retain(|found| found.entry.index > log.base.index);
         tail.last_term = (log.base.mark.seq == seq).then_some(log.base.term);
         let last = found.iter().rev().find_map(|found| match &found.entry.payload {

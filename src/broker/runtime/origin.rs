@@ -5,7 +5,9 @@ use std::path::Path;
 
 use super::handle::Handle;
 use super::status::Status;
-use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
+use crate::broker::evidence::lost_interval::period::{
+    ArchiveLoss, HasRecentCorruption, Loss, LossCause, ReportLoss,
+};
 use crate::broker::protocol::RequestError;
 use crate::broker::shards::membership::ChangeShard;
 use crate::engine::recovery::confirmed::LossMarker;
@@ -61,11 +63,15 @@ pub(crate) async fn settle(
     directory: &Path,
     copy: Option<DirectoryCopy>,
 ) -> Result<(), RequestError> {
-    if handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel) {
+    let is_new = handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel);
+    // A restart forgets the problem, perhaps before an operator has seen it.
+    if is_new || handle.run(HasRecentCorruption).await? {
         let problem = Code::Corrupt
-            .because("the start has discarded a corrupt last commit, which may have been confirmed");
+            .because("a start has discarded a corrupt last commit, which may have been confirmed");
         let remedy = "check the disk, and resend what was confirmed just before the crash";
         handle.status().meters().problems.note_harm(problem.remedy(remedy));
+    }
+    if is_new {
         handle.run(ReportLoss::new(Loss::certain(LossCause::Corruption))).await?;
         if let Err(error) = LossMarker::remove(&OsFs::buffered(), &Layout::new(directory)) {
             tracing::warn!(%error, "the next start will report the corrupt commit again");

@@ -234,7 +234,7 @@ impl<R: Ring> Engine<R> {
     }
 
     fn publish_watermark(&self) {
-        self.durable_end.write(durable_end(self.log, self.epoch, self.watermark()));
+        self.durable_end.write(durable_end(self.log, self.watermark()));
     }
 
     /// Enables what the directory's format version allows.

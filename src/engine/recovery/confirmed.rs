@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::engine::{Layout, superblock};
 use crate::io::durable_end::DurableEnd;
 use crate::io::{Fs, OpenMode, remove_if_there};
-use crate::types::{Epoch, LogId, Seq};
+use crate::types::{LogId, Seq};
 
 /// The commits that are known to have existed, whatever the files of the log show.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,19 +18,16 @@ pub(crate) struct KnownCommits {
     pub(crate) confirmed: Seq,
 }
 
-pub(crate) fn durable_end(log: LogId, epoch: Epoch, seq: Seq) -> DurableEnd {
-    DurableEnd { owner: log.0 as u64, part: epoch.0, position: seq.0 }
+pub(crate) fn durable_end(log: LogId, seq: Seq) -> DurableEnd {
+    DurableEnd { owner: log.0 as u64, file: 0, position: seq.0 }
 }
 
-/// The last commit that the latest run of a single node is known to have made durable, or 0.
+/// The last commit that a single node is known to have made durable, or 0.
 #[must_use]
 pub fn last_confirmed(fs: &impl Fs, layout: &Layout) -> Seq {
     let (block, end) = (superblock::read(fs, layout).ok().flatten(), DurableEnd::read(fs, layout.root()));
-    // A later run that did not write the file may have used the same seqs again.
-    let is_current = |end: &DurableEnd| {
-        block.is_some_and(|(block, _)| end.owner == block.log.0 as u64 && end.part >= block.epoch.0)
-    };
-    Seq(end.filter(is_current).map_or(0, |end| end.position))
+    let is_own = |end: &DurableEnd| block.is_some_and(|(block, _)| end.owner == block.log.0 as u64);
+    Seq(end.filter(is_own).map_or(0, |end| end.position))
 }
 
 /// An empty file that exists from before a corrupt last commit is erased until the ledger has recorded that loss.
@@ -45,7 +42,7 @@ impl LossMarker {
         fs.links(&LossMarker::path(layout)).is_ok()
     }
 
-    pub(super) fn create(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
+    pub(crate) fn create(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
         match fs.open(&LossMarker::path(layout), OpenMode::Create) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(

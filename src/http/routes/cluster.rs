@@ -284,8 +284,8 @@ pub(crate) fn unavailable_because(status: &ClusterStatus) -> String {
     match (status.role, &status.leader) {
         _ if status.node.is_none() => "this node is starting",
         (Role::Waiting, _) => {
-            "this node is not a member of a cluster; add it with `combctl cluster add`, or, if there is no \
-             cluster yet, stop it and run `combctl cluster init`"
+            "this node is not a member of a cluster. If it has lost its Raft log, start the other members, which add it again. \
+             If it is new, add it with `combctl cluster add`; only the first node of a new cluster needs `combctl cluster init`"
         }
         (Role::Removed, _) => {
             "this node was removed from its cluster; use another node. To add it again, restart it with an \

@@ -78,11 +78,16 @@ impl<F: Fs> Place<F> {
     /// The file and the position up to which the log of a node was durable, if that is known.
     fn last_durable(&self) -> impl Fn(NodeId) -> Option<(FileNumber, u64)> + use<F> {
         let end = DurableEnd::read(&self.fs, self.layout.root());
-        move |node| end.filter(|end| end.owner == node.0).map(|end| (FileNumber(end.part), end.position))
+        move |node| end.filter(|end| end.owner == node.0).map(|end| (FileNumber(end.file), end.position))
     }
 
     fn path(&self, number: FileNumber) -> PathBuf {
         self.layout.raft_dir().join(format!("{:016}.log", number.0))
+    }
+
+    /// Where a file is kept after the log of a new node has replaced it.
+    fn replaced_path(&self, number: FileNumber, by: NodeId) -> PathBuf {
+        self.layout.quarantine_dir().join(format!("raft.{:016}.log.replaced-by-{by}", number.0))
     }
 
     /// An obsolete file that becomes the next one. Overwriting blocks needs no space and less metadata.
@@ -202,8 +207,7 @@ impl<F: Fs> RaftLog<F> {
         remove_if_there(fs, &place.spare())?;
         let file = place.create_file(&header, format)?;
         for number in old {
-            let name = format!("raft.{:016}.log.replaced-by-{node}", number.0);
-            fs.rename(&place.path(number), &layout.quarantine_dir().join(name))?;
+            fs.rename(&place.path(number), &place.replaced_path(number, node))?;
         }
         fs.sync_dir(&layout.raft_dir())?;
         Ok(RaftLog::new(place, node, format, hard, Entries::new(header.base), [file].into()))
@@ -268,7 +272,7 @@ impl<F: Fs> RaftLog<F> {
         }
         self.place.durable_end.write(DurableEnd {
             owner: self.node.0,
-            part: file.number.0,
+            file: file.number.0,
             position: file.end,
         });
         self.budget.free_bytes = self.budget.free_bytes.saturating_sub(file.file_bytes - size);

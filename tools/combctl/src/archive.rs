@@ -286,6 +286,7 @@ impl Remote<'_> {
         }
         let lost = LostWork::mark(&mut directory, &MadeUp::new())?;
         pass_later_commits(&mut directory, archived_time, downloaded.epoch);
+        directory.ends_archive = matches!(point, Point::Latest);
         let is_whole = copy::write_restored(&mut directory, &lost, target, offloaded, output)?;
         if !is_whole && matches!(point, Point::Latest) {
             warn(

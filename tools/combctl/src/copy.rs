@@ -90,6 +90,9 @@ pub(crate) fn backup(
     }
     let log = directory.log();
     let damaged = copy(&mut directory, target, log, offloaded)?;
+    if directory.has_corrupt_tail() {
+        comb::unstable::mark_lost_commit(target)?;
+    }
     report(&mut directory, &lost, &damaged, target, output)
 }
 
@@ -222,7 +225,7 @@ fn report(
     let mut checked = Completeness::check(target, new_log, &corrupt, false, output, &mut document)?;
     checked.note_lost_rows(&directory.lost_rows, &mut document);
     checked.note_missing_end(directory, &mut document);
-    if directory.has_discarded_commit() {
+    if directory.has_discarded_commit() || directory.has_open_end() {
         crate::inspect::add(&mut document, "lostMessagesIsMinimum", true.into());
     }
     match output.is_json {

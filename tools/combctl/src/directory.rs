@@ -84,6 +84,8 @@ pub(crate) struct Directory {
     pub(crate) is_rewound: bool,
     /// The number of commits that came from a member's Raft log.
     pub(crate) raft_commits: u64,
+    /// Whether this is the end of an archive, after which its daemon may have confirmed more.
+    pub(crate) ends_archive: bool,
     /// Why later commits may have been confirmed that none of the files has intact.
     pub(crate) missing_end: Option<String>,
     /// Whether the commit that recovery has discarded looks corrupt instead of torn.
@@ -179,6 +181,12 @@ impl Directory {
         self.live.is_none()
             && self.superblock.clean_seq < self.last_seq
             && !comb::replication::is_member(self.layout.root())
+    }
+
+    /// Whether commits may have been confirmed after the last one, although nothing shows a loss.
+    pub(crate) fn has_open_end(&self) -> bool {
+        let is_stopped_member = self.live.is_none() && comb::replication::is_member(self.layout.root());
+        self.ends_archive || (!self.is_rewound && (self.has_crashed() || is_stopped_member))
     }
 
     /// Whether that commit was confirmed or written completely, so that a crash does not explain it.
@@ -398,6 +406,7 @@ impl Directory {
             cursor_file: recovered.parts.cursors.active.number(),
             is_rewound: false,
             raft_commits: 0,
+            ends_archive: false,
             missing_end: None,
             is_cut_corrupt: comb::unstable::had_corrupt_tail(&recovered.parts),
             checkpoints: recovered.checkpoints,

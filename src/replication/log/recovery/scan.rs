@@ -80,20 +80,27 @@ impl Visitor<'_> {
 
 impl<F: Fs> Place<F> {
     /// Visits the readable entries in the order of writing, including those that later ones replace. `None` if no file is readable.
+    ///
+    /// With `replaced_by`, it reads the log in the quarantine that the one of this node has replaced.
     pub(in crate::replication) fn scan(
         &self,
+        replaced_by: Option<NodeId>,
         visit: &mut dyn FnMut(Found),
     ) -> Result<Option<Scanned>, LogError> {
         // Read this first, because a running member advances it.
         let last_durable = self.last_durable();
-        let numbers = self.layout.raft_files(&self.fs)?;
-        let newest = numbers.iter().rev().find_map(|number| self.read_only(*number).transpose());
+        let numbers = match replaced_by {
+            Some(node) => self.replaced_files(node),
+            None => self.layout.raft_files(&self.fs)?,
+        };
+        let newest = numbers.iter().rev().find_map(|number| self.read_only(*number, replaced_by).transpose());
         let Some(newest) = newest.transpose()?.map(|opened| opened.header) else { return Ok(None) };
         let Header { node, first_file, mut hard, base, .. } = newest;
         let mut visitor = Visitor { visit, is_corrupt: false, skipped: Vec::new() };
         let (mut previous, mut has_corrupt_header) = (None, false);
         for number in first_file.0..=numbers.last().map_or(0, |last| last.0) {
-            let Some(mut opened) = self.read_only(FileNumber(number))?.filter(|it| it.header.node == node)
+            let Some(mut opened) =
+                self.read_only(FileNumber(number), replaced_by)?.filter(|it| it.header.node == node)
             else {
                 (visitor.is_corrupt, previous) = (true, None);
                 continue;
@@ -134,9 +141,23 @@ impl<F: Fs> Place<F> {
         }))
     }
 
+    fn replaced_files(&self, by: NodeId) -> Vec<FileNumber> {
+        let entries = self.fs.list(&self.layout.quarantine_dir()).unwrap_or_default();
+        let number = |name: &str| {
+            let number = FileNumber(name.split('.').nth(1)?.parse().ok()?);
+            self.replaced_path(number, by).ends_with(name).then_some(number)
+        };
+        entries.iter().filter_map(|entry| number(&entry.name)).collect()
+    }
+
     /// `None` if the file is missing, or has no valid header.
-    fn read_only(&self, number: FileNumber) -> Result<Option<Opened<F::File>>, LogError> {
-        let file = match self.fs.open(&self.path(number), OpenMode::Read) {
+    fn read_only(
+        &self,
+        number: FileNumber,
+        replaced_by: Option<NodeId>,
+    ) -> Result<Option<Opened<F::File>>, LogError> {
+        let path = replaced_by.map_or_else(|| self.path(number), |node| self.replaced_path(number, node));
+        let file = match self.fs.open(&path, OpenMode::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
         };

@@ -11,10 +11,11 @@ use comb::wiring::broker_settings;
 use serde_json::json;
 
 use crate::arguments;
-use crate::directory::{identify, reject_corrupt_tail};
+use crate::directory::{Directory, identify, reject_corrupt_tail};
 use crate::failure::Failure;
 use crate::live::{Confirm, Plan};
-use crate::output::Output;
+use crate::output::{Output, warn};
+use crate::partitions::Loading;
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
@@ -52,10 +53,13 @@ impl Init {
         let path = data.display().to_string();
         let has_log = has_log(data)?;
         let action = match has_log {
-            true if replication::is_member(data) => format!(
-                "start a new cluster from {path}, which has lost its Raft log and may lack the last writes. If its \
-                 cluster still has a majority, start the daemon instead"
-            ),
+            true if replication::is_member(data) => {
+                warn(
+                    "this member may lack the last writes, and a second cluster would repeat the work of the first. If its \
+                     cluster still has a majority, start the daemon instead",
+                );
+                format!("start a new cluster from {path}, which has lost its Raft log")
+            }
             true => format!("convert {path} into the first member of a new cluster, which cannot be undone"),
             false => format!("create the first member of a new cluster in {path}"),
         };
@@ -86,9 +90,24 @@ fn has_log(data: &Path) -> Result<bool, Failure> {
     }
     replication::check_unjoined(data)?;
     reject_corrupt_tail(data)?;
+    if has_commits_outside_data(data) {
+        return Err(Failure::Plain(format!(
+            "the former Raft log of {path} has commits that its data lacks; run `combctl salvage`, and use the result"
+        )));
+    }
     match identify(data) {
         Ok(_) => Ok(true),
         Err(Failure::NoDirectory(_)) => Ok(false),
         Err(failure) => Err(failure),
     }
+}
+
+fn has_commits_outside_data(data: &Path) -> bool {
+    let has_commits = || -> Result<bool, Failure> {
+        let directory = Loading::Paged.during(|| Directory::open(data))?;
+        let tail = crate::member::tail(&directory)?;
+        Ok(tail.is_some_and(|tail| tail.last_seq > directory.last_seq || tail.has_later_commits()))
+    };
+    // `init` reports data that cannot be recovered.
+    replication::is_member(data) && has_commits().unwrap_or(false)
 }

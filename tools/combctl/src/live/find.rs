@@ -101,6 +101,9 @@ fn describe(json: &RawValue) -> String {
     };
     let mut message: Value = fields.into_iter().map(parse).collect();
     mark_terminated(&mut message);
+    if message["payloadAvailable"] == false {
+        message["payload"] = "(cannot be read or decrypted; see `combctl status`)".into();
+    }
     let caveats: Vec<String> = rows(&message["caveats"]).iter().map(plain).collect();
     if !caveats.is_empty()
         && let Some(Value::String(status)) = message.get_mut("status")

@@ -97,6 +97,10 @@ pub(crate) fn run(
     }
     let doubt =
         found.as_ref().ok().and_then(|directory| Doubt::about(directory, block.clean_seq, is_raft_log_torn));
+    let doubt = match doubt {
+        None | Some(Doubt::Crash) if download.end.is_some() => Some(Doubt::Archive),
+        doubt => doubt,
+    };
     let (is_new, unfinished) = (!target.exists(), target.join(comb::unstable::UNFINISHED_SALVAGE));
     comb::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;

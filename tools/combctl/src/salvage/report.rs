@@ -26,6 +26,8 @@ pub(super) enum Doubt {
     /// The daemon did not stop cleanly.
     Crash,
     Member,
+    /// The source is an archive, which lags behind its daemon.
+    Archive,
 }
 
 impl Doubt {
@@ -57,6 +59,10 @@ impl Rest<'_> {
                 )
             }
             Some(Doubt::Crash) => format!("{UNCERTAIN_END}\n"),
+            Some(Doubt::Archive) => {
+                "the archive ends with this commit; whatever its daemon confirmed after that is missing, and is not counted\n"
+                    .to_owned()
+            }
             Some(Doubt::Member) | None => String::new(),
         };
         for queue in &self.nameless {

@@ -130,6 +130,8 @@ async fn a_last_commit_that_has_left_only_a_damaged_block_or_nothing_is_not_repo
         let last = crate::setups::last_change(&data);
         let (file, block) =
             (last["file"].as_str().unwrap(), last["position"].as_u64().unwrap() / 4096 * 4096);
+        // After a power cut, this file may not name the commit.
+        std::fs::remove_file(data.join("DURABLE")).unwrap();
         write(&data, file, block, &[0; 16_384]);
         write(&data, file, block, &[filler; 4096]);
         // An idle daemon also writes a no-op frame to the segment, which would show that the commit was durable.

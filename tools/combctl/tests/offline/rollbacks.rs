@@ -99,6 +99,9 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
         (0, &[0; 4096], false, true),
     ] {
         roll_back(&data, &whole);
+        if at == 0 {
+            recover_without_serving(&data);
+        }
         write(&data, file, frame + at, bytes);
         if is_power_cut {
             fs::remove_file(data.join("DURABLE")).unwrap();
@@ -121,6 +124,7 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
             for said in [ctl(&data, &init), ctl(&data, &import)] {
                 assert!(said.status == 2 && said.error.contains("may have been confirmed"), "{said:?}");
             }
+            assert_eq!(ctl(&backup, &["restore", target().1.to_str().unwrap()]).status, 1);
             assert_eq!(loss(&start_on(&backup, &desk)).await.1, 2);
             let (_home, saved) = target();
             assert_eq!(ctl(&data, &["salvage", saved.to_str().unwrap()]).status, 1, "{at}");
@@ -130,6 +134,7 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
             assert_eq!(ctl(&data, &["verify"]).status, 1, "{at}");
         }
         desk.lane.api.daemon.restart();
+        restart(&desk.lane.api.daemon);
         let problems = desk.lane.api.get("/api/v1/problems").await.json().to_string();
         assert_eq!(problems.contains("corrupt last commit"), is_corrupt, "{problems}");
         let expected = if is_corrupt { (json!("corruption"), 2) } else { (Value::Null, 0) };

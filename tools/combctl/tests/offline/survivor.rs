@@ -224,6 +224,50 @@ async fn the_erasure_of_a_killed_members_last_entry_shows_as_corruption_unless_t
 }
 
 #[tokio::test]
+async fn a_copy_takes_the_intact_commits_of_a_raft_log_that_a_start_has_replaced() {
+    let cluster = cluster(1, &[]).await;
+    let (node, data) = (&cluster.nodes[0], cluster.nodes[0].daemon.data());
+    let mut lane = Lane::on(Arc::clone(&node.daemon), "survivor");
+    lane.push(&["applied"]).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let behind = copy(&data);
+    node.rejoin().await;
+    lane.api = node.api();
+    for id in ["intact", "findable-entry"] {
+        lane.push(&[id]).await;
+    }
+    node.daemon.kill();
+    for name in ["segments", "cursors", "checkpoints", "SUPERBLOCK"] {
+        fs::remove_dir_all(data.join(name)).or_else(|_| fs::remove_file(data.join(name))).unwrap();
+        if behind.path().join(name).exists() {
+            fs::rename(behind.path().join(name), data.join(name)).unwrap();
+        }
+    }
+    for path in testkit::fixtures::children(&data.join("raft")) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(14).position(|it| it == b"findable-entry") {
+            bytes[at / 4096 * 4096..].fill(0);
+            fs::write(path, bytes).unwrap();
+        }
+    }
+    node.daemon.launch();
+    let is_replaced = || {
+        testkit::fixtures::children(&data.join("quarantine"))
+            .iter()
+            .any(|it| it.to_string_lossy().contains("replaced-by"))
+    };
+    testkit::wait::until(async || is_replaced()).await;
+    node.daemon.terminate(std::time::Duration::from_secs(60));
+    let said = ctl(&data, &["cluster", "init", "--address", "127.0.0.1:1", "--yes"]);
+    assert!(said.status == 2 && said.error.contains("combctl salvage"), "{said:?}");
+    for command in ["salvage", "restore"] {
+        let (_home, saved) = target();
+        assert_eq!(ctl(&data, &[command, saved.to_str().unwrap()]).status, 1);
+        assert!(ctl(&saved, &["export", &lane.queue]).out.contains("intact"), "{command}");
+    }
+}
+
+#[tokio::test]
 async fn the_raft_log_continues_data_whose_damage_it_cannot_replace() {
     let cluster = cluster(1, &[]).await;
     let node = &cluster.nodes[0];
@@ -311,6 +355,8 @@ async fn verify_finds_a_raft_log_that_ends_before_the_data() {
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap().next_multiple_of(4096);
     bytes[end - 8 * 4096..end].fill(0);
     fs::write(log, bytes).unwrap();
+    // After a power cut, this file may not show the loss.
+    fs::remove_file(daemon.data().join("DURABLE")).unwrap();
     let verified = ctl(&daemon.data(), &["verify"]);
     assert!(verified.status == 1 && verified.out.contains("the Raft log ends at seq"), "{verified:?}");
 }

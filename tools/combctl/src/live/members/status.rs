@@ -138,8 +138,8 @@ fn combine(node: Value, leader: Option<Value>, allowed: &[String]) -> Value {
         _ if node["nodeId"].is_null() => ("starting", "this node is reading its Raft log; wait"),
         "waiting" => (
             "waiting to be added",
-            "this node is not a member; run `combctl cluster add` against a member, or, if there is no cluster \
-             yet, stop this node and run `combctl cluster init`",
+            "this node is not a member. If it has lost its Raft log, start the other members, which add it again. If it is \
+             new, run `combctl cluster add` against a member; only the first node of a new cluster needs `combctl cluster init`",
         ),
         "removed" => {
             ("removed", "this node was removed; to add it again, restart it with an empty data directory")

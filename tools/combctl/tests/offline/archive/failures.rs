@@ -209,6 +209,11 @@ async fn a_salvage_keeps_the_commits_after_a_damaged_log_object() {
     }
     lane.push(&["waiting"]).await;
     daemon.terminate(PATIENCE);
+    for command in ["salvage", "restore"] {
+        let (_home, whole) = target();
+        let said = archive.ctl(&["--json", command, whole.to_str().unwrap()]);
+        assert!(said.status == 0 && said.json()["lostMessagesIsMinimum"] == true, "{said:?}");
+    }
     write(&archive.path(), &lost, 30, b"damage");
     assert!(archive.restore_error(&[]).contains("salvage --from"));
     let (_home, saved) = target();
