@@ -120,6 +120,13 @@ async def test_a_field_that_outlives_its_option_is_logged(shop: Shop) -> None:
     assert all(text in shop.log() for text in ("has retryWithinProviderWindow", "operationKey '/id'", "order 'block'"))
 
 
+async def test_a_failure_step_that_returns_the_id_of_its_message_is_warned(shop: Shop) -> None:
+    shop.provider.script["a"], shop.provider.cancel_script["a"] = [DECLINED], [(200, "order-4711")]
+    await shop.client.push(QUEUE, {"id": "a"}, transaction_id="order-4711")
+    shop.worker(failed=True)
+    await until(lambda: "has returned its message's id" in shop.log())
+
+
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
     results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "done", "e": "1", "f": "17"}
     shop.provider.script |= {order: [DECLINED] for order in results}

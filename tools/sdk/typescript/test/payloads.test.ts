@@ -45,6 +45,7 @@ test("data that JSON drops is rejected or logged, and so are ignored arguments",
   const expected = [
     /the Error in the data for 'mail'/,
     /the invalid Date in the data/,
+    /repeat a push without a transactionId/,
     /the Blob in a request/,
     /fourth argument/,
     /data and queue are ignored/,

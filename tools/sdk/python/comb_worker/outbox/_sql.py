@@ -117,7 +117,7 @@ class Statements:
         return (
             "SELECT 'is on a server with fsync=off' WHERE current_setting('fsync') = 'off' "
             "UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p' "
-            f"AND oid IN (SELECT '{self._table}'::regclass UNION SELECT relid FROM pg_partition_tree('{self._table}'))"
+            f"AND (oid = to_regclass('{self._table}') OR oid IN (SELECT relid FROM pg_partition_tree('{self._table}')))"
         )
 
     def queues(self) -> str:
