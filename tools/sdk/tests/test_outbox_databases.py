@@ -105,10 +105,11 @@ async def test_an_unlogged_table_is_reported(db: Database, relay: Any, caplog: p
 
 
 @each_relay
+@pytest.mark.parametrize(("first", "second"), [("comb-outbox", "other"), ("other", "comb-outbox")])
 async def test_the_first_use_of_another_namespace_is_reported(
-    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture, first: str, second: str
 ) -> None:
-    for namespace, is_reported in (("comb-outbox", False), ("other", True), ("other", False)):
+    for namespace, is_reported in ((first, first == "other"), (second, True), (second, False)):
         db.add(1)
         caplog.clear()
         await relay(namespace=namespace).drain()

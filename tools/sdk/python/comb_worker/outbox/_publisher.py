@@ -146,11 +146,6 @@ class Publisher:
         if self._shard or self._plan.rule(self._namespace).shards[0]:
             self._key = f"comb-shard-{self._shard}:{self._key}"
         version, published = await self._receipt()
-        if not version and self._namespace != DEFAULT_NAMESPACE:
-            self._transport.warn_once(
-                f"{self._table.name} has no receipt in the namespace {self._namespace!r} yet; give every relay of this "
-                "table that namespace, and change it only while the table is empty, or rows are published twice"
-            )
         await self._table.delete(published)
         self.version = version
         if tests_writes:
@@ -371,6 +366,11 @@ class Publisher:
 
     async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:
         """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
+        if self.version == 0 and not (self._table.is_new and self._namespace == DEFAULT_NAMESPACE):
+            self._transport.warn_once(
+                f"{self._table.name} has no receipt in the namespace {self._namespace!r} yet; give every relay of this "
+                "table the same namespace, and change it only while the table is empty, or rows are published twice"
+            )
         keys = [(row.id, row.token) for row in finished if not row.stays]
         receipt = {"op": "put", "ns": self._namespace, "key": self._key, "value": {"rows": keys}, "forever": True}
         items = [row.item() for row in pushed if not row.is_timer]

@@ -111,13 +111,15 @@ class Statements:
         return f"SELECT row_security_active('{self._table}')" if self._postgres else "SELECT false"
 
     def hazards(self) -> str:
-        """The ways in which a crash of the database can lose committed rows. The table may be partitioned."""
+        """The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view."""
         if not self._postgres:
             return "SELECT '' WHERE false"
         return (
             "SELECT 'is on a server with fsync=off' WHERE current_setting('fsync') = 'off' "
             "UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p' "
-            f"AND (oid = to_regclass('{self._table}') OR oid IN (SELECT relid FROM pg_partition_tree('{self._table}')))"
+            f"AND oid IN (SELECT to_regclass('{self._table}') UNION SELECT to_regclass('{self._identity}') "
+            f"UNION SELECT relid FROM pg_partition_tree('{self._table}') UNION SELECT refobjid FROM pg_depend "
+            f"JOIN pg_rewrite AS rule ON rule.oid = objid WHERE ev_class = to_regclass('{self._table}'))"
         )
 
     def queues(self) -> str:

@@ -143,11 +143,14 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
+        self.is_new = False
+        """No relay had used this outbox before this one."""
         self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
 
     async def identity(self) -> str:
         """The random name that the first relay gave to this outbox."""
         if not (found := await self._execute(Statements.identity, {})):
+            self.is_new = True
             await self._execute(Statements.set_identity, {"name": str(uuid.uuid4())})
             if not (found := await self._execute(Statements.identity, {})):
                 raise _no_effect("INSERT and SELECT", f"{self.name}_identity")

@@ -132,12 +132,6 @@ export class Publisher {
     const isPlain = this.shard === 0 && shardsOf(this.map, this.namespace)[0] === 0;
     this.#key = (isPlain ? "" : `comb-shard-${this.shard}:`) + (await this.table.identity());
     const { version, value } = await this.#receipt();
-    if (!version && this.namespace !== DEFAULT_NAMESPACE) {
-      this.transport.warnOnce(
-        `${this.table.sql.name} has no receipt in the namespace ${show(this.namespace)} yet; give every relay of this ` +
-          "table that namespace, and change it only while the table is empty, or rows are published twice",
-      );
-    }
     await this.table.delete(value.rows);
     this.version = version;
     if (testsWrites) await this.#commit([], []);
@@ -378,6 +372,12 @@ export class Publisher {
 
   /** Stores `pushed` together with a receipt for `finished`, and then deletes those. */
   async #commit(pushed: Row[], finished: Row[]): Promise<void> {
+    if (!this.version && !(this.table.isNew && this.namespace === DEFAULT_NAMESPACE)) {
+      this.transport.warnOnce(
+        `${this.table.sql.name} has no receipt in the namespace ${show(this.namespace)} yet; give every relay of this ` +
+          "table the same namespace, and change it only while the table is empty, or rows are published twice",
+      );
+    }
     const rows = finished.filter((row) => !row.stays).map((row): Key => [row.id, row.token]);
     const receipt = { op: "put", ns: this.namespace, key: this.#key, value: { rows }, forever: true };
     const items = pushed.filter((row) => !row.isTimer).map(encode);

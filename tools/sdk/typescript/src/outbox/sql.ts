@@ -67,10 +67,12 @@ export function statements(name = DEFAULT_TABLE) {
       greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
     hidesRows: `SELECT 1 WHERE row_security_active('${table}')`,
-    /** The ways in which a crash of the database can lose committed rows. The table may be partitioned. */
+    /** The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view. */
     hazards: `SELECT 'is on a server with fsync=off' AS hazard WHERE current_setting('fsync') = 'off'
       UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p'
-      AND oid IN (SELECT '${table}'::regclass UNION SELECT relid FROM pg_partition_tree('${table}'))`,
+      AND oid IN (SELECT to_regclass('${table}') UNION SELECT to_regclass('${identity}')
+        UNION SELECT relid FROM pg_partition_tree('${table}') UNION SELECT refobjid FROM pg_depend
+        JOIN pg_rewrite AS rule ON rule.oid = objid WHERE ev_class = to_regclass('${table}'))`,
     queues: `SELECT DISTINCT queue FROM ${table}`,
     remaining: `SELECT id, rejections FROM ${table} WHERE ${CHOSEN}`,
     /** Counts the rows, and makes them durable unless the count is 0. */

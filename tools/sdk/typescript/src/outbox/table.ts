@@ -100,6 +100,8 @@ function noEffect(statement: string, table: string): ConfigurationError {
 const chosen = (rows: Row[]) => [rows.map((row) => String(row.id)), rows.map((row) => row.token)];
 
 export class Table {
+  /** No relay had used this outbox before this one. */
+  isNew = false;
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
   #hidesRows = false;
@@ -116,7 +118,9 @@ export class Table {
   async identity(): Promise<string> {
     const { database, sql } = this;
     const read = async () => (await database.execute<{ name: string }>(sql.identity))[0]?.name;
-    const name = (await read()) ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
+    const known = await read();
+    this.isNew ||= known === undefined;
+    const name = known ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
     if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
     await this.#checkPolicies();
     return name;
