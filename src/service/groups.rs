@@ -26,6 +26,10 @@ pub const NEW_GROUP_HINT: &str = "is new, so none of the queue's other groups ha
 /// The warning about a request that names a group which its queue lacks, and whose name resembles no other.
 pub const MISSED_GROUP_HINT: &str = "has no cursor there, so no worker is affected; if another group or queue was meant, repeat the request with its name";
 
+/// The warning about the deletion of a group with cursors.
+pub const DELETED_GROUP_HINT: &str = "has lost its progress, so a worker that later pops under this or another name can repeat what it \
+    had finished, or skip its backlog; to change a name, use `combctl groups rename`";
+
 /// Whether `name` is probably a misspelling of one of `others`.
 fn resembles<'a>(name: &str, mut others: impl Iterator<Item = &'a Arc<str>>) -> bool {
     // Numbered groups are not misspellings of each other.

@@ -19,7 +19,7 @@ use crate::broker::timers::recurring::cron::split_zone;
 pub(crate) use crate::broker::timers::recurring::tasks::{Action, ListSchedules};
 use crate::broker::timers::recurring::tasks::{ControlSchedule, DeclareSchedule};
 use crate::format::headers::split_headers;
-use crate::format::recurrence::CatchUp;
+use crate::format::recurrence::{CatchUp, Rule};
 use crate::types::DEFAULT_PARTITION;
 
 const NAME_BYTES_MAX: usize = 200;
@@ -234,12 +234,15 @@ impl Service {
                 task.cron
             )));
         }
-        if task.catch_up != CatchUp::All
-            && matches!(self.waiting_rule(queue, name).await, Ok(Some(CatchUp::All)))
-        {
+        let gives_up = |old: Rule<'_>| {
+            let has_new_times = (old.cron, old.timezone, old.every_seconds)
+                != (&*task.cron, &*task.timezone, task.every_seconds);
+            has_new_times || (old.catch_up == CatchUp::All && task.catch_up != CatchUp::All)
+        };
+        if self.has_waiting_run(queue, name, gives_up).await.unwrap_or(false) {
             super::ignored::advise(
-                "catchUp",
-                "was all, and the change gives up runs that are due and waiting; if they are needed, start them with \
+                "schedule",
+                "is changed in a way that gives up runs that are due and waiting; if they are needed, start them with \
                  `combctl schedules run`",
             );
         }
@@ -253,12 +256,17 @@ impl Service {
         Ok((status, schedule))
     }
 
-    /// The `catchUp` of a schedule, if one of its runs is due and waiting.
-    async fn waiting_rule(&self, queue: &str, name: &str) -> Result<Option<CatchUp>, Error> {
+    /// Whether a run of a schedule is due and waiting, and its rule `matches`.
+    async fn has_waiting_run(
+        &self,
+        queue: &str,
+        name: &str,
+        matches: impl FnOnce(Rule<'_>) -> bool,
+    ) -> Result<bool, Error> {
         let read = ControlSchedule { queue: queue.to_owned(), name: name.to_owned(), action: Action::Read };
-        let (Some(Ok(stored)), now) = (self.run(read).await?, self.wall_time()?) else { return Ok(None) };
+        let (Some(Ok(stored)), now) = (self.run(read).await?, self.wall_time()?) else { return Ok(false) };
         let waiting = Recurring::of(&stored.row).filter(|it| it.next().is_some_and(|due| due <= now));
-        Ok(waiting.map(|it| it.recurrence.rule.catch_up))
+        Ok(waiting.is_some_and(|it| matches(it.recurrence.rule)))
     }
 
     pub(crate) async fn control_schedule(
@@ -267,7 +275,7 @@ impl Service {
         name: String,
         action: Action,
     ) -> Result<Schedule, Error> {
-        if action == Action::Pause && self.waiting_rule(&queue, &name).await?.is_some() {
+        if action == Action::Pause && self.has_waiting_run(&queue, &name, |_| true).await? {
             super::ignored::hint(
                 "pause",
                 "gives up the runs that were due and waiting; if they are needed, start them with `combctl schedules run`",

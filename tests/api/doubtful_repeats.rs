@@ -85,6 +85,24 @@ async fn a_replay_is_warned_if_its_group_may_just_have_been_replaced() {
 }
 
 #[tokio::test]
+async fn a_new_group_is_warned_before_the_old_one_has_reconnected_and_so_is_a_deletion() {
+    let (probe, lane) = fresh();
+    lane.push(&["a"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    // Only a group that is a second newer counts as a successor.
+    testkit::wait::until(async || {
+        probe.send("delete", "/api/v1/consumer-groups/successor", &Value::Null).await;
+        probe.api.daemon.kill();
+        probe.api.daemon.restart();
+        let target = "/api/v1/pop/queue/q?consumerGroup=successor&subscriptionMode=new";
+        probe.warnings("get", target, &Value::Null).await.concat().contains("both get every message")
+    })
+    .await;
+    let warnings = probe.warnings("delete", "/api/v1/consumer-groups/g", &Value::Null).await.concat();
+    assert!(warnings.contains("has lost its progress"), "{warnings}");
+}
+
+#[tokio::test]
 async fn a_replay_to_a_deleted_group_is_warned() {
     let (probe, lane) = fresh();
     for id in ["a", "b", "c"] {

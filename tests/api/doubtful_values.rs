@@ -177,7 +177,8 @@ async fn resuming_or_deleting_the_misspelling_of_a_group_is_warned() {
     assert!(warnings.concat().contains("resembles another group"));
     let real = "/api/v1/consumer-groups/billing/queues/q";
     assert_eq!(probe.warnings("post", &format!("{real}/resume"), &json!(null)).await, [""; 0]);
-    assert_eq!(probe.warnings("delete", real, &json!(null)).await, [""; 0]);
+    let warnings = probe.warnings("delete", real, &json!(null)).await;
+    assert!(matches!(&warnings[..], [only] if only.contains("has lost its progress")), "{warnings:?}");
 }
 
 #[tokio::test]

@@ -250,9 +250,11 @@ pub(super) struct GroupChanges {
     rollbacks: VecDeque<(GroupId, GroupId, WallTime)>,
     /// The warnings about groups that a contract has registered, until their first pop. Oldest first.
     undelivered: VecDeque<(GroupId, [Option<Notice>; 2])>,
+    /// The time of the first pop since the start or the change of leader.
+    first_pop: Option<LogTime>,
     /// When possible fan-out may be logged again.
     quiet_until: LogTime,
-    /// When a possible rollback may be logged again. A scheduled consumer looks like one at each run.
+    /// The same for a possible rollback that only a pause shows. A scheduled consumer looks like one at each run.
     returns_quiet_until: LogTime,
 }
 
@@ -362,8 +364,12 @@ impl Dispatcher {
         };
         let older =
             || newest_groups(cx, group.queue).filter(|it| it.created.0 + TOGETHER_US <= group.created.0);
-        let is_shared =
-            older().any(|it| self.group_status(cx, queue, &it.name).has_worker(cx.wall_of(cx.now)));
+        // After a restart or a failover, the workers of the other groups may not have reconnected yet.
+        let is_early = self.changes.first_pop.is_none_or(|first| cx.now < first.plus_seconds(ABSENT_SECONDS));
+        let is_shared = older().any(|it| {
+            let status = self.group_status(cx, queue, &it.name);
+            status.has_worker(cx.wall_of(cx.now)) || (is_early && status.last_pop.is_none())
+        });
         // The other checks cover the default group, which a mere look at the queue also registers.
         let named: Vec<GroupId> =
             older().filter(|it| *it.name != *QUEUE_MODE_GROUP).map(|it| it.id).collect();
@@ -456,6 +462,7 @@ impl Dispatcher {
         groups: &PopGroups,
         previous: Option<LogTime>,
     ) {
+        self.changes.first_pop.get_or_insert(cx.now);
         let [(_, id)] = *groups.as_slice() else { return };
         if previous.is_none() && !self.changes.undelivered.is_empty() {
             self.changes.deliver_notices(id, pop);
@@ -472,9 +479,12 @@ impl Dispatcher {
             report(cx, Code::MessagesRepeated, group, &what);
             pop.presence.notify(Notice::Repeats);
         } else if is_starting
-            || (pop.presence.hints.is_none() && (previous.is_none() || has_paused(RESTART_SECONDS)))
+            || (pop.presence.hints.is_none() && has_paused(RESTART_SECONDS))
+            || previous.is_none()
         {
-            self.doubt_return(cx, pop, id, is_starting, previous.is_none() || has_paused(ABSENT_SECONDS));
+            // A library that reconnects after a restart of the daemon has not been absent.
+            let is_first = previous.is_none() && (is_starting || pop.presence.hints.is_none());
+            self.doubt_return(cx, pop, id, is_starting, is_first || has_paused(ABSENT_SECONDS));
         }
     }
 
@@ -508,7 +518,11 @@ impl Dispatcher {
         let rivals: Vec<GroupId> = rivals.iter().map(|it| it.id).collect();
         if is_repeating || rivals.into_iter().any(|other| is_ahead_on_disk(cx, group.queue, other, id)) {
             pop.presence.notify(Notice::MayReturn);
-            if self.changes.returns_quiet_until <= cx.now {
+            let is_due =
+                if is_starting { self.changes.quiet_until } else { self.changes.returns_quiet_until }
+                    <= cx.now;
+            if is_due {
+                self.changes.quiet_until = cx.now.plus_seconds(LOG_INTERVAL_SECONDS);
                 self.changes.returns_quiet_until = cx.now.plus_us(OVERLAP_US);
                 tracing::warn!(queue = &*queue_name, "{}", Notice::MayReturn.about(&group.name));
             }

@@ -184,7 +184,7 @@ impl Notice {
                 "is new, and receives messages that another group has finished. {REPLACEMENT_HINT}, it repeats its work; {RENAME}"
             ),
             Notice::MayShare => &format!(
-                "is new, and another group reads its queue, so both get every message. {REPLACEMENT_HINT}, each message is handled \
+                "is new, and another group has read its queue lately, so both get every message. {REPLACEMENT_HINT}, each message is handled \
                  twice until that one stops; {RENAME}"
             ),
             Notice::MayReturn => &format!(

@@ -433,6 +433,8 @@ async fn delete(request: &mut Request) -> Reply {
         .await?;
     if reply.changed == 0 {
         check_spelling(app, &group, queue.clone()).await;
+    } else {
+        crate::service::ignored::hint("group", crate::service::groups::DELETED_GROUP_HINT);
     }
     Ok(json_value(&GroupDeleted {
         success: true,

@@ -99,7 +99,7 @@ fn print_warning(header: &HeaderValue) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let text = String::from_utf8_lossy(header.as_bytes());
     // A command checks the name of its group itself, and on shards it also reaches those that lack the group.
-    if [comb::unstable::NEW_GROUP_HINT, comb::unstable::MISSED_GROUP_HINT]
+    if [comb::unstable::NEW_GROUP_HINT, comb::unstable::MISSED_GROUP_HINT, comb::unstable::DELETED_GROUP_HINT]
         .iter()
         .any(|hint| text.ends_with(hint))
     {
