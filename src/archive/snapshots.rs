@@ -247,6 +247,15 @@ impl<'a> Snapshots<'a> {
         let (mut reusable, mut files) = (self.reusable(store, head)?, Vec::new());
         let (shared, LogFiles { fs, layout, .. }) = (self.shared, &self.files);
         let export = Export::take(fs, layout, shared.status.pins(), || shared.watermark())?;
+        if let Some(segment) = export.missing_segment {
+            let name = format!("segments/{:016}.seg", segment.0);
+            shared.status.tier.repair(segment);
+            shared.status.suspects.note(Suspect::of(name.as_ref()));
+            // A first snapshot is still useful to a salvage.
+            if self.has_valid_copy(&name, head) {
+                return Err(corrupt_source(&name));
+            }
+        }
         let id = SnapshotId { seq: export.seq.0, entry: head.number + 1, time_us: shared.clock.wall_us() };
         let image_bytes: u64 = export.files.iter().map(|file| file.file_bytes).sum();
         export.pin.set_budget(image_bytes.saturating_add(shared.options.limits.backlog_bytes));
@@ -479,7 +488,7 @@ impl<'a> Snapshots<'a> {
 
 pub(super) fn corrupt_source(name: &str) -> ArchiveError {
     ArchiveError::Invalid(format!(
-        "{name} is corrupt on this node, so the archive keeps its earlier snapshot and all commits since; \
+        "{name} is corrupt or missing on this node, so the archive keeps its earlier snapshot and all commits since; \
          run `combctl verify`, and repair the node or restore it from the archive"
     ))
 }

@@ -103,6 +103,8 @@ pub struct Export {
     pub last_segment: FileNumber,
     /// The format version of the image.
     pub(crate) format: u16,
+    /// The first segment that recovery of the image needs, but that the directory has lost.
+    pub(crate) missing_segment: Option<FileNumber>,
     layout: Layout,
 }
 
@@ -139,6 +141,7 @@ impl Export {
         let (_, format) = read_superblock()?;
         let export = Export {
             format,
+            missing_segment: source.missing_segment(&start, &end),
             pin,
             seq,
             log_time: end.log_time,
@@ -389,6 +392,18 @@ impl<F: Fs> ImageBuilder<'_, F> {
             }
         }
         Ok(())
+    }
+
+    /// A segment may be absent only if the checkpoint records its deletion.
+    fn missing_segment(&self, start: &ReplayStart, end: &ImageEnd) -> Option<FileNumber> {
+        let segments = self.files.iter().filter(|file| file.name.ends_with(".seg"));
+        let listed = segments.filter_map(|file| file.identity()).map(|(_, number)| number..=number);
+        let mut ranges: Vec<_> = listed.chain(start.dropped.iter().cloned()).collect();
+        ranges.shared_sort_by_key(|range| range.start().0);
+        let covered = |next: FileNumber, range: &RangeInclusive<FileNumber>| {
+            if range.contains(&next) { range.end().next() } else { next }
+        };
+        Some(ranges.iter().fold(FileNumber(1), covered)).filter(|first| *first <= end.segment)
     }
 
     fn next_frame(&self, walk: &mut Walk<F::File>) -> io::Result<Option<Found>> {
