@@ -171,7 +171,7 @@ impl Prepared {
         if settings.config.data.join(UNFINISHED_SALVAGE).exists() {
             let data = settings.config.data.display();
             error!(
-                "{data} holds an unfinished salvage, which lacks messages; empty it, and run `combctl salvage` again"
+                "{data} holds an unfinished salvage, backup or restore, which lacks messages; empty it, and repeat that command"
             );
             return None;
         }

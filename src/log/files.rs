@@ -17,7 +17,7 @@ use crate::types::{FileNumber, Seq};
 /// The start of the name of a directory that `combctl` keeps in a target while it restores an archive there.
 pub(crate) const DOWNLOAD_PREFIX: &str = ".combctl-download-";
 
-/// An empty directory that is in the target of `combctl salvage` until all of its result is written.
+/// An empty directory that is in the target of a salvage, a backup or a restore until all of its result is written.
 pub(crate) const UNFINISHED_SALVAGE: &str = ".combctl-unfinished-salvage";
 
 /// The size of one write while a file is filled with zeros.

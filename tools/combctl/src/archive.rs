@@ -114,9 +114,20 @@ impl MessageSource {
         let (mut directory, downloaded) = Remote::recover(point, &work, remote.download(point, &work)?)?;
         if let Some(obstacle) = &downloaded.obstacle {
             warn(&format!("{obstacle}; messages after seq {} are not included", downloaded.seq));
+        } else if matches!(point, Point::Latest) {
+            warn(&archive_end(&downloaded));
         }
         Ok(command(&mut directory)? && downloaded.obstacle.is_none())
     }
+}
+
+/// What no archive can rule out.
+fn archive_end(downloaded: &Downloaded) -> String {
+    format!(
+        "the archive ends with seq {}, uploaded at {}; it lacks the messages and the acks that its daemon confirmed after that",
+        downloaded.seq,
+        wire_time(downloaded.archived_time)
+    )
 }
 
 /// Makes the fences, key versions and lock tokens of a state exceed those of the archive's last commit, even if this
@@ -379,8 +390,10 @@ impl Remote<'_> {
             writeln!(text, "{} valid objects, {size}; {} missing or corrupt", audit.objects, findings.len());
         text += "With tiering, also verify the node's directory: only it knows all segments that it has offloaded.\n";
         let (latest, is_restorable) = match downloaded {
-            Ok(Downloaded { obstacle: None, seq, .. }) => {
-                let report = crate::verify::examine(&work.path)?;
+            Ok(downloaded @ Downloaded { obstacle: None, seq, .. }) => {
+                let mut report = crate::verify::examine(&work.path)?;
+                crate::inspect::add(&mut report.document, "lostMessagesIsMinimum", true.into());
+                let _ = writeln!(text, "{}", archive_end(&downloaded));
                 let _ = write!(text, "\nThe latest state, at seq {seq}:\n{}", report.text);
                 (json!({"seq": seq.0, "check": report.document}), report.is_whole)
             }

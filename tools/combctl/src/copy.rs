@@ -258,6 +258,9 @@ fn copy(
     require_empty(target)?;
     create_data_dir(target)?;
     let (fs, to) = (OsFs::new(target)?, Layout::new(target));
+    // Until the first file exists, a daemon would take the directory for a new one. A salvage has its own marker.
+    let marker = Some(target.join(comb::unstable::UNFINISHED_SALVAGE)).filter(|it| !it.exists());
+    marker.iter().try_for_each(|marker| fs.create_dir(marker))?;
     to.create(&fs)?;
     // A daemon expects an index file for every segment that a table refers to, so the copy may need a new active segment.
     let last = directory.segment_end.0;
@@ -299,6 +302,7 @@ fn copy(
     if !copy.is_another() {
         comb::unstable::pass_on_origin(directory.layout.root(), target)?;
     }
+    marker.iter().try_for_each(std::fs::remove_dir)?;
     superblock::create(&copy.fs, &copy.to, &block)?;
     Ok(damaged)
 }

@@ -38,6 +38,8 @@ struct Known {
     timers: HashMap<String, Vec<TargetTimer>>,
     /// When the queue was created, if it had messages before this command.
     used_since: Option<WallTime>,
+    /// When the queue was created, if it removes messages and that has not been warned about.
+    forgets_since: Option<WallTime>,
     has_exported_lines: bool,
     was_spread: bool,
     was_repeated: bool,
@@ -125,8 +127,10 @@ impl Precheck {
             }
         }
         let originals = Originals::default();
+        let history = queue.exists.then(|| self.view.history(name)).flatten();
         Ok(Some(Known {
-            used_since: queue.exists.then(|| self.view.used_since(name)).flatten(),
+            used_since: history.and_then(|(created, is_used)| is_used.then_some(created)),
+            forgets_since: history.map(|(created, _)| created).filter(|_| queue.removes_messages),
             queue,
             timers,
             has_exported_lines: false,
@@ -222,6 +226,17 @@ impl Precheck {
                 "the target still has messages such as {:?} of partition {:?}. They have left its deduplication window, so they \
                  are stored and delivered again",
                 item.transaction_id, item.partition
+            ));
+        }
+        // An earlier copy leaves no trace once retention has removed it and the deduplication window has passed.
+        let may_have_forgotten = known.forgets_since.is_some_and(|time| known.window_end(time) < now().0);
+        if is_unprotected && may_have_forgotten && !self.is_restored {
+            known.forgets_since = None;
+            warn(&format!(
+                "the target's queue {:?} removes messages and forgets their ids, so it cannot tell which of these it has had. Those \
+                 that it has finished and removed, after an earlier run or as their source, are delivered again. If there are any, \
+                 pause its groups now, and copy only the rest, with --since, --partition or --skip",
+                item.queue
             ));
         }
         let may_have_any = is_undo

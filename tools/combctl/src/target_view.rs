@@ -33,6 +33,8 @@ pub(crate) struct TargetQueue {
     pub(crate) exists: bool,
     pub(crate) window_seconds: u64,
     pub(crate) has_auto_partitions: bool,
+    /// Whether retention or an age limit removes its messages.
+    pub(crate) removes_messages: bool,
 }
 
 /// A pending timer or delayed message.
@@ -102,6 +104,10 @@ impl TargetView {
                     exists: preview.get("exists").is_some_and(|it| it == true),
                     window_seconds,
                     has_auto_partitions: count.is_some_and(|it| it == "each" || it.as_u64() > Some(0)),
+                    removes_messages: preview
+                        .pointer("/options/retentionEnabled")
+                        .is_some_and(|it| it == true)
+                        || preview.pointer("/options/maxWaitTimeSeconds").and_then(Value::as_u64) > Some(0),
                 })
             }
             TargetView::Offline(view) => {
@@ -111,21 +117,23 @@ impl TargetView {
                     exists: queue.is_some(),
                     window_seconds: queue.map_or(&defaults, |it| &it.options).dedup_window_seconds.into(),
                     has_auto_partitions: queue.is_some_and(|it| has_auto_partitions(&view.0.state, it)),
+                    removes_messages: queue
+                        .is_some_and(|it| it.options.retention_enabled || it.options.max_wait_seconds > 0),
                 })
             }
             TargetView::Empty => None,
         })
     }
 
-    /// When a queue was created, if it may have messages.
-    pub(crate) fn used_since(&self, name: &str) -> Option<WallTime> {
+    /// When a queue was created, and whether it may have messages.
+    pub(crate) fn history(&self, name: &str) -> Option<(WallTime, bool)> {
         match self {
             TargetView::Running(client) => {
                 let queue: Value = client.get(&Route::api(&["resources", "queues", name])).ok()?;
-                parse_time(queue.get("createdAt")?.as_str()?)
-                    .filter(|_| queue.pointer("/totals/total").is_none_or(|it| it != 0))
+                let is_used = queue.pointer("/totals/total").is_none_or(|it| it != 0);
+                Some((parse_time(queue.get("createdAt")?.as_str()?)?, is_used))
             }
-            TargetView::Offline(view) => view.0.state.queue_named(name).map(|it| it.created),
+            TargetView::Offline(view) => view.0.state.queue_named(name).map(|it| (it.created, true)),
             TargetView::Empty => None,
         }
     }

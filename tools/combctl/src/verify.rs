@@ -123,7 +123,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         check.find(
             path,
             0,
-            "the salvage that wrote this directory did not finish",
+            "the salvage or the copy that wrote this directory did not finish",
             "an unknown part of its result",
         );
     }

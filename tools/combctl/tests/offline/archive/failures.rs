@@ -155,6 +155,22 @@ async fn a_corrupt_segment_is_reported_and_never_replaces_a_valid_copy() {
     archive.assert_holds(valid.path(), &lane);
 }
 
+#[tokio::test]
+async fn a_snapshot_that_lacks_a_segment_never_replaces_a_whole_one() {
+    let archive = Archive::new(&["--archive-retention-seconds=1", "--archive-snapshot-interval-seconds=1"]);
+    let (daemon, lane) = archive.start().await;
+    fill(&lane).await;
+    archived(&lane).await;
+    fs::remove_file(daemon.data().join(FIRST_SEGMENT)).unwrap();
+    lane.push(&["later"]).await;
+    let is_named = |health: &serde_json::Value| health.to_string().contains("is corrupt or missing");
+    health_when(&lane, is_named).await;
+    daemon.terminate(PATIENCE);
+    let said = archive.ctl(&["export", &lane.queue]);
+    assert!(said.status == 0 && said.out.contains("later"), "{}", said.error);
+    assert!(said.error.contains("the archive ends with seq"), "{}", said.error);
+}
+
 #[test]
 fn invalid_settings_stop_the_daemon_before_it_starts() {
     let home = TempDir::new().unwrap();

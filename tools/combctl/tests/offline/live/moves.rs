@@ -236,6 +236,19 @@ async fn a_copy_that_undoes_a_deletion_does_not_repeat_the_other_partitions() {
     }
 }
 
+#[tokio::test]
+async fn a_copy_warns_if_its_target_may_have_removed_an_earlier_one() {
+    let (lane, cli) = fresh();
+    cli.text("queues configure q dedupWindowSeconds=0");
+    lane.push(&["a"]).await;
+    let lines = cli.text("export q");
+    for removes in [false, true] {
+        cli.text(&format!("queues configure q retentionEnabled={removes} --yes"));
+        let said = cli.feed("import -", &lines, 0);
+        assert_eq!(said.error.contains("cannot tell which of these it has had"), removes, "{said:?}");
+    }
+}
+
 /// The URL of a proxy that loses the response to the first push.
 fn lossy_proxy(daemon: &Daemon) -> String {
     let (listener, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), daemon.address().to_string());
