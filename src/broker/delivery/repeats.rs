@@ -359,9 +359,11 @@ impl Dispatcher {
 
     /// What a new group does wrong if it is meant to replace another one.
     fn doubts_about(&mut self, cx: &mut Staging<'_>, group: &Group) -> [Option<Notice>; 2] {
-        let Some(queue) = cx.state.queues.get(&group.queue).filter(|it| it.groups.len() <= GROUPS_MAX) else {
-            return [None; 2];
-        };
+        let Some(queue) = cx.state.queues.get(&group.queue) else { return [None; 2] };
+        if queue.groups.len() > GROUPS_MAX {
+            // Among so many groups, one almost certainly reads the queue. A program that creates them would flood the log.
+            return [None, Some(Notice::MayShare)];
+        }
         let older =
             || newest_groups(cx, group.queue).filter(|it| it.created.0 + TOGETHER_US <= group.created.0);
         // After a restart or a failover, the workers of the other groups may not have reconnected yet.
@@ -502,7 +504,12 @@ impl Dispatcher {
         let Some(group) = cx.state.groups.get(&id).cloned() else { return };
         let Some(queue) = cx.state.queues.get(&group.queue) else { return };
         let about_new_group = Notice::Repeats as u8 | Notice::MayRepeat as u8 | Notice::MayShare as u8;
-        if !(2..=GROUPS_MAX).contains(&queue.groups.len()) || pop.presence.notices() & about_new_group != 0 {
+        if queue.groups.len() < 2 || pop.presence.notices() & about_new_group != 0 {
+            return;
+        } else if queue.groups.len() > GROUPS_MAX {
+            if is_starting || was_absent {
+                pop.presence.notify(Notice::MayReturn);
+            }
             return;
         }
         let (now, queue_name) = (cx.wall_of(cx.now), Arc::clone(&queue.name));

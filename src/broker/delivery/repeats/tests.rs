@@ -252,6 +252,18 @@ fn a_group_that_may_replace_a_named_one_is_warned_without_a_problem() {
 }
 
 #[test]
+fn a_group_is_warned_without_a_check_in_a_queue_with_too_many_groups() {
+    let mut bench = finished_by("old");
+    (0..GROUPS_MAX).for_each(|other| consume(&mut bench, &other.to_string(), StartRequest::New));
+    bench.pass_ms(90_000);
+    for (group, expected) in [("new", Notice::MayShare as u8), ("new", 0), ("old", Notice::MayReturn as u8)] {
+        let presence = Arc::new(Presence::default());
+        bench.pop(Pop { presence: Arc::clone(&presence), ..named(group, pop("q")) });
+        assert_eq!(presence.notices(), expected, "{group}");
+    }
+}
+
+#[test]
 fn fan_out_is_not_reported() {
     let mut bench = finished_by("first");
     consume(&mut bench, "second", StartRequest::All);
