@@ -86,6 +86,12 @@ pub fn groups_of(state: &State, queue: &Queue) -> Vec<(Arc<str>, StartPolicy)> {
     state.consumers(queue).filter_map(|consumer| state.describe(consumer)).collect()
 }
 
+/// The number of this log's shard, if it is part of a sharded deployment.
+#[must_use]
+pub fn own_shard(state: &State) -> Option<u64> {
+    state.assignment().map(|own| own.shard.into())
+}
+
 /// The other shards of this log's deployment that can hold messages of a queue.
 #[must_use]
 pub fn other_shards(state: &State, queue: &str) -> Vec<u8> {

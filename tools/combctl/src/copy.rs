@@ -219,6 +219,9 @@ fn report(
     }
     let mut document = output.about(&copy);
     crate::inspect::add(&mut document, "lastCommitTime", time.into());
+    if let Some(shard) = comb::unstable::own_shard(&copy.state) {
+        warn(&format!("this is a copy of shard {shard} only; each other shard needs its own"));
+    }
     let new_log = Some(copy.log()).filter(|log| *log != directory.log());
     drop(copy);
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();

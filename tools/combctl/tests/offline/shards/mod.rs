@@ -64,7 +64,8 @@ fn stop(api: &Api) {
 
 /// Restores the present state of a running daemon.
 fn restore(api: &Api, home: &TempDir, name: &str) -> std::path::PathBuf {
-    run(home.path(), &format!("--data {} backup {name}.backup", api.daemon.data().display()), 0);
+    let said = run(home.path(), &format!("--data {} backup {name}.backup", api.daemon.data().display()), 0);
+    assert!(said.error.contains("each other shard needs its own"), "{said:?}");
     run(home.path(), &format!("--data {name}.backup restore {name}"), 0);
     home.path().join(name)
 }
