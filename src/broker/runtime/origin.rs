@@ -5,10 +5,10 @@ use std::path::Path;
 
 use super::handle::Handle;
 use super::status::Status;
-use crate::broker::evidence::lost_interval::period::{
-    ArchiveLoss, HasRecentCorruption, Loss, LossCause, ReportLoss,
-};
+use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
+use crate::broker::evidence::lost_interval::report::ShowLoss;
 use crate::broker::protocol::RequestError;
+use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::shards::membership::ChangeShard;
 use crate::engine::recovery::confirmed::LossMarker;
 use crate::engine::{Layout, superblock};
@@ -65,7 +65,7 @@ pub(crate) async fn settle(
 ) -> Result<(), RequestError> {
     let is_new = handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel);
     // A restart forgets the problem, perhaps before an operator has seen it.
-    if is_new || handle.run(HasRecentCorruption).await? {
+    if is_new || has_recent_corruption(handle).await? {
         let problem = Code::Corrupt
             .because("a start has discarded a corrupt last commit, which may have been confirmed");
         let remedy = "check the disk, and resend what was confirmed just before the crash";
@@ -85,6 +85,14 @@ pub(crate) async fn settle(
     }
     adopt(directory);
     Ok(())
+}
+
+/// Whether a corrupt last commit was discarded in the last day in which the daemon has run.
+async fn has_recent_corruption(handle: &Handle) -> Result<bool, RequestError> {
+    // No group has an empty name, so no work is counted.
+    let query = ContractQuery { queue: None, group: Some(String::new()) };
+    let period = handle.run(ShowLoss::new(query, false)).await?.period;
+    Ok(period.is_some_and(|period| period.cause == LossCause::Corruption && period.is_fresh))
 }
 
 /// The change that gives an outdated copy of a shard an id of its own.

@@ -251,20 +251,6 @@ impl ReportLoss {
     }
 }
 
-/// Whether a corrupt last commit was discarded in the last hour in which the daemon has run.
-pub(crate) struct HasRecentCorruption;
-
-impl Task for HasRecentCorruption {
-    type Output = bool;
-    type Uses<'a> = &'a mut EvidenceKeeper;
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_>, _: Self::Uses<'_>) -> Result<bool, Interrupt> {
-        let is_corruption = latest(cx.state).is_some_and(|period| period.cause == LossCause::Corruption);
-        Ok(is_corruption && seconds_since_restore(cx.view()).is_some_and(|seconds| seconds < 3600))
-    }
-}
-
 /// Ends the period. Returns whether there was one.
 pub(crate) struct EndPeriod;
 
