@@ -515,7 +515,10 @@ impl Dispatcher {
         let (now, queue_name) = (cx.wall_of(cx.now), Arc::clone(&queue.name));
         let may_return = |other: &Group| was_absent || may_be_changing(group.created, other.created, now);
         let is_rival = |other: &&Group| {
-            other.created.0.abs_diff(group.created.0) >= TOGETHER_US && (is_starting || may_return(other))
+            // A copy of a queue registers its old and its new group together, so that shows fan-out only at first.
+            let is_apart = other.created.0.abs_diff(group.created.0) >= TOGETHER_US
+                || group.created.0 + ABSENT_SECONDS * 1_000_000 <= now.0;
+            other.id != id && is_apart && (is_starting || may_return(other))
         };
         let rivals: Vec<&Group> = newest_groups(cx, group.queue).filter(is_rival).collect();
         let is_repeating = rivals.iter().any(|other| {

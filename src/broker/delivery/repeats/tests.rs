@@ -264,6 +264,17 @@ fn a_group_is_warned_without_a_check_in_a_queue_with_too_many_groups() {
 }
 
 #[test]
+fn a_return_is_warned_although_both_groups_were_registered_together() {
+    let mut bench = finished_by("old");
+    consume(&mut bench, "new", StartRequest::All);
+    bench.pass_ms(90_000);
+    finish_one(&mut bench, &["new"]);
+    let presence = Arc::new(Presence::default());
+    bench.pop(Pop { presence: Arc::clone(&presence), ..named("old", pop("q")) });
+    assert_eq!(presence.notices(), Notice::MayReturn as u8);
+}
+
+#[test]
 fn fan_out_is_not_reported() {
     let mut bench = finished_by("first");
     consume(&mut bench, "second", StartRequest::All);
