@@ -270,6 +270,7 @@ where
         }
     };
     let Running { handle, answers, stop, join } = running;
+    let settling = origin::settle(&handle, &settings.config.data, copy);
     crate::scrub::start(&settings, handle.clone());
     let _duties = Duties::start(&settings, &handle, answers);
     archive::start_tiering(&settings, archive.as_ref().map(|(_, options)| options), &status);
@@ -281,7 +282,7 @@ where
         );
     }
     // This fails only if storage has failed, which ends the daemon below. The next start then reports the copy.
-    let _ = origin::settle(&handle, &settings.config.data, copy).await;
+    let _ = settling.await;
     let _renewal = Renewal::start(&settings.config.data);
     if archiver.is_some() && status.has_contracts() {
         let _ = tokio::time::timeout(ARCHIVE_WAIT, origin::follow_archive(&handle, false)).await;

@@ -303,9 +303,9 @@ impl Roles {
         // The keys may have been reloaded while the directory was being opened.
         self.share_keys(&status);
         let app = self.open(Arc::clone(&status));
+        self.copied.lead(number, &handle);
         let duties = Duties::start(&self.settings, &handle, answers);
         let archiver = self.archive.as_ref().map(|options| archive::start(options, &status));
-        self.copied.lead(number, &handle);
         app.ready(handle);
         let term = Term::new(app);
         self.gateway.lead(Arc::clone(&term));

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
@@ -49,7 +48,7 @@ impl CopiedMember {
         }
     }
 
-    /// Queues the report of the loss before any request of a client.
+    /// Queues the report of the loss before any other task or request.
     pub(super) fn lead(&mut self, term: u64, handle: &Handle) {
         if self.is_settled.load(Ordering::Acquire) {
             return;
@@ -59,19 +58,15 @@ impl CopiedMember {
         }
         // One copied member does not make a shard outdated, so the other shards decide that.
         let copy = self.loss.map(|loss| DirectoryCopy { loss, is_outdated: false });
-        let (handle, data) = (handle.clone(), self.data.clone());
-        let is_settled = Arc::clone(&self.is_settled);
-        let mut settling = Box::pin(async move {
-            match origin::settle(&handle, &data, copy).await {
+        let (settling, is_settled) = (origin::settle(handle, &self.data, copy), Arc::clone(&self.is_settled));
+        tasks::spawn(async move {
+            match settling.await {
                 Ok(()) => is_settled.store(true, Ordering::Release),
                 Err(error) => {
                     tracing::warn!(%error, "the data directory is a copy, which this leader could not record")
                 }
             }
         });
-        if settling.as_mut().now_or_never().is_none() {
-            tasks::spawn(settling);
-        }
     }
 
     /// Call it periodically while the directory is open.

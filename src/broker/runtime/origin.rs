@@ -1,7 +1,11 @@
 //! Detects that the data directory is a copy, has lost a corrupt last commit or is behind its archive, and reports that
 //! to the ledger (`docs/adr/0103`). In each case, the log may lack operations that have already had their effects.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 
 use super::handle::Handle;
 use super::status::Status;
@@ -10,6 +14,7 @@ use crate::broker::evidence::lost_interval::report::ShowLoss;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::shards::membership::ChangeShard;
+use crate::broker::staging::task::Task;
 use crate::engine::recovery::confirmed::LossMarker;
 use crate::engine::{Layout, superblock};
 use crate::format::superblock::Superblock;
@@ -57,33 +62,59 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
     Some(DirectoryCopy { loss: Loss { cause: LossCause::Copy, is_certain: is_outdated }, is_outdated })
 }
 
-/// Reports a corrupt last commit and the result of `inspect` to the broker. Once the report is durable, the directory is marked as an original.
-pub(crate) async fn settle(
+/// Reports a corrupt last commit, a power cut and the result of `inspect` to the broker. Once the reports are durable, the
+/// directory is marked as an original.
+///
+/// The reports are queued before this returns, so call it before anything else that can submit a task.
+pub(crate) fn settle(
     handle: &Handle,
     directory: &Path,
     copy: Option<DirectoryCopy>,
+) -> BoxFuture<'static, Result<(), RequestError>> {
+    let status = handle.status();
+    let [is_corrupt, was_cut] = [&status.has_corrupt_tail, &status.may_have_lost_power]
+        .map(|flag| flag.swap(false, Ordering::AcqRel));
+    let losses = [
+        is_corrupt.then_some(Loss::certain(LossCause::Corruption)),
+        copy.map(|copy| copy.loss),
+        (was_cut && !is_corrupt && copy.is_none()).then_some(Loss::POWER_CUT),
+    ];
+    let report = |loss| queue(handle, ReportLoss::new(loss));
+    let mut reports: Vec<_> = losses.into_iter().flatten().map(report).collect();
+    let change = copy.map(|copy| if copy.is_outdated { outdated(handle) } else { ChangeShard::Copied });
+    reports.extend(change.map(|change| queue(handle, change)));
+    finish_settling(handle.clone(), directory.to_owned(), reports, is_corrupt).boxed()
+}
+
+type Queued = BoxFuture<'static, Result<(), RequestError>>;
+
+/// Submits a task at once. `Handle::run` does so only when its future is first polled.
+fn queue<T: Task>(handle: &Handle, task: T) -> Queued {
+    let handle = handle.clone();
+    let mut running = async move { handle.run(task).await.map(drop) }.boxed();
+    running.as_mut().now_or_never().map_or(running, |result| std::future::ready(result).boxed())
+}
+
+async fn finish_settling(
+    handle: Handle,
+    directory: PathBuf,
+    reports: Vec<Queued>,
+    is_corrupt: bool,
 ) -> Result<(), RequestError> {
-    let is_new = handle.status().has_corrupt_tail.swap(false, std::sync::atomic::Ordering::AcqRel);
+    for report in reports {
+        report.await?;
+    }
+    if is_corrupt && let Err(error) = LossMarker::remove(&OsFs::buffered(), &Layout::new(&directory)) {
+        tracing::warn!(%error, "the next start will report the corrupt commit again");
+    }
+    adopt(&directory);
     // A restart forgets the problem, perhaps before an operator has seen it.
-    if is_new || has_recent_corruption(handle).await? {
+    if is_corrupt || has_recent_corruption(&handle).await? {
         let problem = Code::Corrupt
             .because("a start has discarded a corrupt last commit, which may have been confirmed");
         let remedy = "check the disk, and resend what was confirmed just before the crash";
         handle.status().meters().problems.note_harm(problem.remedy(remedy));
     }
-    if is_new {
-        handle.run(ReportLoss::new(Loss::certain(LossCause::Corruption))).await?;
-        if let Err(error) = LossMarker::remove(&OsFs::buffered(), &Layout::new(directory)) {
-            tracing::warn!(%error, "the next start will report the corrupt commit again");
-        }
-    }
-    if let Some(DirectoryCopy { loss, is_outdated }) = copy {
-        let change = if is_outdated { outdated(handle) } else { ChangeShard::Copied };
-        // Queue both tasks before waiting for either.
-        let (reported, changed) = tokio::join!(handle.run(ReportLoss::new(loss)), handle.run(change));
-        reported.and(changed)?;
-    }
-    adopt(directory);
     Ok(())
 }
 

@@ -99,6 +99,11 @@ pub async fn report_copy(handle: Handle, is_certain: bool) -> Option<bool> {
     handle.run(ReportLoss::new(Loss { cause: LossCause::Copy, is_certain })).await.ok()
 }
 
+/// Reports that a single node has started after a power cut. Returns `Some` once the report is durable.
+pub async fn report_power_cut(handle: Handle) -> Option<bool> {
+    handle.run(ReportLoss::new(Loss::POWER_CUT)).await.ok()
+}
+
 /// The task types that have run on this thread since the last call. The first call starts recording.
 pub fn take_stepped_tasks() -> BTreeSet<&'static str> {
     STEPPED.replace(Some(BTreeSet::new())).unwrap_or_default()

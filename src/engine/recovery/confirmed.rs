@@ -30,6 +30,14 @@ pub fn last_confirmed(fs: &impl Fs, layout: &Layout) -> Seq {
     Seq(end.filter(is_own).map_or(0, |end| end.position))
 }
 
+/// Whether the previous run may have ended in a power cut, after which an erased last write leaves no trace. Call it before
+/// recovery, which changes the superblock.
+pub(crate) fn may_have_lost_power(fs: &impl Fs, layout: &Layout) -> bool {
+    let was_stopped =
+        superblock::read(fs, layout).ok().flatten().is_some_and(|(it, _)| it.clean_seq > Seq(0));
+    !was_stopped && !DurableEnd::is_exact(fs, layout.root())
+}
+
 /// An empty file that exists from before a corrupt last commit is erased until the ledger has recorded that loss.
 pub(crate) struct LossMarker;
 

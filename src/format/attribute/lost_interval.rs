@@ -57,6 +57,7 @@ enum_table! {
         Worker => "worker",
         Declared => "declared",
         Corruption => "corruption",
+        PowerCut => "power_cut",
     }
 
     pub(crate) const ALL;
@@ -72,6 +73,9 @@ impl LossCause {
             LossCause::Worker => "a worker has seen commits that this log lacks",
             LossCause::Declared => "an operator has declared a restore",
             LossCause::Corruption => "the last commit before a crash was corrupt",
+            LossCause::PowerCut => {
+                "the machine may have lost power, which can hide damage to the last commit"
+            }
         }
     }
 }
@@ -126,7 +130,7 @@ numbered!(LossCause "cause", PeriodPhase "phase");
 pub(crate) struct LookupPeriod {
     pub(crate) phase: PeriodPhase,
     pub(crate) cause: LossCause,
-    /// Whether commits were certainly lost. It is false for a copied data directory, which may only have been moved.
+    /// Whether commits were certainly lost. It is false after a power cut, and for a copy that may only have been moved.
     pub(crate) is_certain: bool,
     /// Work that began up to this time may have had effects that the log does not record.
     pub(crate) since: WallTime,

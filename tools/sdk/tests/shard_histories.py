@@ -115,7 +115,9 @@ class ShardPlayer:
 
     async def _confirmed_by_peers(self) -> None:
         async def are_confirmed() -> bool:
-            return not any(code.startswith("shard") for code in await self.status(self.shards[0]))
+            codes = await self.status(self.shards[0])
+            self.shop.waiting_for = sorted(code for code in codes if code.startswith("shard"))
+            return not self.shop.waiting_for
 
         await self.shop.wait(are_confirmed, "the shards to confirm each other")
 

@@ -200,7 +200,11 @@ impl Site {
             return Ok(());
         }
         disk.settle(how);
-        self.start(vec![disk.clone()])
+        self.start(vec![disk.clone()])?;
+        if matches!(how, Crash::Power) {
+            self.run(None, |_, handle| comb::broker::sim::report_power_cut(handle.clone()))?;
+        }
+        Ok(())
     }
 
     /// Replaces the HTTP layer, whose cached counts expire by the real clock.

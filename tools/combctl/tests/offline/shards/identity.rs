@@ -141,6 +141,21 @@ async fn an_older_copy_is_rejected_until_it_rejoins_and_then_its_original_is() {
 }
 
 #[tokio::test]
+async fn the_copy_of_a_killed_shard_reports_no_writes_of_its_own() {
+    let [zero, one] = &deployment();
+    until(async || one.get("/api/v1/shards").await.json()["checked"] == true).await;
+    assert_eq!(push(one, "one").await, 201);
+    one.daemon.kill();
+    // The order of the first tasks after a start must not depend on chance.
+    for _ in 0..5 {
+        let data = copy(&one.daemon.data());
+        let older = start_on(data.path());
+        assert_eq!(state(&older).await, "outdated");
+        expect_none(zero, "shard_stray").await;
+    }
+}
+
+#[tokio::test]
 async fn a_copy_that_has_moved_serves_once_the_map_leads_to_it() {
     let [zero, one] = &deployment();
     assert_eq!(push(one, "one").await, 201);
