@@ -8,7 +8,7 @@ use super::api::NodeId;
 use super::wire::{Appended, fields};
 use crate::engine::replicated::{Allowance, Mark};
 use crate::meters::erasure::Erased;
-use crate::types::{FileNumber, LogTime, Seq};
+use crate::types::{FileNumber, LogTime};
 
 /// An entry of the Raft log. Two histories that diverged can have equal terms, but their log times differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,8 +77,8 @@ pub(super) struct Health {
     pub(super) erased: Appended<Erased>,
     /// Its directory is an outdated copy, so its vote may have elected a leader that lacks commits.
     pub(super) is_old_copy: Appended<bool>,
-    /// The last commit in its Raft log.
-    pub(super) last_seq: Appended<Seq>,
+    /// The last entry of its Raft log.
+    pub(super) last: Appended<Point>,
 }
 
 /// A problem that a member reports: its code, and its cause with the remedy.
@@ -104,6 +104,6 @@ fields! {
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy, last_seq
+        wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy, last
     }
 }

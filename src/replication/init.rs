@@ -27,13 +27,7 @@ pub fn is_member(data: &Path) -> bool {
 #[cfg(feature = "unstable")]
 pub fn check_unjoined(data: &Path) -> io::Result<()> {
     let ids = IdSource::system(Clock::system());
-    let place = Place {
-        fs: OsFs::buffered(),
-        layout: Layout::new(data),
-        ids,
-        retained_bytes: u64::MAX,
-        durable_end: Default::default(),
-    };
+    let place = Place::new(OsFs::buffered(), Layout::new(data), ids, u64::MAX);
     match RaftLog::has_joined(&place) {
         Ok(true) => Err(already_joined(data)),
         Ok(_) | Err(LogError::Corrupt { .. }) => Ok(()),
@@ -59,18 +53,7 @@ pub fn init(data: &Path, address: &str, engine: &EngineSettings) -> io::Result<(
     create_data_dir(data)?;
     let _lock = LockGuard::acquire(data)?;
     let ids = IdSource::system(Clock::system());
-    init_at(
-        Place {
-            fs: OsFs::new(data)?,
-            layout: Layout::new(data),
-            ids,
-            retained_bytes: u64::MAX,
-            durable_end: Default::default(),
-        },
-        address,
-        engine,
-        FORMAT_VERSION,
-    )
+    init_at(Place::new(OsFs::new(data)?, Layout::new(data), ids, u64::MAX), address, engine, FORMAT_VERSION)
 }
 
 /// The cluster begins at `format`. That is the newest version, because a single node may have written any record.
@@ -132,13 +115,7 @@ pub(super) fn report_lost_log(error: &LogError) {
 /// Opens the Raft log as a start would, with every write kept in memory. Returns whether other members can supply data.
 pub(crate) fn rehearse_opening(data: &Path, address: &str, engine: &EngineSettings) -> Result<bool, String> {
     let (fs, ids) = (View::new(Horizon::default()), IdSource::system(Clock::system()));
-    let place = Place {
-        fs,
-        layout: Layout::new(data),
-        ids,
-        retained_bytes: u64::MAX,
-        durable_end: Default::default(),
-    };
+    let place = Place::new(fs, Layout::new(data), ids, u64::MAX);
     match open_log(place, address, Geometry::of(engine)) {
         Ok(log) => Ok(log.entries.base_at(log.entries.last_index()).members.0.len() != 1),
         Err(Exit::Refused(cause) | Exit::Failed(cause)) => Err(cause),

@@ -76,13 +76,7 @@ impl RaftTail {
         log_time: LogTime,
     ) -> io::Result<RaftTail> {
         let ids = IdSource::system(Clock::system());
-        let place = Place {
-            fs: OsFs::uncached(),
-            layout: Layout::new(data),
-            ids,
-            retained_bytes: u64::MAX,
-            durable_end: Default::default(),
-        };
+        let place = Place::new(OsFs::uncached(), Layout::new(data), ids, u64::MAX);
         let (mut found, mut tail) =
             (Vec::<Found>::new(), RaftTail { last_seq: seq, log_time, ..RaftTail::default() });
         let scanned = place.scan(replaced_by, &mut |mut next| {
@@ -287,13 +281,7 @@ mod tests {
     fn tail(batches: &[(u64, u64)], corrupt: Option<usize>, seq: u64, time: u64) -> RaftTail {
         let data = tempfile::tempdir().unwrap();
         let (layout, ids) = (Layout::new(data.path()), IdSource::system(Clock::system()));
-        let place = Place {
-            fs: OsFs::buffered(),
-            layout,
-            ids,
-            retained_bytes: u64::MAX,
-            durable_end: Default::default(),
-        };
+        let place = Place::new(OsFs::buffered(), layout, ids, u64::MAX);
         let mut log =
             RaftLog::create(place, crate::format::FORMAT_VERSION, |_| Base { term: 2, ..Base::default() })
                 .unwrap();

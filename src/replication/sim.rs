@@ -88,13 +88,7 @@ impl SimNode {
         node: &NodeSettings,
         settings: &BrokerSettings,
     ) -> io::Result<()> {
-        let place = Place {
-            fs: disk.fs(),
-            layout: Layout::new(&settings.data),
-            ids,
-            retained_bytes: u64::MAX,
-            durable_end: Default::default(),
-        };
+        let place = Place::new(disk.fs(), Layout::new(&settings.data), ids, u64::MAX);
         super::init::init_at(place, &node.address, &settings.engine, node.newest_format).map(drop)
     }
 

@@ -8,6 +8,7 @@ mod forwarding;
 mod idle;
 mod limits;
 mod members;
+mod power_cut;
 mod problems;
 mod repair;
 mod settings;

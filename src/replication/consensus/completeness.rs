@@ -29,7 +29,7 @@ impl Completeness {
 
 impl<F: Fs> Consensus<F> {
     /// The last commit in the Raft log.
-    pub(super) fn last_seq(&self) -> Seq {
+    fn last_seq(&self) -> Seq {
         let entries = &self.me.raft.log().entries;
         entries.mark(entries.last_index()).seq
     }
@@ -59,11 +59,13 @@ impl<F: Fs> Consensus<F> {
 
     pub(super) fn may_vote_for(&self, candidate: NodeId) -> bool {
         match self.me.completeness {
+            _ if !self.may_elect(candidate) => false,
             Completeness::Unknown => false,
             // Earlier releases report only what they have committed.
-            Completeness::Lacks(seq) => {
-                self.peers.health(candidate).is_some_and(|it| it.last_seq.0.max(it.committed.mark.seq) >= seq)
-            }
+            Completeness::Lacks(seq) => self
+                .peers
+                .health(candidate)
+                .is_some_and(|it| it.last.0.mark.seq.max(it.committed.mark.seq) >= seq),
             Completeness::Complete => true,
         }
     }

@@ -52,7 +52,8 @@ impl<F: Fs> Consensus<F> {
     }
 
     pub(super) fn may_campaign(&self) -> bool {
-        self.can_lead() || (self.takes_part() && self.peers.now() < self.caretaking.needed_until)
+        let is_needed = self.takes_part() && self.peers.now() < self.caretaking.needed_until;
+        (self.can_lead() || is_needed) && self.may_elect(self.me.raft.id())
     }
 
     /// Whether this node has compared its settings with those of a majority.

@@ -573,13 +573,7 @@ mod tests {
     fn a_reelected_leader_drops_a_proposal_of_its_earlier_term() -> Result<(), LogError> {
         let (disk, ids) =
             (SimDisk::new(1, Faults::crashes_only()), IdSource::seeded(Clock::manual(0, 0).0, 1));
-        let place = Place {
-            fs: disk.fs(),
-            layout: Layout::new("/data".as_ref()),
-            ids,
-            retained_bytes: 0,
-            durable_end: Default::default(),
-        };
+        let place = Place::new(disk.fs(), Layout::new("/data".as_ref()), ids, 0);
         let log = RaftLog::create(place, crate::format::FORMAT_VERSION, |id| {
             let members = Members(vec![Member { id, address: "a:1".into(), is_voter: true }]);
             Base { cluster: 1, index: 1, term: 1, members, ..Base::default() }

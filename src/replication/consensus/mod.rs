@@ -8,6 +8,7 @@ mod divergence;
 mod leadership;
 mod library;
 mod peers;
+mod power_cut;
 mod reports;
 mod status;
 mod upgrade;
@@ -36,6 +37,7 @@ use super::repair::MenderInput;
 use super::wire::{Body, Envelope, PING, Payload, RaftMessage, Sender};
 use crate::engine::EngineSettings;
 use crate::engine::integrity::Flaw;
+use crate::engine::recovery::confirmed::may_have_lost_power;
 use crate::engine::replicated::Space;
 use crate::io::durable_end::DurableEndWriter;
 use crate::io::{Clock, Fs};
@@ -61,6 +63,8 @@ struct Identity<F: Fs> {
     diverged: SortedSet<NodeId>,
     leader_time: LeaderTime,
     completeness: Completeness,
+    /// After a power cut, the tick until which this node supports only the most complete log.
+    power_cut_until: Option<u64>,
 }
 
 impl<F: Fs> Identity<F> {
@@ -70,6 +74,7 @@ impl<F: Fs> Identity<F> {
             known: raft.members().clone(),
             completeness: Completeness::of(&raft),
             raft,
+            power_cut_until: None,
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),
@@ -120,19 +125,16 @@ impl<F: Fs> Consensus<F> {
         status: SharedStatus,
     ) -> Result<Consensus<F>, Exit> {
         let Context { fs, layout, clock, ids, outlets, counters, .. } = cx;
-        let place = Place {
-            fs,
-            layout,
-            ids,
-            retained_bytes: settings.retained_bytes,
-            durable_end: Default::default(),
-        };
+        let was_cut = may_have_lost_power(&fs, &layout);
+        let place = Place::new(fs, layout, ids, settings.retained_bytes);
         let log = open_log(place, &settings.address, Geometry::of(engine))?;
         let tick_us = (settings.heartbeat_ms * 1000 / TICKS_PER_HEARTBEAT).max(1);
         let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
         let timing = Timing { heartbeat: TICKS_PER_HEARTBEAT, election };
+        let mut me = Identity::new(log, timing);
+        me.power_cut_until = power_cut::deadline(&me.raft, was_cut, election);
         Ok(Consensus {
-            me: Identity::new(log, timing),
+            me,
             address: settings.address.as_str().into(),
             data: Data::new(Arc::clone(&outlets.replica), election),
             outlets,
@@ -243,6 +245,7 @@ impl<F: Fs> Consensus<F> {
     fn advance(&mut self) -> Result<(), LogError> {
         self.commit_format()?;
         self.review_completeness();
+        self.review_power_cut();
         let has_ticked = self.tick();
         self.review_leadership()?;
         self.flush()?;

@@ -78,7 +78,7 @@ impl<F: Fs> Consensus<F> {
                 .map(|suspect| suspect.to_string().into())
                 .chain(lost_end)
                 .collect(),
-            last_seq: Appended(self.last_seq()),
+            last: Appended(self.point(raft.last_index()).unwrap_or_default()),
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,

@@ -71,10 +71,14 @@ pub(super) struct Place<F> {
     pub(super) ids: IdSource,
     /// Bytes of applied entries to keep.
     pub(super) retained_bytes: u64,
-    pub(super) durable_end: DurableEndWriter,
+    durable_end: DurableEndWriter,
 }
 
 impl<F: Fs> Place<F> {
+    pub(super) fn new(fs: F, layout: Layout, ids: IdSource, retained_bytes: u64) -> Place<F> {
+        Place { fs, layout, ids, retained_bytes, durable_end: DurableEndWriter::default() }
+    }
+
     /// The file and the position up to which the log of a node was durable, if that is known.
     fn last_durable(&self) -> impl Fn(NodeId) -> Option<(FileNumber, u64)> + use<F> {
         let end = DurableEnd::read(&self.fs, self.layout.root());

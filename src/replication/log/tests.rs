@@ -14,13 +14,7 @@ use crate::types::{LogTime, Seq};
 
 fn place(disk: &SimDisk, seed: u64) -> Place<SimFs> {
     let ids = IdSource::seeded(Clock::manual(0, 0).0, seed);
-    Place {
-        fs: disk.fs(),
-        layout: Layout::new(Path::new("/data")),
-        ids,
-        retained_bytes: 40 << 10,
-        durable_end: Default::default(),
-    }
+    Place::new(disk.fs(), Layout::new(Path::new("/data")), ids, 40 << 10)
 }
 
 fn base(id: NodeId) -> Base {
