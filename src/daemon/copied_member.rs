@@ -51,6 +51,10 @@ impl CopiedMember {
     /// Queues the report of the loss before any other task or request.
     pub(super) fn lead(&mut self, term: u64, handle: &Handle) {
         if self.is_settled.load(Ordering::Acquire) {
+            // If this fails, the term has ended.
+            if let Some(reporting) = origin::report_power_cut(handle) {
+                tasks::spawn(async move { _ = reporting.await });
+            }
             return;
         }
         if self.loss.is_some() {

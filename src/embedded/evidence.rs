@@ -356,12 +356,9 @@ impl Comb {
 /// The directory is closed.
 #[cfg(feature = "unstable")]
 pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
-    use crate::format::attribute::lost_interval::LossCause;
-
     let report = comb.executor.run(comb.service.lost_interval(Default::default()))?;
     let queues: Vec<_> = report.groups.iter().map(|group| group.queue.to_string()).collect();
-    let has_period = report.period.is_some_and(|period| period.cause != LossCause::PowerCut);
-    Ok((!queues.is_empty() || has_period || report.was_ended).then_some(queues))
+    Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
 }
 
 /// The time of the restored data, while a lookup period runs.

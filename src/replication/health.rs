@@ -79,6 +79,8 @@ pub(super) struct Health {
     pub(super) is_old_copy: Appended<bool>,
     /// The last entry of its Raft log.
     pub(super) last: Appended<Point>,
+    /// It has started after a power cut, and may still lack the last batch that it confirmed.
+    pub(super) has_lost_power: Appended<bool>,
 }
 
 /// A problem that a member reports: its code, and its cause with the remedy.
@@ -104,6 +106,7 @@ fields! {
     Allowance { pushes, moves, full_free_bytes }
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
-        wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy, last
+        wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy, last,
+        has_lost_power
     }
 }

@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
+use serde_json::json;
+use testkit::desk::Desk;
 
 use super::*;
 
@@ -47,11 +49,40 @@ async fn the_member_with_the_only_intact_copy_is_elected_although_it_campaigns_l
     assert_eq!(through(cluster.leader().await, &queue).ids().await, ["earlier", "last"]);
 }
 
+/// A queue with one operation that is reserved for a short time.
+async fn open_operation(node: &Node) -> Desk {
+    let desk = Desk::on(node.daemon.clone(), "orders", json!({})).await;
+    desk.push("order", json!(1)).await;
+    desk.reserve_for(1).await;
+    desk
+}
+
 #[tokio::test]
-async fn a_member_that_does_not_return_delays_the_election_and_is_named() {
+async fn a_member_that_does_not_return_is_named_and_open_work_is_looked_up() {
     let cluster = start(3, &[]).await;
+    let desk = open_operation(cluster.leader().await).await;
     let (_, [absent, damaged, lagging]) = lose_last_write(&cluster).await;
     [damaged, lagging].into_iter().for_each(|node| launch(node, 400));
     damaged.daemon.expect_log(&format!("silent=\"{}\"", absent.address));
-    cluster.leader().await;
+    let leader = cluster.leader().await;
+    assert_eq!(Desk { lane: through(leader, &desk.lane) }.looks_up_first().await, [true]);
+    let is_listed = async || leader.api().get("/api/v1/problems").await.text.contains("may have lost power");
+    testkit::wait::until(is_listed).await;
+    launch(absent, 400);
+    testkit::wait::until(async || !is_listed().await).await;
+}
+
+#[tokio::test]
+async fn an_only_member_has_open_work_looked_up_after_a_power_cut_but_not_after_a_kill() {
+    for is_cut in [false, true] {
+        let cluster = start(1, &[]).await;
+        let node = cluster.leader().await;
+        let desk = open_operation(node).await;
+        node.daemon.kill();
+        if is_cut {
+            fs::remove_file(node.daemon.data().join("DURABLE")).unwrap();
+        }
+        node.rejoin().await;
+        assert_eq!(Desk { lane: through(node, &desk.lane) }.looks_up_first().await, [is_cut]);
+    }
 }

@@ -27,8 +27,8 @@ use super::create::{Asked, another, new_operation};
 use super::details::{MessageDetails, PushedAgain};
 use super::judge::window;
 use super::keeper::EvidenceKeeper;
-use super::lost_interval::period::{self, seconds_since_restore};
 use super::lost_interval::waiting::{self, doubt_if_restored};
+use super::lost_interval::{period, power_cut};
 use super::overflow::{DELIVERY_BYTES, can_list, end_batch_before};
 use super::owners::{holds, owner_lives};
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
@@ -474,7 +474,7 @@ fn taken_over(cx: &Staging<'_>, mut operation: Arc<Operation>, group: GroupId) -
     operation
 }
 
-/// An admission with the details of its first messages. Its result includes the age of the lookup period.
+/// An admission with the details of its first messages. Its result includes that of `power_cut::doubts`.
 pub(crate) struct AdmitVersioned {
     pub(crate) admit: Admit,
     pub(crate) details: Vec<MessageDetails>,
@@ -482,10 +482,11 @@ pub(crate) struct AdmitVersioned {
 }
 
 tasks! {
-    impl Task for AdmitVersioned => Option<(Vec<Admitted>, Option<u64>)> {
+    impl Task for AdmitVersioned => Option<(Vec<Admitted>, Vec<Option<u64>>)> {
         |AdmitVersioned { admit, details, done }, cx, keeper: EvidenceKeeper| {
             let is_admitted = keeper.admit(cx, admit, details, done)?;
-            Ok(is_admitted.then(|| (std::mem::take(done), seconds_since_restore(cx.view()))))
+            let doubts = is_admitted.then(|| power_cut::doubts(cx.view(), done));
+            Ok(doubts.map(|doubts| (std::mem::take(done), doubts)))
         };
 
         fn weight(&self) -> usize {

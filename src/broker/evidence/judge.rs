@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::archive::{is_ahead, is_awaited};
 use super::keeper::EvidenceKeeper;
-use super::lost_interval::period::{may_be_earlier, seconds_since_restore};
+use super::lost_interval::period::may_be_earlier;
+use super::lost_interval::power_cut::seconds_in_doubt;
 use super::lost_interval::waiting::doubt_reopened;
 use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::request::{Action, AnyStep};
@@ -217,7 +218,7 @@ fn act(
         }
         Action::Found { evidence, by } => {
             // After a restore, this is the result of an attempt that the log has lost, and not a contradiction.
-            if failure_step::is_missing(operation) && seconds_since_restore(cx.view()).is_some() {
+            if failure_step::is_missing(operation) && seconds_in_doubt(cx.view(), operation).is_some() {
                 steps::check_attested(evidence, context.contract)?;
                 held::suspend_termination(Arc::make_mut(operation), context.stamp);
             }

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use super::fanout::await_fanout;
 use super::holes::{close_holes, keys, step_bytes};
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
-use super::lost_interval::period;
+use super::lost_interval::{period, power_cut};
 use super::owners::end_lease;
 use super::request::{Action, AnyStep, Outcome};
 use super::stage::{ledger_room, stage_operation};
@@ -123,7 +123,7 @@ impl EvidenceKeeper {
         let rejection = taken.verdict.err();
         let token = verdict.token.filter(|_| rejection.is_none());
         let refusal = rejection.map(|rejection| rejection.released());
-        let seconds_since_restore = token.and_then(|_| period::seconds_since_restore(cx.view()));
+        let seconds_since_restore = token.and_then(|_| power_cut::seconds_in_doubt(cx.view(), &now));
         Ok(Outcome { verdict: StepVerdict { token, refusal, ..verdict }, rejection, seconds_since_restore })
     }
 }

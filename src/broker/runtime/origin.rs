@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use super::handle::Handle;
 use super::status::Status;
 use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
+use crate::broker::evidence::lost_interval::power_cut::ReportPowerCut;
 use crate::broker::evidence::lost_interval::report::ShowLoss;
 use crate::broker::protocol::RequestError;
 use crate::broker::protocol::evidence::ContractQuery;
@@ -66,27 +67,23 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
 /// directory is marked as an original.
 ///
 /// The reports are queued before this returns, so call it before anything else that can submit a task.
-pub(crate) fn settle(
-    handle: &Handle,
-    directory: &Path,
-    copy: Option<DirectoryCopy>,
-) -> BoxFuture<'static, Result<(), RequestError>> {
-    let status = handle.status();
-    let [is_corrupt, was_cut] = [&status.has_corrupt_tail, &status.may_have_lost_power]
-        .map(|flag| flag.swap(false, Ordering::AcqRel));
-    let losses = [
-        is_corrupt.then_some(Loss::certain(LossCause::Corruption)),
-        copy.map(|copy| copy.loss),
-        (was_cut && !is_corrupt && copy.is_none()).then_some(Loss::POWER_CUT),
-    ];
+pub(crate) fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCopy>) -> Queued {
+    let is_corrupt = handle.status().has_corrupt_tail.swap(false, Ordering::AcqRel);
+    let losses = [is_corrupt.then_some(Loss::certain(LossCause::Corruption)), copy.map(|copy| copy.loss)];
     let report = |loss| queue(handle, ReportLoss::new(loss));
     let mut reports: Vec<_> = losses.into_iter().flatten().map(report).collect();
     let change = copy.map(|copy| if copy.is_outdated { outdated(handle) } else { ChangeShard::Copied });
     reports.extend(change.map(|change| queue(handle, change)));
+    reports.extend(report_power_cut(handle));
     finish_settling(handle.clone(), directory.to_owned(), reports, is_corrupt).boxed()
 }
 
 type Queued = BoxFuture<'static, Result<(), RequestError>>;
+
+/// Queues the report of a power cut, if there is one that has not been reported.
+pub(crate) fn report_power_cut(handle: &Handle) -> Option<Queued> {
+    handle.status().may_have_lost_power.swap(false, Ordering::AcqRel).then(|| queue(handle, ReportPowerCut))
+}
 
 /// Submits a task at once. `Handle::run` does so only when its future is first polled.
 fn queue<T: Task>(handle: &Handle, task: T) -> Queued {

@@ -16,6 +16,7 @@ use crate::broker::delivery::controls::change::{ChangeControls, ControlChange};
 use crate::broker::delivery::tasks::EndPolls;
 use crate::broker::delivery::unreadable::ShortenLease;
 use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
+use crate::broker::evidence::lost_interval::power_cut::ReportPowerCut;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError};
 use crate::broker::query::segments::FindSegment;
@@ -85,6 +86,7 @@ pub fn ack_and_pop(
 /// Returns whether all succeed.
 pub async fn run_internal_tasks(handle: Handle, (lease, partition): (LeaseId, PartitionId)) -> bool {
     handle.run(EndPolls).await.is_ok()
+        && handle.run(ReportPowerCut).await.is_ok()
         && handle.run(FindSegment(FileNumber(1))).await.is_ok()
         && handle.run(ShortenLease { lease, last: vec![(partition, Offset(0))] }).await.is_ok()
 }
@@ -100,8 +102,8 @@ pub async fn report_copy(handle: Handle, is_certain: bool) -> Option<bool> {
 }
 
 /// Reports that a single node has started after a power cut. Returns `Some` once the report is durable.
-pub async fn report_power_cut(handle: Handle) -> Option<bool> {
-    handle.run(ReportLoss::new(Loss::POWER_CUT)).await.ok()
+pub async fn report_power_cut(handle: Handle) -> Option<()> {
+    handle.run(ReportPowerCut).await.ok()
 }
 
 /// The task types that have run on this thread since the last call. The first call starts recording.

@@ -88,8 +88,8 @@ pub struct Status {
     pub(crate) is_old_copy: std::sync::atomic::AtomicBool,
     /// Whether recovery has discarded a commit that may have been confirmed.
     pub(super) has_corrupt_tail: AtomicBool,
-    /// Whether the previous run of a single node may have ended in a power cut.
-    pub(super) may_have_lost_power: AtomicBool,
+    /// Whether a power cut may have hidden the loss of the last commit, and the ledger has yet to learn that.
+    pub(crate) may_have_lost_power: AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
     pub(crate) memory: Arc<Budget>,

@@ -214,8 +214,8 @@ mod tests {
 
     /// The attributes that describe the log or the daemon, or queues that are deleted or not stored.
     const OF_NO_QUEUE: &str = "deletedEncrypted downtime ephemeralQueue erasure historySince label lookupPeriod \
-        manifestPart partitionTable peerAuthorities previousCommit runs shardHistory shardMap spans steadyClock \
-        subscriptionIdle timeline timerClock";
+        manifestPart partitionTable peerAuthorities powerCut previousCommit runs shardHistory shardMap spans \
+        steadyClock subscriptionIdle timeline timerClock";
 
     fn attributes(part: QueuePart) -> &'static str {
         match part {

@@ -13,7 +13,7 @@ use crate::format::field::Field;
 use crate::format::wire::FieldReader;
 use crate::types::{LogTime, Offset, QueueId, Seq, WallTime, enum_table};
 
-/// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs` and the notes `held` and `commit_in_doubt`.
+/// The format version that introduced `LookupPeriod`, `Undelivered`, `Runs`, `PowerCut` and the notes `held` and `commit_in_doubt`.
 pub(crate) const SINCE_FORMAT: u16 = 6;
 
 /// Marks a consumer group whose activity after this time may be missing from the log.
@@ -57,7 +57,6 @@ enum_table! {
         Worker => "worker",
         Declared => "declared",
         Corruption => "corruption",
-        PowerCut => "power_cut",
     }
 
     pub(crate) const ALL;
@@ -73,9 +72,6 @@ impl LossCause {
             LossCause::Worker => "a worker has seen commits that this log lacks",
             LossCause::Declared => "an operator has declared a restore",
             LossCause::Corruption => "the last commit before a crash was corrupt",
-            LossCause::PowerCut => {
-                "the machine may have lost power, which can hide damage to the last commit"
-            }
         }
     }
 }
@@ -130,7 +126,7 @@ numbered!(LossCause "cause", PeriodPhase "phase");
 pub(crate) struct LookupPeriod {
     pub(crate) phase: PeriodPhase,
     pub(crate) cause: LossCause,
-    /// Whether commits were certainly lost. It is false after a power cut, and for a copy that may only have been moved.
+    /// Whether commits were certainly lost. It is false for a copied data directory, which may only have been moved.
     pub(crate) is_certain: bool,
     /// Work that began up to this time may have had effects that the log does not record.
     pub(crate) since: WallTime,
@@ -145,6 +141,17 @@ pub(crate) struct LookupPeriod {
 }
 
 attribute!(LookupPeriod = 77, "lookupPeriod" { phase, cause, is_certain, since, began, began_at, ends, archive, first_since });
+
+/// The latest power cut at which operations were open. The disk may have erased the commit with one of their attempts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PowerCut {
+    /// The time of the last record before it.
+    pub(crate) since: WallTime,
+    /// When the broker continued.
+    pub(crate) resumed: LogTime,
+}
+
+attribute!(PowerCut = 117, "powerCut" { since, resumed });
 
 /// The maximum number of runs that `Runs` lists.
 const RUNS_MAX: usize = 32;

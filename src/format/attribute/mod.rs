@@ -49,6 +49,7 @@ const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<lost_interval::LookupPeriod>(lost_interval::SINCE_FORMAT),
     AttributeKind::of::<lost_interval::Undelivered>(lost_interval::SINCE_FORMAT),
     AttributeKind::of::<lost_interval::Runs>(lost_interval::SINCE_FORMAT),
+    AttributeKind::of::<lost_interval::PowerCut>(lost_interval::SINCE_FORMAT),
     AttributeKind::of::<catalog::ContractVersion>(3),
     AttributeKind::of::<catalog::HistorySince>(3),
     AttributeKind::of::<contract_options::ContractOptions>(contract_options::SINCE_FORMAT),

@@ -79,7 +79,7 @@ pub(crate) struct DeliveredOperation {
     provider_key: String,
     #[cfg_attr(test, serde(flatten))]
     progress: Progress,
-    /// Present during the lookup period, if an attempt or the failure step would follow.
+    /// Present during the lookup period or for an operation that was open at a power cut, if an attempt or the failure step would follow.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     lookup_first: Option<LookupFirst>,
     /// Present if this pop reserved the operation.

@@ -24,6 +24,7 @@ use self::data::{Data, Intent};
 use self::leadership::{Caretaking, Handover, successor};
 use self::library::{Raft, Timing};
 use self::peers::Peers;
+use self::power_cut::PowerCut;
 pub(super) use self::status::SharedStatus;
 use self::upgrade::Formats;
 use super::agreement::Profile;
@@ -63,8 +64,7 @@ struct Identity<F: Fs> {
     diverged: SortedSet<NodeId>,
     leader_time: LeaderTime,
     completeness: Completeness,
-    /// After a power cut, the tick until which this node supports only the most complete log.
-    power_cut_until: Option<u64>,
+    power_cut: Option<PowerCut>,
 }
 
 impl<F: Fs> Identity<F> {
@@ -74,7 +74,7 @@ impl<F: Fs> Identity<F> {
             known: raft.members().clone(),
             completeness: Completeness::of(&raft),
             raft,
-            power_cut_until: None,
+            power_cut: None,
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),
@@ -132,7 +132,7 @@ impl<F: Fs> Consensus<F> {
         let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
         let timing = Timing { heartbeat: TICKS_PER_HEARTBEAT, election };
         let mut me = Identity::new(log, timing);
-        me.power_cut_until = power_cut::deadline(&me.raft, was_cut, election);
+        me.power_cut = PowerCut::begin(&me.raft, election).filter(|_| was_cut);
         Ok(Consensus {
             me,
             address: settings.address.as_str().into(),
@@ -245,7 +245,6 @@ impl<F: Fs> Consensus<F> {
     fn advance(&mut self) -> Result<(), LogError> {
         self.commit_format()?;
         self.review_completeness();
-        self.review_power_cut();
         let has_ticked = self.tick();
         self.review_leadership()?;
         self.flush()?;
@@ -255,6 +254,8 @@ impl<F: Fs> Consensus<F> {
             let members = self.others().filter(|other| !self.ignores(other.id)).cloned().collect();
             self.data.restore(&self.me.raft, Donors { me: self.sender(), members });
         }
+        self.pass_on_power_cut();
+        self.review_power_cut();
         self.data.steer(&self.me.raft, intent, self.me.leader_time)?;
         self.me.leader_time = self.me.leader_time.max(self.data.leader_time(self.clock.boot_us()));
         // The caller of a change reads the status as soon as the change ends.

@@ -79,6 +79,7 @@ impl<F: Fs> Consensus<F> {
                 .chain(lost_end)
                 .collect(),
             last: Appended(self.point(raft.last_index()).unwrap_or_default()),
+            has_lost_power: Appended(self.me.power_cut.is_some()),
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,

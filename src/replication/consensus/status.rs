@@ -223,6 +223,12 @@ fn member_problems(
             &format!("receives nothing from {others}; check the network and the certificates"),
         );
     }
+    let missing = voters().filter(|voter| voter.state.is_none()).map(|voter| &*voter.member.address);
+    if let Some(missing) = health.has_lost_power.0.then(|| missing.collect::<Vec<_>>().join(", "))
+        && !missing.is_empty()
+    {
+        add(Code::Unreachable, true, &super::power_cut::problem(&missing));
+    }
     if members.iter().any(|other| health.diverged.contains(&other.member.id)) {
         let others = addresses(&health.diverged).unwrap_or_else(|| "an unreachable member".to_owned());
         add(Code::Diverged, true, &format!("has diverged from {others}; {REMEDY}"));

@@ -39,16 +39,15 @@ const AT_ONCE_BUSY_BYTES: u64 = 1 << 14;
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
     admitted: std::vec::IntoIter<Admitted>,
-    seconds_since_restore: Option<u64>,
+    /// For each operation that must be looked up first, the seconds since the restore or power cut. It may be empty.
+    doubts: std::vec::IntoIter<Option<u64>>,
 }
 
 impl Operations {
     /// The next message's operation; nothing where the message is not to be delivered.
     pub(crate) fn next(&mut self) -> Option<Told> {
-        self.admitted
-            .next()
-            .filter(|admitted| !admitted.aside)
-            .map(|admitted| Told(admitted, self.seconds_since_restore))
+        let seconds = self.doubts.next().flatten();
+        self.admitted.next().filter(|admitted| !admitted.aside).map(|admitted| Told(admitted, seconds))
     }
 }
 
@@ -107,12 +106,12 @@ pub(crate) async fn admit(
     let admit = Admit { lease, contracted: reply.contracted(), reserve, messages };
     let admission = service.handle()?.run(AdmitVersioned { admit, details, done: Vec::new() });
     let admitted = service.within(Duration::ZERO, admission).await?;
-    let Some((admitted, seconds_since_restore)) = admitted else { return Ok(None) };
+    let Some((admitted, doubts)) = admitted else { return Ok(None) };
     if admitted.len() != asked {
         return Err(Error::internal("the broker did not return a result for every message"));
     }
     let is_empty = contracted == reply.claims.len() && admitted.iter().all(|admitted| admitted.aside);
-    Ok((!is_empty).then(|| Operations { admitted: admitted.into_iter(), seconds_since_restore }))
+    Ok((!is_empty).then(|| Operations { admitted: admitted.into_iter(), doubts: doubts.into_iter() }))
 }
 
 /// Charges the canonical text of the largest payload. Payloads are hashed one after the other.

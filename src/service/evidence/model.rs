@@ -405,12 +405,12 @@ pub(crate) struct StepResponse {
     /// The provider may be called until this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) call_before: Option<Timestamp>,
-    /// Returned to a new owner during the lookup period.
+    /// Returned to a new owner during the lookup period, or if the operation was open at a power cut.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lookup_first: Option<LookupFirst>,
 }
 
-/// The effect may have happened in an interval that a restore lost. Look it up before an attempt or a failure step.
+/// The effect may have happened in commits that a restore or a power cut lost. Look it up before an attempt or a failure step.
 /// Send `found` if the provider has a result. If it has none yet or does not respond, ack `retry` with a delay.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -363,7 +363,7 @@ impl Check {
         let has_corruption = is_corrupt(&tail) && (!self.is_live || is_corrupt(&read()?));
         // A running member may be writing the end, and reports its loss itself.
         if !self.is_live && tail.as_ref().is_some_and(|tail| tail.is_torn && tail.problem.is_none()) {
-            let cost = "nothing, unless the disk corrupted it after it was confirmed; the other members then have it";
+            let cost = "nothing, unless the disk corrupted it after it was confirmed; then only other members, if there are any, have it";
             self.find_harmless(
                 &self.layout.raft_dir(),
                 0,

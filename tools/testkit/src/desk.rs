@@ -178,6 +178,15 @@ impl Desk {
         jobs
     }
 
+    /// Waits for the next messages, and returns for each whether its operation has `lookupFirst`.
+    pub async fn looks_up_first(&self) -> Vec<bool> {
+        let Lane { api, queue, group, .. } = &self.lane;
+        let query = format!("consumerGroup={group}&reserve=true&batch=10&wait=true&timeout={PATIENCE_MS}");
+        let popped = api.get(&format!("/api/v1/pop/queue/{queue}?{query}")).await.json();
+        let messages = popped["messages"].as_array().into_iter().flatten();
+        messages.map(|message| message["operation"]["lookupFirst"].is_object()).collect()
+    }
+
     /// Asks for a step, with whatever it has.
     pub async fn ask(&self, operation: &str, step: &str, body: &Value) -> Answer {
         self.lane.api.post(&format!("/api/v1/operations/{operation}/{step}"), body).await

@@ -17,7 +17,9 @@ use crate::broker::staging::Staging;
 use crate::broker::state::State;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval, PeriodPhase, Undelivered};
+use crate::format::attribute::lost_interval::{
+    LookupPeriod, LossCause, LostInterval, PeriodPhase, Undelivered,
+};
 use crate::format::ledger::Operation;
 use crate::format::note;
 use crate::sorted::SharedSort as _;
@@ -58,12 +60,11 @@ pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_>) -> Result<
 /// Whether the earlier work of a group is held.
 ///
 /// A copy that may only have been moved must not stop every group. Lookups prevent a second effect, so it holds only the groups
-/// with a failure step: they cancel work, and no lookup can see that. A power cut holds none, and neither does a worker's
-/// position that cannot be verified.
+/// with a failure step: they cancel work, and no lookup can see that. A worker's position that cannot be verified holds none.
 pub(super) fn holds_group(state: &State, period: &LookupPeriod, group: GroupId) -> bool {
     let has_contract = state.ledger.contract(group).is_some_and(|bound| bound.current().is_some());
-    let loss = period::Loss { cause: period.cause, is_certain: period.is_certain };
-    (period.is_certain && has_contract) || (!loss.is_mere_doubt() && has_failure_step(state, group))
+    (period.is_certain && has_contract)
+        || (period.cause != LossCause::Worker && has_failure_step(state, group))
 }
 
 pub(super) fn has_failure_step(state: &State, group: GroupId) -> bool {

@@ -13,6 +13,7 @@
 pub(in crate::broker) mod count;
 pub(in crate::broker) mod holding;
 pub(crate) mod period;
+pub(crate) mod power_cut;
 mod provider_keys;
 pub(crate) mod report;
 pub(crate) mod runs;

@@ -1,6 +1,5 @@
 //! The lookup period: its beginning, its length and its end.
 
-use super::holding::count_marked;
 use super::runs::forget_earlier_runs;
 use super::waiting::is_contracted_after;
 use crate::broker::evidence::keeper::EvidenceKeeper;
@@ -22,10 +21,6 @@ pub(super) const DAY_US: u64 = 86_400 * 1_000_000;
 
 /// The minimum length of the period.
 const LENGTH_US: u64 = 7 * DAY_US;
-
-/// The length of the period after a power cut. Only work from before the cut is in doubt, and if that is delivered later,
-/// the period begins again.
-const POWER_CUT_LENGTH_US: u64 = DAY_US;
 
 /// Work that was delayed within the lost interval is delayed by as much again when it is repeated. The period is therefore
 /// longer by the length of that interval, up to this limit.
@@ -49,11 +44,10 @@ pub(super) fn unexpired(cx: View<'_>) -> Option<LookupPeriod> {
     latest(cx.state).filter(|period| period.phase.is_unfinished() || cx.now < period.ends)
 }
 
-/// A certain loss or a power cut whose period is over, although a group from that time may still have work from before it.
+/// A certain loss whose period is over, although a group from that time may still have work from before it.
 #[inline]
 pub(super) fn lapsed(cx: View<'_>, group: GroupId) -> Option<LookupPeriod> {
-    let lasts = |period: &LookupPeriod| period.is_certain || period.cause == LossCause::PowerCut;
-    let period = latest(cx.state).filter(|period| lasts(period) && current(cx).is_none())?;
+    let period = latest(cx.state).filter(|period| period.is_certain && current(cx).is_none())?;
     let ended = WallTime(period.began_at.0 + period.ends.0.saturating_sub(period.began.0));
     (!is_contracted_after(cx.state, group, ended)).then_some(period)
 }
@@ -96,8 +90,7 @@ pub(in crate::broker) fn seconds_since_restore(cx: View<'_>) -> Option<u64> {
 /// A period that begins with the broker's next step.
 pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> LookupPeriod {
     let is_recent = |earlier: &LookupPeriod| {
-        earlier.cause != LossCause::PowerCut
-            && (earlier.phase == PeriodPhase::Recorded || state.last_stamp.0 < earlier.began_at.0 + DAY_US)
+        earlier.phase == PeriodPhase::Recorded || state.last_stamp.0 < earlier.began_at.0 + DAY_US
     };
     LookupPeriod {
         phase: PeriodPhase::Recorded,
@@ -119,10 +112,7 @@ pub(super) fn begin(
     period: LookupPeriod,
 ) -> Result<LookupPeriod, Wait> {
     ledger_room(cx, DELTA_BYTES + RUNS_BYTES)?;
-    let ends = cx.now.plus_us(match period.cause {
-        LossCause::PowerCut => POWER_CUT_LENGTH_US,
-        _ => LENGTH_US + keeper.downtime_us.min(LOST_US_MAX),
-    });
+    let ends = cx.now.plus_us(LENGTH_US + keeper.downtime_us.min(LOST_US_MAX));
     let period =
         LookupPeriod { phase: PeriodPhase::Holding, began: cx.now, began_at: cx.moment(), ends, ..period };
     cx.set_attribute(Owner::Log, period);
@@ -139,23 +129,16 @@ pub(super) fn begin(
         (false, false) if period.cause == LossCause::Worker => {
             "; its token is limited to some queues, so nothing is held. If work was lost, run `combctl contracts declare-restore`"
         }
-        (false, false) if period.cause == LossCause::PowerCut => {
-            "; nothing is held. If the disk has reported errors, run `combctl contracts declare-restore` before you start the workers, \
-             because an effect without a lookup could be repeated"
-        }
         (false, false) => {
             "; it counts as a move, so only work with a failure step is held. If its original has run since, run \
              `combctl contracts declare-restore` before you start the workers"
         }
     };
-    let length = match (ends.0 - cx.now.0) / DAY_US {
-        1 => "day".to_owned(),
-        days => format!("{days} days"),
-    };
     tracing::warn!(
         cause = period.cause.name(),
-        "{}, so workers look up each effect before they run it for the next {length}{held}. See docs/RESTORE.md",
+        "{}, so workers look up each effect before they run it for the next {} days{held}. See docs/RESTORE.md",
         period.cause.text(),
+        (ends.0 - cx.now.0) / DAY_US,
     );
     Ok(period)
 }
@@ -192,18 +175,11 @@ pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_>) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
     pub(crate) cause: LossCause,
-    /// False after a power cut, and for a copy that may only have been moved.
+    /// False for a copy that may only have been moved.
     pub(crate) is_certain: bool,
 }
 
 impl Loss {
-    pub(crate) const POWER_CUT: Loss = Loss { cause: LossCause::PowerCut, is_certain: false };
-
-    /// Whether it only makes workers look up, and holds no work.
-    pub(super) fn is_mere_doubt(self) -> bool {
-        !self.is_certain && matches!(self.cause, LossCause::Worker | LossCause::PowerCut)
-    }
-
     pub(crate) const fn certain(cause: LossCause) -> Loss {
         Loss { cause, is_certain: true }
     }
@@ -248,9 +224,6 @@ impl ReportLoss {
     }
 
     pub(super) fn run(&mut self, cx: &mut Staging<'_>, keeper: &EvidenceKeeper) -> Result<bool, Interrupt> {
-        if self.loss == Loss::POWER_CUT && cx.state.ledger.contracts.is_empty() {
-            return Ok(false);
-        }
         cx.require_format(SINCE_FORMAT, "the lookup period")?;
         keeper.finish_holding(cx)?;
         if !self.is_recorded {
@@ -261,17 +234,7 @@ impl ReportLoss {
             {
                 return Ok(false);
             }
-            if self.loss.is_mere_doubt() {
-                count_marked(cx)?;
-            }
             ledger_room(cx, DELTA_BYTES)?;
-            // A doubt must not replace a known loss, and a position that cannot be verified must not restart `grace`.
-            let takes_precedence =
-                |earlier: LookupPeriod| earlier.cause != LossCause::PowerCut || self.loss != Loss::POWER_CUT;
-            if self.loss.is_mere_doubt() && unexpired(cx.view()).is_some_and(takes_precedence) {
-                extend(cx);
-                return Ok(false);
-            }
             let known = latest(cx.state).filter(|period| self.is_known(cx.view(), keeper, period));
             let period = known.unwrap_or_else(|| recorded(cx.state, self.loss));
             let period = LookupPeriod {

@@ -7,13 +7,14 @@
 //! Once a loss is handled, the positions up to that time are ignored. A later one of an unlisted run shows that the original has kept
 //! serving beside this copy, which is a further loss.
 
-use super::period::{Loss, LossCause, ReportLoss};
+use super::period::{self, Loss, LossCause, ReportLoss};
 use crate::broker::evidence::keeper::EvidenceKeeper;
 use crate::broker::evidence::stage::ledger_room;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::State;
+use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{Position, RUNS_BYTES, Run, Runs, SINCE_FORMAT};
 use crate::types::{Seq, WallTime};
@@ -66,8 +67,14 @@ impl Task for CheckPosition {
         if let Some((runs, seen)) = cx.state.attributes.get::<Runs>(Owner::Log).zip(self.seen)
             && runs.lacks(seen, self.last)
         {
-            self.report =
-                Some(ReportLoss::new(Loss { cause: LossCause::Worker, is_certain: self.is_trusted }));
+            if self.is_trusted || period::unexpired(cx.view()).is_none() {
+                self.report =
+                    Some(ReportLoss::new(Loss { cause: LossCause::Worker, is_certain: self.is_trusted }));
+            } else {
+                // It must neither replace a known loss nor restart its `grace`.
+                ledger_room(cx, DELTA_BYTES)?;
+                period::extend(cx);
+            }
         }
         self.seen = None;
         if let Some(report) = &mut self.report {

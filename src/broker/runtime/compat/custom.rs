@@ -90,7 +90,7 @@ impl Handle {
             DeleteContract => Command::Ledger(LedgerCall::DeleteContract { queue: task.queue, group: task.group }),
                 Reply::Ledger(LedgerReply::ContractDeleted(out)) => out;
             AdmitVersioned where task.details.is_empty() => Command::Ledger(LedgerCall::Admit(task.admit)),
-                Reply::Ledger(LedgerReply::Admitted(out)) => out.map(|admitted| (admitted, None));
+                Reply::Ledger(LedgerReply::Admitted(out)) => out.map(|admitted| (admitted, Vec::new()));
             ControlledSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.0.steps)?)),
                 Reply::Ledger(LedgerReply::Steps(out)) => (out.into_iter().map(Outcome::from).collect(), Vec::new());
             TakeSteps => Command::Ledger(LedgerCall::Steps(released_steps(task.steps)?)),

@@ -69,6 +69,7 @@ impl<F: Fs> RaftLog<F> {
         let mut files: VecDeque<LogFile<F::File>> = VecDeque::new();
         // A file can begin with entries that followed replaced ones in a purged file. They were replaced later too.
         let mut has_gap = false;
+        let mut is_torn = false;
         let earlier = (first_file.0..last.0).map(|number| load(&place, FileNumber(number)));
         for loaded in earlier.chain([Ok(newest)]) {
             let Loaded { header, mut file, contents, .. } = loaded?;
@@ -93,6 +94,7 @@ impl<F: Fs> RaftLog<F> {
             if later.any(|position| file.starts_batch(&contents, position)) {
                 return Err(corrupt(file.file.path(), format!("the batch at byte {} is invalid", file.end)));
             }
+            is_torn = file.starts_batch(&contents, file.end);
             files.push_back(file);
         }
         if let Some((number, end)) = place.last_durable()(node)
@@ -104,6 +106,13 @@ impl<F: Fs> RaftLog<F> {
         }
         if has_gap || hard.commit > entries.last_index() {
             return Err(corrupt(&place.path(last), format!("entry {} is missing", entries.last_index() + 1)));
+        }
+        if is_torn {
+            tracing::warn!(
+                "discarding the incomplete last batch of {}. After a crash this is normal, and the batch was not confirmed. After a \
+                 power cut, damage to a confirmed batch looks the same, and only other members can supply it; check the disk",
+                place.path(last).display()
+            );
         }
         let mut log = RaftLog::new(place, node, format, hard, entries, files);
         log.roll()?;

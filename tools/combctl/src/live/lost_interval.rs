@@ -38,8 +38,8 @@ pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failur
     let report: Value = client.get(&route())?;
     let queues: Vec<_> =
         rows(&report["groups"]).iter().map(|row| print::text(&row["queue"]).to_owned()).collect();
-    let has_period = !report["lookupPeriod"].is_null() && report["lookupPeriod"]["cause"] != "power_cut";
-    let was_restored = !queues.is_empty() || has_period || report["lookupsEnded"] == true;
+    let was_restored =
+        !queues.is_empty() || !report["lookupPeriod"].is_null() || report["lookupsEnded"] == true;
     Ok(was_restored.then_some(queues))
 }
 
@@ -58,9 +58,6 @@ pub(super) fn describe(period: &Value) -> String {
     let doubt = match period["mayBeMove"] == true {
         true => {
             "\nthe copy counts as a move; if its original has run since, run `combctl contracts declare-restore`"
-        }
-        false if period["cause"] == "power_cut" => {
-            "\nnothing is held; if the disk has reported errors, run `combctl contracts declare-restore`"
         }
         false => "",
     };

@@ -137,7 +137,7 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
         restart(&desk.lane.api.daemon);
         let problems = desk.lane.api.get("/api/v1/problems").await.json().to_string();
         assert_eq!(problems.contains("corrupt last commit"), is_corrupt, "{problems}");
-        let expected = if is_corrupt { (json!("corruption"), 2) } else { (json!("power_cut"), 0) };
+        let expected = if is_corrupt { (json!("corruption"), 2) } else { (Value::Null, 0) };
         assert_eq!(loss(&desk).await, expected, "{at}");
         assert!(!data.join("LOST-COMMIT").exists());
         desk.lane.api.daemon.kill();
@@ -145,10 +145,12 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
 }
 
 #[tokio::test]
-async fn work_is_looked_up_first_after_a_power_cut_but_not_after_a_kill_or_a_reboot() {
+async fn open_work_is_looked_up_first_after_a_power_cut_but_not_after_a_kill_or_a_reboot() {
     for (is_stopped, has_rebooted) in [(false, false), (true, true), (false, true)] {
         let desk = shop(Arc::new(Daemon::start(SMALL_FILES))).await;
         let daemon = &desk.lane.api.daemon;
+        desk.reserve_for(1).await;
+        desk.push("order-2", json!(2)).await;
         if is_stopped {
             daemon.terminate(PATIENCE);
         } else {
@@ -158,20 +160,8 @@ async fn work_is_looked_up_first_after_a_power_cut_but_not_after_a_kill_or_a_reb
             fs::write(daemon.data().join("DURABLE"), [0; 40]).unwrap();
         }
         daemon.restart();
-        let is_cut = has_rebooted && !is_stopped;
-        assert_eq!(loss(&desk).await, (is_cut.then_some("power_cut").into(), 0));
-        let popped = desk
-            .lane
-            .api
-            .get(&format!("/api/v1/pop/queue/{}?consumerGroup=cancelling&reserve=true", desk.lane.queue))
-            .await;
-        let operation = &popped.json()["messages"][0]["operation"];
-        assert_eq!(
-            (operation["state"].as_str(), operation["lookupFirst"].is_object()),
-            (Some("reserved"), is_cut),
-            "{popped:?}"
-        );
-        assert_eq!(Cli::of(&desk.lane).text("status").contains("if the disk has reported errors"), is_cut);
+        assert_eq!(loss(&desk).await, (Value::Null, 0));
+        assert_eq!(desk.looks_up_first().await, [has_rebooted && !is_stopped, false]);
     }
 }
 

@@ -64,6 +64,8 @@ pub(super) struct Site {
     hands: ManualClock,
     front: Option<Front>,
     daemons: Daemons,
+    /// Whether a power cut has been reported to the ledger.
+    pub(super) has_lost_power: bool,
 }
 
 impl Site {
@@ -73,7 +75,15 @@ impl Site {
         let mut settings = Profile::new(seed).settings;
         (settings.core.pages.bytes, settings.core.pop_bytes) = (1 << 20, 1 << 20);
         settings.core.retention_sweep_us = 60 * SECOND_US;
-        Site { random: Chance::new(seed, 41), settings, clock, hands, front: None, daemons: Daemons::Stopped }
+        Site {
+            random: Chance::new(seed, 41),
+            settings,
+            clock,
+            hands,
+            front: None,
+            daemons: Daemons::Stopped,
+            has_lost_power: false,
+        }
     }
 
     pub(super) fn now(&self) -> u64 {
@@ -202,6 +212,7 @@ impl Site {
         disk.settle(how);
         self.start(vec![disk.clone()])?;
         if matches!(how, Crash::Power) {
+            self.has_lost_power = true;
             self.run(None, |_, handle| comb::broker::sim::report_power_cut(handle.clone()))?;
         }
         Ok(())

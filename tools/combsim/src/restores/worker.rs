@@ -183,8 +183,12 @@ impl History {
             check(known.is_none_or(|known| known == id), Invariant::Evidence, || {
                 format!("a key changes: {message}")
             })?;
-            let is_justified = self.has_gone_back || at(message, "/operation/lookupFirst").is_null();
-            check(is_justified, Invariant::Evidence, || format!("a lookup without a restore: {message}"))?;
+            let is_justified = self.has_gone_back
+                || self.site.has_lost_power
+                || at(message, "/operation/lookupFirst").is_null();
+            check(is_justified, Invariant::Evidence, || {
+                format!("a lookup without a restore or a power cut: {message}")
+            })?;
         }
         self.begin(worker, effect, messages.iter().cloned().collect())
     }

@@ -296,7 +296,7 @@ class Client:
         if "lookupFirst" in operation and not self._has_warned_of_restore:
             self._has_warned_of_restore = True
             log.warning(
-                "the daemon was restored, so a relay may repeat work that the restore lost; "
+                "the daemon was restored or lost power, so a relay may repeat work that it has lost; "
                 "while a claimed operation has lookupFirst, ask the provider for its key before the attempt"
             )
 

@@ -257,8 +257,8 @@ class EffectRunner(Subscription):
         if not (self._requirements.repeatable or self._has_warned.is_set()):
             self._has_warned.set()
             log.warning(
-                "the daemon was restored, and the effect of the group %r in %r has no lookup, so it may repeat work "
-                "that the restore lost; add a lookup",
+                "the daemon was restored or lost power, and the effect of the group %r in %r has no lookup, so it may "
+                "repeat work that the daemon has lost; add a lookup",
                 self.options.group,
                 self.options.queue,
             )

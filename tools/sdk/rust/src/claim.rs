@@ -41,7 +41,7 @@ impl Claim {
         if operation.lookup_first.is_some() {
             client.transport.relay_warning.call_once(|| {
                 tracing::warn!(
-                    "the daemon was restored, so a relay may repeat work that the restore lost; while a claimed \
+                    "the daemon was restored or lost power, so a relay may repeat work that it has lost; while a claimed \
                      operation has lookupFirst, ask the provider for its key before the attempt"
                 );
             });

@@ -223,8 +223,8 @@ impl EffectRunner {
                 tracing::warn!(
                     queue,
                     group,
-                    "the daemon was restored, and the effect has no lookup, so it may repeat work that the restore \
-                     lost; add a lookup"
+                    "the daemon was restored or lost power, and the effect has no lookup, so it may repeat work that \
+                     the daemon has lost; add a lookup"
                 );
             });
         }

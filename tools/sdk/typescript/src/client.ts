@@ -298,7 +298,7 @@ export class Client {
     if (operation.lookupFirst && !this.#hasWarnedOfRestore) {
       this.#hasWarnedOfRestore = true;
       this.transport.log.warn(
-        "the daemon was restored, so a relay may repeat work that the restore lost; " +
+        "the daemon was restored or lost power, so a relay may repeat work that it has lost; " +
           "while a claimed operation has lookupFirst, ask the provider for its key before the attempt",
       );
     }

@@ -215,8 +215,8 @@ export class Effect extends Subscription<EffectOptions> {
     if (options.repeatable || warned.has(options)) return;
     warned.add(options);
     this.session.log.warn(
-      `the daemon was restored, and the effect of the group ${show(options.group)} in ${show(this.queue)} has no ` +
-        "lookup, so it may repeat work that the restore lost; add a lookup",
+      `the daemon was restored or lost power, and the effect of the group ${show(options.group)} in ` +
+        `${show(this.queue)} has no lookup, so it may repeat work that the daemon has lost; add a lookup`,
     );
   }
 

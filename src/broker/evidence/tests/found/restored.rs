@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use super::{GROUP, world};
 use crate::broker::evidence::lost_interval::count::UndeliveredCount;
-use crate::broker::evidence::lost_interval::period::{
-    Loss, LossCause, ReportLoss, latest, seconds_since_restore,
-};
+use crate::broker::evidence::lost_interval::period::seconds_since_restore;
+use crate::broker::evidence::lost_interval::power_cut::{ReportPowerCut, seconds_in_doubt};
 use crate::broker::evidence::release::{Release, Released};
 use crate::broker::evidence::restore::mark_lost_interval;
 use crate::broker::evidence::tests::operators::RECONCILER;
@@ -154,32 +153,25 @@ fn released_work_that_waits_beyond_the_period_begins_it_again() {
     assert!(seconds_since_restore(world.bench.core.view()).is_some());
 }
 
-fn cut_power(world: &mut World) -> bool {
-    world.bench.core.run_step(&mut ReportLoss::new(Loss::POWER_CUT)).unwrap()
-}
-
 #[test]
-fn a_power_cut_holds_nothing_and_has_earlier_work_looked_up_however_late_it_is_delivered() {
-    let mut world = backup();
-    assert!(cut_power(&mut world));
-    assert_eq!(seconds_since_restore(world.bench.core.view()), Some(0));
-    world.pass(86_400 + 1);
-    assert_eq!(seconds_since_restore(world.bench.core.view()), None);
-    assert_eq!(delivered_states(&mut world, 3), [Standing::Reserved; 3]);
-    assert!(seconds_since_restore(world.bench.core.view()).is_some());
-}
-
-#[test]
-fn a_power_cut_restarts_its_own_period_but_does_not_replace_that_of_a_restore() {
-    let mut world = backup();
-    cut_power(&mut world);
-    world.pass(3600);
-    assert!(cut_power(&mut world));
-    assert_eq!(seconds_since_restore(world.bench.core.view()), Some(0));
-    restore(&mut world, Vec::new());
-    assert!(!cut_power(&mut world));
-    let period = latest(&world.bench.core.state).unwrap();
-    assert_eq!((period.cause, period.first_since), (LossCause::Restore, period.since));
+fn a_power_cut_restarts_the_doubt_about_open_operations_only() {
+    for is_restored in [false, true] {
+        let mut world = backup();
+        if is_restored {
+            restore(&mut world, Vec::new());
+            release(&mut world);
+            world.pass(100);
+        }
+        let open = world.take_messages(3).remove(0).operation;
+        world.bench.core.run_step(&mut ReportPowerCut).unwrap();
+        world.pass(2);
+        world.push_one("b", "later");
+        let later = world.take_messages(1).remove(0).operation;
+        let core = &world.bench.core;
+        let seconds = [open, later]
+            .map(|id| seconds_in_doubt(core.view(), core.state.ledger.operations.get(&id).unwrap()));
+        assert_eq!(seconds, [Some(2), is_restored.then_some(102)]);
+    }
 }
 
 #[test]

@@ -1,0 +1,73 @@
+//! Has workers look up the operations that were open at a power cut (`docs/adr/0109`).
+//!
+//! After a power cut, a last commit that the disk has erased leaves no trace, and it may have recorded an attempt. A worker asks
+//! for an attempt only after the delivery of its operation is durable. Operations that the ledger receives later are therefore
+//! not in doubt, and neither held nor delayed.
+
+use super::period::seconds_since_restore;
+use crate::broker::evidence::stage::ledger_room;
+use crate::broker::operation::steps::Standing;
+use crate::broker::protocol::evidence::Admitted;
+use crate::broker::protocol::step::Interrupt;
+use crate::broker::staging::task::tasks;
+use crate::broker::staging::{Staging, View};
+use crate::broker::state::journal::DELTA_BYTES;
+use crate::format::attribute::Owner;
+use crate::format::attribute::lost_interval::{PowerCut, SINCE_FORMAT};
+use crate::format::ledger::Operation;
+
+/// The states from which one commit can lead to a new attempt.
+const OPEN: [Standing; 4] =
+    [Standing::Received, Standing::Reserved, Standing::PendingEffect, Standing::AttemptOpen];
+
+/// Records a power cut, if any operation is open.
+pub(crate) struct ReportPowerCut;
+
+tasks! {
+    impl Task for ReportPowerCut => () {
+        |_, cx| record(cx);
+    }
+}
+
+fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
+    let operations: u64 = OPEN.iter().map(|standing| cx.state.ledger.count(*standing)).sum();
+    if operations > 0 && cx.allows_format(SINCE_FORMAT) {
+        ledger_room(cx, DELTA_BYTES)?;
+        cx.set_attribute(Owner::Log, PowerCut { since: cx.state.last_stamp, resumed: cx.now });
+        tracing::warn!(
+            operations,
+            "a power cut may have hidden damage to the last commit, so workers look up the operations that were open before they \
+             run them. An effect without a lookup is not protected; if the disk has reported errors, run \
+             `combctl contracts declare-restore` before you start the workers"
+        );
+    }
+    Ok(())
+}
+
+fn latest(cx: View<'_>) -> Option<PowerCut> {
+    (cx.state.attributes.count::<PowerCut>() > 0).then(|| cx.state.attributes.get(Owner::Log).copied())?
+}
+
+/// If a worker must look this operation up first, the whole seconds since the latest restore or power cut that affects it.
+pub(in crate::broker) fn seconds_in_doubt(cx: View<'_>, operation: &Operation) -> Option<u64> {
+    let is_affected = |cut: &PowerCut| {
+        operation.times.received <= cut.since
+            && operation.attempt.as_ref().is_none_or(|last| last.opened <= cut.since)
+    };
+    let since_cut =
+        latest(cx).filter(is_affected).map(|cut| cx.now.0.saturating_sub(cut.resumed.0) / 1_000_000);
+    since_cut.into_iter().chain(seconds_since_restore(cx)).min()
+}
+
+/// The result of [`seconds_in_doubt`] for each of these operations. The list is empty if none can be in doubt.
+pub(in crate::broker) fn doubts(cx: View<'_>, admitted: &[Admitted]) -> Vec<Option<u64>> {
+    let since_restore = seconds_since_restore(cx);
+    if since_restore.is_none() && latest(cx).is_none() {
+        return Vec::new();
+    }
+    let seconds = |admitted: &Admitted| match cx.state.ledger.operations.get(&admitted.operation) {
+        Some(operation) => seconds_in_doubt(cx, operation),
+        None => since_restore,
+    };
+    admitted.iter().map(seconds).collect()
+}
