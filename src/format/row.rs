@@ -23,11 +23,6 @@ pub(super) fn is_query(fields: &[u8]) -> bool {
     matches!(fields, [space, _, _, _, key @ ..] if *space == Space::Streams as u8 && key.starts_with(super::stream::QUERIES))
 }
 
-/// Whether these fields of a row record store a value.
-pub(super) fn is_set(fields: &[u8]) -> bool {
-    matches!(fields, [_, form, ..] if *form != REMOVED)
-}
-
 /// The table that a row belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]

@@ -2,7 +2,7 @@
 //!
 //! A later cursor record replaces an earlier one, but nothing states the name of a group or a dead letter again. A commit that has
 //! such a *lasting* record is repeated whole. Of a commit that only creates partitions, or that is too large, only the definitions
-//! of queues, groups, partitions and dead letters are repeated. If that commit sets a row or is large, its parity precedes them.
+//! of queues, groups, partitions and dead letters are repeated. If that commit changes a row or is large, its parity precedes them.
 //! Applying the record changes nothing, and only a salvage reads it.
 
 use std::fmt;
@@ -124,7 +124,7 @@ impl Repetition {
                 _ if is_definition(record_kind) => records.extend_from_slice(record()),
                 _ => {}
             }
-            has_rows |= record_kind == row::KIND && row::is_set(fields);
+            has_rows |= record_kind == row::KIND;
             (has_lasting, own_bytes) = (has_lasting || is_lasting(record_kind, fields), end);
         }
         let is_whole = has_lasting && own_bytes <= RECORD_BYTES_MAX;

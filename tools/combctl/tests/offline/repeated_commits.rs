@@ -237,3 +237,30 @@ async fn any_damaged_block_of_a_commit_with_many_timers_is_repaired_from_its_par
         }
     }
 }
+
+#[tokio::test]
+async fn a_damaged_commit_does_not_bring_back_a_withdrawn_timer_or_a_deleted_key() {
+    let timer = |op: &str| json!({"op": op, "queue": "later", "txn": "t"});
+    let mut set_timer = timer("push");
+    (set_timer["data"], set_timer["delayMs"]) = (1.into(), 3_600_000.into());
+    let put = json!({"op": "put", "ns": "n", "key": "k", "value": 1, "forever": true});
+    let delete = json!({"op": "delete", "ns": "n", "key": "k"});
+    for (path, changes) in [("/api/v1/timers", [set_timer, timer("withdraw")]), ("/api/v1/kv", [put, delete])]
+    {
+        let (daemon, lane) = small("removed");
+        for change in changes {
+            assert_eq!(lane.api.post(path, &json!({"operations": [change]})).await.status, 200);
+        }
+        lane.push(&["next"]).await;
+        daemon.terminate(Duration::from_secs(20));
+        let (data, (_home, saved)) = (daemon.data(), target());
+        let tables = |data: &Path| ctl(data, &["--json", "inspect"]).json()["tables"].take();
+        let (expected, lines) = (tables(&data), ctl(&data, &["--json", "dump"]).lines());
+        let removal = lines.iter().rfind(|line| line["kind"] == "rowRemoved").unwrap();
+        let block = removal["position"].as_u64().unwrap() / 4096 * 4096;
+        write(&data, removal["file"].as_str().unwrap(), block, &[0xAB; 4096]);
+        let said = ctl(&data, &["salvage", saved.to_str().unwrap()]);
+        assert!(said.out.contains("a copy of all its changes"), "{path}: {said:?}");
+        assert_eq!(tables(&saved), expected, "{path}");
+    }
+}
