@@ -278,6 +278,7 @@ class ShardPlayer:
 
     async def start_older(self, number: int, kind: str, place: str, remedy: str) -> None:
         """The copy is from an earlier run. Within one, peers need a second to see a commit (ADR 105)."""
+        await self._confirmed_by_peers()  # a copy with unconfirmed writes reports them for an hour
         await self._leave_orders_waiting()
         (original := self.shards[number]).kill()
         older = await self._copy(original, kind)
