@@ -64,7 +64,7 @@ pub use crate::engine::recovery::confirmed::last_confirmed;
 /// The file cannot be created.
 pub fn mark_lost_commit(directory: &std::path::Path) -> std::io::Result<()> {
     let (fs, layout) = (crate::io::OsFs::buffered(), crate::engine::Layout::new(directory));
-    crate::engine::recovery::confirmed::LossMarker::create(&fs, &layout)
+    crate::engine::recovery::confirmed::LossMarker::Commit.create(&fs, &layout)
 }
 
 /// Whether a recovery has discarded a last commit that looks corrupt instead of torn.

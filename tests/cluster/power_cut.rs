@@ -45,8 +45,13 @@ fn launch(node: &Node, election_ms: u32) {
 async fn the_member_with_the_only_intact_copy_is_elected_although_it_campaigns_last() {
     let cluster = start(3, &[]).await;
     let (queue, [intact, damaged, lagging]) = lose_last_write(&cluster).await;
+    // A clean stop must not end the doubt.
+    damaged.daemon.launch();
+    damaged.wait_for(|status| status["appliedIndex"].as_u64() > Some(0)).await;
+    terminate(damaged).await;
     [(damaged, 2000), (lagging, 2000), (intact, 6000)].into_iter().for_each(|(node, ms)| launch(node, ms));
     assert_eq!(through(cluster.leader().await, &queue).ids().await, ["earlier", "last"]);
+    testkit::wait::until(async || !damaged.daemon.data().join("POWER-CUT").exists()).await;
 }
 
 /// A queue with one operation that is reserved for a short time.

@@ -379,6 +379,23 @@ async fn the_period_begins_again_for_released_work_that_had_not_run_when_it_was_
 }
 
 #[tokio::test]
+async fn a_relay_looks_up_an_acknowledged_handoff_after_a_power_cut_even_if_the_first_start_was_interrupted()
+{
+    let (daemon, desk) = isolated(json!({"commitBoundary": "pending_effect"})).await;
+    let (own, job) = order(&desk, "handed").await;
+    desk.take(&job, "handoff", json!({"reference": "row-1"})).await;
+    assert!(own.ack(&job, "completed").await.success);
+    daemon.kill();
+    std::fs::remove_file(daemon.data().join("DURABLE")).unwrap();
+    daemon.launch();
+    testkit::wait::block_until(|| daemon.data().join("DURABLE").exists());
+    daemon.kill();
+    daemon.restart();
+    assert!(desk.taken(job.id(), "claim", &json!({})).await["lookupFirst"].is_object());
+    assert!(!daemon.data().join("POWER-CUT").exists());
+}
+
+#[tokio::test]
 async fn acknowledged_handoffs_are_a_problem_until_the_release() {
     let (_daemon, desk) = isolated(json!({"commitBoundary": "pending_effect"})).await;
     let (own, job) = order(&desk, "handed").await;

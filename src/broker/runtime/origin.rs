@@ -101,8 +101,13 @@ async fn finish_settling(
     for report in reports {
         report.await?;
     }
-    if is_corrupt && let Err(error) = LossMarker::remove(&OsFs::buffered(), &Layout::new(&directory)) {
-        tracing::warn!(%error, "the next start will report the corrupt commit again");
+    let (fs, layout) = (OsFs::buffered(), Layout::new(&directory));
+    if is_corrupt {
+        LossMarker::Commit.remove(&fs, &layout);
+    }
+    // A member's Raft thread removes it.
+    if layout.is_member(&fs).is_ok_and(|is_member| !is_member) {
+        LossMarker::PowerCut.remove(&fs, &layout);
     }
     adopt(&directory);
     // A restart forgets the problem, perhaps before an operator has seen it.

@@ -31,7 +31,7 @@ use crate::engine::history::History;
 use crate::engine::lookup::{Ask, LookedUp, LookupWorker, Lookups};
 use crate::engine::maintenance::{Job, Maintenance, Outcome};
 use crate::engine::recovery::RecoveryError;
-use crate::engine::recovery::confirmed::{last_confirmed, may_have_lost_power};
+use crate::engine::recovery::confirmed::{LossMarker, last_confirmed, may_have_lost_power};
 use crate::engine::removal::Removal;
 use crate::engine::superblock::WrittenVersion;
 use crate::engine::{EngineOptions, EngineSettings, Layout};
@@ -516,6 +516,9 @@ impl StartupArguments {
         let was_cut = may_have_lost_power(&seams.fs, &Layout::new(root));
         status.may_have_lost_power.store(was_cut, std::sync::atomic::Ordering::Release);
         let (mut opened, workers) = open(seams, &settings, &options, &status, &WrittenVersion::default())?;
+        if was_cut && !opened.state.ledger.contracts.is_empty() {
+            LossMarker::PowerCut.create(&OsFs::buffered(), &Layout::new(root))?;
+        }
         opened.engine.publish_watermark_to(DurableEndWriter::open(root));
         let (epoch, log) = (opened.engine.epoch(), opened.state.log());
         let storage = opened.serve(epoch, &settings, &options, (requests, answers), status)?;

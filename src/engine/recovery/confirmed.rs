@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::engine::{Layout, superblock};
 use crate::io::durable_end::DurableEnd;
-use crate::io::{Fs, OpenMode, remove_if_there};
+use crate::io::{Fs, OpenMode};
 use crate::types::{LogId, Seq};
 
 /// The commits that are known to have existed, whatever the files of the log show.
@@ -35,23 +35,32 @@ pub fn last_confirmed(fs: &impl Fs, layout: &Layout) -> Seq {
 pub(crate) fn may_have_lost_power(fs: &impl Fs, layout: &Layout) -> bool {
     let was_stopped =
         superblock::read(fs, layout).ok().flatten().is_some_and(|(it, _)| it.clean_seq > Seq(0));
-    !was_stopped && !DurableEnd::is_exact(fs, layout.root())
+    LossMarker::PowerCut.exists(fs, layout) || (!was_stopped && !DurableEnd::is_exact(fs, layout.root()))
 }
 
-/// An empty file that exists from before a corrupt last commit is erased until the ledger has recorded that loss.
-pub(crate) struct LossMarker;
+/// An empty file that keeps a possible loss known across restarts, once a start has removed its other signs.
+#[derive(Clone, Copy)]
+pub(crate) enum LossMarker {
+    /// It exists from before a corrupt last commit is erased until the ledger has recorded that loss.
+    Commit,
+    /// It exists from a start after a power cut until the ledger has recorded that, or a member has caught up.
+    PowerCut,
+}
 
 impl LossMarker {
-    fn path(layout: &Layout) -> PathBuf {
-        layout.root().join("LOST-COMMIT")
+    fn path(self, layout: &Layout) -> PathBuf {
+        layout.root().join(match self {
+            LossMarker::Commit => "LOST-COMMIT",
+            LossMarker::PowerCut => "POWER-CUT",
+        })
     }
 
-    pub(super) fn exists(fs: &impl Fs, layout: &Layout) -> bool {
-        fs.links(&LossMarker::path(layout)).is_ok()
+    pub(super) fn exists(self, fs: &impl Fs, layout: &Layout) -> bool {
+        fs.links(&self.path(layout)).is_ok()
     }
 
-    pub(crate) fn create(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
-        match fs.open(&LossMarker::path(layout), OpenMode::Create) {
+    pub(crate) fn create(self, fs: &impl Fs, layout: &Layout) -> io::Result<()> {
+        match fs.open(&self.path(layout), OpenMode::Create) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 tracing::warn!(
                     "{error}; if this start is interrupted, run `combctl contracts declare-restore`"
@@ -63,8 +72,12 @@ impl LossMarker {
         }
     }
 
-    pub(crate) fn remove(fs: &impl Fs, layout: &Layout) -> io::Result<()> {
-        remove_if_there(fs, &LossMarker::path(layout))?;
-        fs.sync_dir(layout.root())
+    /// A failure is only logged, because a marker that stays errs on the side of caution.
+    pub(crate) fn remove(self, fs: &impl Fs, layout: &Layout) {
+        if self.exists(fs, layout)
+            && let Err(error) = fs.remove(&self.path(layout)).and_then(|()| fs.sync_dir(layout.root()))
+        {
+            tracing::warn!(%error, "the next start will report the same possible loss again");
+        }
     }
 }

@@ -274,7 +274,7 @@ impl<'a, M: Machine + Default, F: Fs> Recovery<'a, M, F> {
             segment_end: None,
             cursor_end: None,
             torn_messages: None,
-            had_corrupt_tail: LossMarker::exists(fs, layout),
+            had_corrupt_tail: LossMarker::Commit.exists(fs, layout),
             cursor_bytes: 0,
             message_bytes: 0,
             read_bytes: 0,

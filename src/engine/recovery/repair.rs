@@ -242,7 +242,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
     /// which the next start could not tell.
     fn record_corrupt_tail(&mut self, first: Seq) -> io::Result<()> {
         (self.report.cut, self.had_corrupt_tail) = (Some(first), true);
-        LossMarker::create(self.fs, self.layout)
+        LossMarker::Commit.create(self.fs, self.layout)
     }
 
     /// Walks past the valid frames after the last complete commit, in the file of this kind that appends would go to.

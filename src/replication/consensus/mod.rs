@@ -132,7 +132,10 @@ impl<F: Fs> Consensus<F> {
         let election = (settings.election_ms * 1000 / tick_us).max(2 * TICKS_PER_HEARTBEAT);
         let timing = Timing { heartbeat: TICKS_PER_HEARTBEAT, election };
         let mut me = Identity::new(log, timing);
-        me.power_cut = PowerCut::begin(&me.raft, election).filter(|_| was_cut);
+        if was_cut {
+            me.power_cut =
+                PowerCut::begin(&me.raft, election).map_err(|error| Exit::Failed(error.to_string()))?;
+        }
         Ok(Consensus {
             me,
             address: settings.address.as_str().into(),

@@ -3,15 +3,19 @@
 //! After a power cut, damage to the last batch of the Raft log looks like a torn write, and the member forgets that batch. If it
 //! was committed, another member has it. The member therefore takes part in an election only if all voters have reported
 //! their logs, and it supports only the most complete one. The wait ends once it has caught up with a leader. It also has a
-//! deadline, so that a machine that does not come back cannot keep the cluster down. A leader that may then lack the batch
-//! tells its ledger, as a single node does.
+//! deadline, so that a machine that does not come back cannot keep the cluster down. A leader that is elected
+//! meanwhile tells its ledger, as a single node does. A file keeps this state across restarts.
 
+use std::io;
 use std::sync::atomic::Ordering;
 
 use super::Consensus;
 use super::library::Raft;
+use crate::engine::recovery::confirmed::LossMarker;
 use crate::io::Fs;
 use crate::replication::api::NodeId;
+use crate::replication::health::Activity;
+use crate::types::Seq;
 
 /// The length of the wait, in election timeouts.
 const WAIT_TIMEOUTS: u64 = 30;
@@ -26,22 +30,30 @@ pub(super) enum PowerCut {
     Waiting(u64),
     /// The wait is over, and it has not heard from all voters since.
     Expired,
+    /// Until this tick, it only makes a new leader tell its ledger, because the present one may fail before it has done so.
+    Ending(u64),
 }
 
 impl PowerCut {
     /// The state of a member that starts after a power cut.
-    pub(super) fn begin(raft: &Raft<impl Fs>, election_ticks: u64) -> Option<PowerCut> {
-        let applies = !raft.log().entries.base().is_blank() && raft.log().format() >= SINCE_FORMAT;
-        applies.then_some(PowerCut::Waiting(WAIT_TIMEOUTS * election_ticks))
+    pub(super) fn begin(raft: &Raft<impl Fs>, election_ticks: u64) -> io::Result<Option<PowerCut>> {
+        let log = raft.log();
+        // A new log has no sign of a clean stop, but has nothing to lose either.
+        let is_new = log.entries.mark(raft.last_index()).seq == Seq(0);
+        if is_new || log.format() < SINCE_FORMAT {
+            return Ok(None);
+        }
+        LossMarker::PowerCut.create(&log.place().fs, &log.place().layout)?;
+        Ok(Some(PowerCut::Waiting(WAIT_TIMEOUTS * election_ticks)))
     }
 }
 
 /// The text of the problem of such a member, with its remedy.
 pub(super) fn problem(silent: &str) -> String {
     format!(
-        "may have lost power, and waits up to {WAIT_TIMEOUTS} election timeouts for {silent} before it votes; if its disk has \
-         reported errors, run `combctl backup` on each missing member before you start it, because the only intact copy of the \
-         last write can be there"
+        "may have lost power, and does not hear from {silent}, which delays its first vote by up to {WAIT_TIMEOUTS} election \
+         timeouts; if its disk has reported errors, run `combctl backup` on each missing member before you start it, because the \
+         only intact copy of the last write can be there"
     )
 }
 
@@ -65,6 +77,12 @@ impl<F: Fs> Consensus<F> {
         silent.map(|voter| &*voter.address).collect()
     }
 
+    /// Whether a leader serves requests, and has therefore queued its report.
+    fn is_served(&self) -> bool {
+        let leader = self.me.raft.leader().and_then(|id| self.peers.health(id));
+        self.data.is_leading() || leader.is_some_and(|health| health.activity == Activity::Serving)
+    }
+
     /// Whether the wait allows a vote for this candidate, which can be this node.
     pub(super) fn may_elect(&self, candidate: NodeId) -> bool {
         !matches!(self.me.power_cut, Some(PowerCut::Waiting(_)))
@@ -74,8 +92,9 @@ impl<F: Fs> Consensus<F> {
     pub(super) fn review_power_cut(&mut self) {
         let (Some(state), raft) = (self.me.power_cut, &self.me.raft) else { return };
         let has_caught_up = raft.leader().is_some_and(|leader| self.has_all_entries_of(raft.id(), leader));
+        let ending = PowerCut::Ending(self.peers.after(2));
         self.me.power_cut = match state {
-            PowerCut::Waiting(_) if has_caught_up => None,
+            PowerCut::Waiting(_) if has_caught_up => Some(ending),
             PowerCut::Waiting(deadline) if self.peers.now() >= deadline => {
                 let silent = self.silent_voters().join(", ");
                 if raft.leader().is_none() && !silent.is_empty() {
@@ -83,21 +102,23 @@ impl<F: Fs> Consensus<F> {
                 }
                 Some(PowerCut::Expired)
             }
-            PowerCut::Expired if self.silent_voters().is_empty() => None,
+            PowerCut::Expired if has_caught_up && self.silent_voters().is_empty() => Some(ending),
+            PowerCut::Ending(_) if !self.is_served() => Some(ending),
+            PowerCut::Ending(end) if self.peers.now() >= end => {
+                LossMarker::PowerCut.remove(&raft.log().place().fs, &raft.log().place().layout);
+                None
+            }
             _ => Some(state),
         };
     }
 
-    /// Makes a leader that is about to serve report a power cut to its ledger, unless an intact log has vouched for its own.
+    /// Makes a leader that is about to serve report the power cut of any voter to its ledger.
     pub(super) fn pass_on_power_cut(&self) {
         let raft = &self.me.raft;
-        if !raft.is_leader() || self.data.is_leading() {
-            return;
-        }
         let has_lost_power = |id| self.peers.health(id).is_some_and(|health| health.has_lost_power.0);
-        let was_cut = self.me.power_cut.is_some() || raft.members().voters().any(|it| has_lost_power(it.id));
-        if was_cut
-            && (raft.members().voters().count() == 1 || !self.silent_voters().is_empty())
+        if raft.is_leader()
+            && !self.data.is_leading()
+            && (self.me.power_cut.is_some() || raft.members().voters().any(|it| has_lost_power(it.id)))
             && let Some(data) = self.data.open_data()
         {
             data.status.may_have_lost_power.store(true, Ordering::Release);

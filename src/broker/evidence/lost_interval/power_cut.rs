@@ -14,13 +14,14 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{PowerCut, SINCE_FORMAT};
+use crate::format::contract::Boundary;
 use crate::format::ledger::Operation;
 
 /// The states from which one commit can lead to a new attempt.
 const OPEN: [Standing; 4] =
     [Standing::Received, Standing::Reserved, Standing::PendingEffect, Standing::AttemptOpen];
 
-/// Records a power cut, if any operation is open.
+/// Records a power cut, if an operation may be open.
 pub(crate) struct ReportPowerCut;
 
 tasks! {
@@ -31,12 +32,19 @@ tasks! {
 
 fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
     let operations: u64 = OPEN.iter().map(|standing| cx.state.ledger.count(*standing)).sum();
-    if operations > 0 && cx.allows_format(SINCE_FORMAT) {
+    // A handoff is acknowledged before a relay attempts it, so the ledger has no count of the open ones.
+    let has_handoffs = cx
+        .state
+        .ledger
+        .contracts
+        .values()
+        .flat_map(|bound| bound.versions.values())
+        .any(|def| def.contract.boundary == Boundary::Handoff);
+    if (operations > 0 || has_handoffs) && cx.allows_format(SINCE_FORMAT) {
         ledger_room(cx, DELTA_BYTES)?;
         cx.set_attribute(Owner::Log, PowerCut { since: cx.state.last_stamp, resumed: cx.now });
         tracing::warn!(
-            operations,
-            "a power cut may have hidden damage to the last commit, so workers look up the operations that were open before they \
+            "a power cut may have hidden damage to the last commit, so workers and relays must look up the operations that were open before they \
              run them. An effect without a lookup is not protected; if the disk has reported errors, run \
              `combctl contracts declare-restore` before you start the workers"
         );
