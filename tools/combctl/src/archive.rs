@@ -100,10 +100,13 @@ impl MessageSource {
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let command = |directory: &mut Directory| {
-            let is_renamed =
-                !directory.lost_rows.is_empty() && has_replacement(&directory.state, &selection.queue);
+            let gaps = crate::gaps::Gaps::read(directory.layout.root());
+            gaps.texts().for_each(|gap| crate::output::warn(&gap));
+            let has_lost_rows = !(directory.lost_rows.is_empty() && gaps.lost_rows.is_empty());
+            let is_renamed = has_lost_rows && has_replacement(&directory.state, &selection.queue);
+            let has_end = directory.missing_end.is_none() && gaps.missing_end.is_empty();
             // One partition that still has its name is complete.
-            let is_whole = (!is_renamed || selection.partition.is_some()) && directory.missing_end.is_none();
+            let is_whole = (!is_renamed || selection.partition.is_some()) && has_end;
             Ok(command(directory)? && is_whole)
         };
         let Some(remote) = self.source.open()? else {

@@ -203,6 +203,18 @@ impl Completeness {
         add(document, "lostMessagesIsMinimum", problem.is_some().into());
     }
 
+    /// Adds what the source, a backup, has lacked from the start.
+    pub(crate) fn note_gaps(&mut self, gaps: &crate::gaps::Gaps, document: &mut Value) {
+        if gaps.texts().next().is_some() {
+            self.has_loss = true;
+            self.text.extend(gaps.texts().map(|text| text + "\n"));
+            add(document, "earlierLosses", gaps.texts().collect());
+        }
+        if !gaps.missing_end.is_empty() {
+            add(document, "lostMessagesIsMinimum", true.into());
+        }
+    }
+
     /// The first line of a report, without its end.
     pub(crate) fn headline(&self, target: &Path, seq: u64) -> String {
         let target = target.display();

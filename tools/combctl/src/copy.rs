@@ -41,6 +41,7 @@ use crate::completeness::Completeness;
 use crate::directory::{Directory, MadeUp};
 use crate::failure::Failure;
 use crate::frame_copies;
+use crate::gaps::Gaps;
 use crate::index::known_runs;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
@@ -228,6 +229,7 @@ fn report(
     let mut checked = Completeness::check(target, new_log, &corrupt, false, output, &mut document)?;
     checked.note_lost_rows(&directory.lost_rows, &mut document);
     checked.note_missing_end(directory, &mut document);
+    checked.note_gaps(&Gaps::read(directory.layout.root()), &mut document);
     if directory.has_discarded_commit() || directory.has_open_end() {
         crate::inspect::add(&mut document, "lostMessagesIsMinimum", true.into());
     }
@@ -304,6 +306,7 @@ fn copy(
     comb::unstable::write_origin(target, (!copy.is_another()).then(|| directory.layout.root()))?;
     if !copy.is_another() {
         comb::unstable::pass_on_origin(directory.layout.root(), target)?;
+        Gaps::pass_on(directory, target)?;
     }
     marker.iter().try_for_each(std::fs::remove_dir)?;
     superblock::create(&copy.fs, &copy.to, &block)?;

@@ -31,6 +31,7 @@ mod export;
 mod failure;
 mod frame_copies;
 mod frame_repair;
+mod gaps;
 mod group_copy;
 mod groups;
 mod headers;

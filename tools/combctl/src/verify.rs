@@ -132,6 +132,10 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.tables(&superblock);
     check.tail()?;
     check.raft_log()?;
+    let root = check.layout.root().to_owned();
+    for gap in crate::gaps::Gaps::read(&root).texts() {
+        check.find(&root, 0, gap, "what is named here; prefer another backup");
+    }
     check.cursor_files()?;
     check.segments(&mended)?;
     check.history()?;

@@ -167,6 +167,9 @@ pub(crate) fn run(
     for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
         rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
     }
+    let gaps = crate::gaps::Gaps::read(path);
+    gaps.texts().for_each(|gap| rest.lose(path, 0, 0, &gap));
+    rest.lacks_commits |= !gaps.missing_end.is_empty();
     let lost_in_copy = rest.lost.len();
     rest.learn_names(restored.as_ref())?;
     rest.messages(restored.as_ref(), &repair)?;

@@ -46,8 +46,31 @@ async fn copies_name_the_lost_rows_and_keep_the_rest() {
         let (_home, saved) = target();
         let said = ctl(data.path(), &[command, saved.to_str().unwrap()]);
         assert!(said.status == 1 && said.out.contains("INCOMPLETE") && said.out.contains(&cost), "{said:?}");
-        run(&saved, &["verify"]);
-        assert_eq!(drain(&start(&saved, &lane)).await, PARTITIONS);
+        if command == "backup" {
+            let [(_a, again), (_b, restored), (_c, salvaged)] = [(); 3].map(|()| target());
+            let [again, restored, salvaged] = [&again, &restored, &salvaged].map(|it| it.to_str().unwrap());
+            for later in [
+                &["verify"][..],
+                &["backup", again],
+                &["restore", restored],
+                &["salvage", salvaged],
+                &["export", &lane.queue],
+            ] {
+                let said = ctl(&saved, later);
+                assert!(
+                    said.status == 1 && [&said.out, &said.error].iter().any(|it| it.contains(&cost)),
+                    "{later:?}: {said:?}"
+                );
+            }
+            assert_eq!(ctl(Path::new(again), &["verify"]).status, 1);
+            run(&saved, &["export", "filler"]);
+        } else {
+            run(&saved, &["verify"]);
+        }
+        let started = start(&saved, &lane);
+        assert_eq!(drain(&started).await, PARTITIONS);
+        started.api.daemon.kill();
+        run(&started.api.daemon.data(), &["verify"]);
     }
 }
 
