@@ -43,10 +43,12 @@ fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
     if (operations > 0 || has_handoffs) && cx.allows_format(SINCE_FORMAT) {
         ledger_room(cx, DELTA_BYTES)?;
         cx.set_attribute(Owner::Log, PowerCut { since: cx.state.last_stamp, resumed: cx.now });
+    }
+    if operations > 0 || !cx.state.ledger.contracts.is_empty() {
         tracing::warn!(
-            "a power cut may have hidden damage to the last commit, so workers and relays must look up the operations that were open before they \
-             run them. An effect without a lookup is not protected; if the disk has reported errors, run \
-             `combctl contracts declare-restore` before you start the workers"
+            "a power cut may have hidden damage to the last commit, so workers and relays must look up any operation that was open \
+             before they run it. That protects neither an effect without a lookup nor earlier commits; if the disk has reported \
+             errors, run `combctl contracts declare-restore` before you start the workers"
         );
     }
     Ok(())
