@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use comb::broker::evidence::restore::{LostGroup, mark_lost_interval};
+use comb::broker::state::State;
 use comb::cursor::read_body;
+use comb::format::contract::Boundary;
 use comb::format::delta::Delta;
 use comb::format::file_header::FileKind;
 use comb::format::frame::FrameKind;
@@ -42,6 +44,13 @@ impl LostWork {
         let groups = mark_lost_interval(&mut directory.state, directory.log_time, operations).groups;
         // The copy must not issue a version or fencing token again, even if its clock is behind.
         directory.state.last_stamp = directory.state.last_stamp.max(WallTime(row_version));
+        for group in groups.iter().filter(|group| hands_off(&directory.state, group)) {
+            warn(&format!(
+                "the group {:?} of queue {:?} hands work to a relay. Its acknowledged handoffs are in doubt too, but are neither \
+                 counted nor listed until a relay claims them; compare the relay's records with the provider's before you release it",
+                group.group, group.queue
+            ));
+        }
         Ok(LostWork(groups))
     }
 
@@ -85,6 +94,12 @@ impl LostWork {
             Table::of(&columns, &self.rows()).text()
         )
     }
+}
+
+fn hands_off(state: &State, group: &LostGroup) -> bool {
+    let id = state.queue_named(&group.queue).and_then(|queue| queue.groups.get(&*group.group));
+    let contract = id.and_then(|id| state.ledger.contract(*id)?.current());
+    contract.is_some_and(|def| def.contract.boundary == Boundary::Handoff)
 }
 
 /// The newest readable version of each operation that changed after the recovered state. A confirmation is final.

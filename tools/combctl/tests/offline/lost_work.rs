@@ -411,3 +411,16 @@ async fn a_parked_operation_that_finished_in_the_lost_interval_is_delivered_for_
     let operation = lane.api.get(&pop).await.json()["messages"][0]["operation"].take();
     assert_eq!((&operation["id"], &operation["stepInDoubt"]), (&json!(job.id()), &json!(true)));
 }
+
+#[tokio::test]
+async fn a_copy_says_that_its_counts_omit_handoffs() {
+    for boundary in ["effect_confirmed", "pending_effect"] {
+        let (daemon, _) = crate::setups::small("other");
+        testkit::desk::Desk::on(daemon.clone(), "orders", serde_json::json!({"commitBoundary": boundary}))
+            .await;
+        let (_home, saved) = target();
+        let said = ctl(&daemon.data(), &["backup", saved.to_str().unwrap()]);
+        let is_named = said.error.contains("handoffs are in doubt too");
+        assert_eq!((said.status, is_named), (0, boundary == "pending_effect"), "{said:?}");
+    }
+}
