@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::directory::{Directory, identify};
 
-const NAME: &str = "INCOMPLETE";
+pub(crate) const NAME: &str = "INCOMPLETE";
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]

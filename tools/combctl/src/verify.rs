@@ -134,7 +134,7 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     check.raft_log()?;
     let root = check.layout.root().to_owned();
     for gap in crate::gaps::Gaps::read(&root).texts() {
-        check.find(&root, 0, gap, "what is named here; prefer another backup");
+        check.find(&root.join(crate::gaps::NAME), 0, gap, "what is named here; prefer another backup");
     }
     check.cursor_files()?;
     check.segments(&mended)?;
