@@ -50,6 +50,11 @@ fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
              before they run it. That protects neither an effect without a lookup nor earlier commits; if the disk has reported \
              errors, run `combctl contracts declare-restore` before you start the workers"
         );
+    } else if !cx.state.queues.is_empty() {
+        tracing::warn!(
+            "a power cut may have hidden damage to the last commit; if the disk has reported errors, resend what was confirmed \
+             just before it"
+        );
     }
     Ok(())
 }
