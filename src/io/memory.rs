@@ -32,6 +32,21 @@ pub(crate) fn release_in_background() -> bool {
     RELEASE.get().inspect(|release| drop(spawn("memory", **release))).is_some()
 }
 
+/// Makes mimalloc return freed blocks at once, or lets it keep them for reuse again, which is faster.
+pub(crate) fn release_when_freed(is_wanted: bool) {
+    #[cfg(not(feature = "system-allocator"))]
+    if RELEASE.get().is_some() {
+        use mimalloc::sys::mi_option_arena_purge_immediate_size as OPTION;
+        /// The pages of small blocks are smaller than this.
+        const RELEASED_KIB: std::ffi::c_long = 128;
+        static USUAL_KIB: OnceLock<std::ffi::c_long> = OnceLock::new();
+        let usual = *USUAL_KIB.get_or_init(|| mimalloc::option_get(OPTION));
+        mimalloc::option_set(OPTION, if is_wanted { RELEASED_KIB } else { usual });
+    }
+    #[cfg(feature = "system-allocator")]
+    let _ = is_wanted;
+}
+
 /// A thread without work returns its free memory at this interval.
 pub(super) const IDLE_RELEASE: Duration = Duration::from_secs(5);
 

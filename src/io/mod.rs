@@ -63,7 +63,9 @@ pub(crate) use clock::{thread_cpu_us, thread_ticks};
 pub use fs::{DirectFile, OsFs};
 pub use lock::{LockGuard, lock_holder};
 pub use memory::{free_kept_blocks, keep_large_blocks_apart, set_memory_release, trim_heap};
-pub(crate) use memory::{receive_job, release_idle_memory, release_in_background, release_thread_memory};
+pub(crate) use memory::{
+    receive_job, release_idle_memory, release_in_background, release_thread_memory, release_when_freed,
+};
 pub(crate) use process::machine_memory;
 pub use process::{Usage, disk_usage, host_name, memory_limit};
 pub use released::PrefetchingAllocator;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::http::App;
-use crate::io::{Usage, machine_memory, memory_limit, release_thread_memory, trim_heap};
+use crate::io::{Usage, machine_memory, memory_limit, release_thread_memory, release_when_freed, trim_heap};
 use crate::memory::{Limit, Part, Priority, Shares, scale_buffers_to};
 use crate::tasks;
 
@@ -21,6 +21,10 @@ const LIMIT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Unexplained memory counts once it has lasted for this many samples. Most of it is free memory after a burst.
 const SAMPLES: usize = 10;
+
+/// Index files and compactions can free and allocate tens of MiB between two samples. So close to the limit, freed memory
+/// must not wait for the next release.
+const CLOSE_BYTES: u64 = 96 << 20;
 
 /// An idle connection, and one that has sent a large body.
 const CONNECTION_BYTES: (u64, u64) = (28 << 10, 384 << 10);
@@ -93,6 +97,7 @@ pub(in crate::http) async fn watch(app: Arc<App>) {
             unexplained.push_back(bytes);
             budget.other.set(unexplained.iter().copied().min().unwrap_or(0));
             let limit = shares.limit.bytes;
+            release_when_freed(anonymous + CLOSE_BYTES > limit);
             // Near the limit, requests cannot wait for that: the buffers of their connections grow at once.
             let other = if anonymous > limit / 8 * 5 { bytes } else { budget.other.get() };
             apply(&app, &Shares { other, ..shares }, &mut is_short);
