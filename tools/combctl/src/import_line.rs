@@ -42,6 +42,11 @@ impl Line<'_> {
             return Err(Failure::Plain(format!("{FORM}; convert an array with `jq -c '.[]'`")));
         }
         let line: Line<'_> = serde_json::from_str(text).map_err(|error| {
+            if error.is_eof() {
+                return Failure::Plain(format!(
+                    "the line is incomplete; {FORM}. If an export was interrupted there, later messages are missing, so repeat it"
+                ));
+            }
             if text.contains("}\r{") {
                 return Failure::Plain("the lines end with CR alone; save the file with LF or CRLF".into());
             }

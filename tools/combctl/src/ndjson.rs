@@ -9,6 +9,7 @@ pub(crate) struct Lines {
     /// Converts a code unit, if the input is UTF-16.
     utf16: Option<fn([u8; 2]) -> u16>,
     bytes_read: u64,
+    is_interrupted: bool,
 }
 
 fn invalid(text: &str) -> io::Error {
@@ -32,16 +33,21 @@ impl Lines {
             }
             _ => None,
         };
-        Ok(Lines { input, utf16, bytes_read: 0 })
+        Ok(Lines { input, utf16, bytes_read: 0, is_interrupted: false })
     }
 
     /// Replaces the input with its remaining lines in UTF-8.
     pub(crate) fn continue_in(&mut self, rest: Box<dyn Read>) {
-        *self = Lines { input: BufReader::new(rest), utf16: None, bytes_read: 0 };
+        (self.input, self.utf16, self.bytes_read) = (BufReader::new(rest), None, 0);
     }
 
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
+    }
+
+    /// Whether the input has ended with the mark of an export that failed.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.is_interrupted
     }
 
     /// The next line; a blank line is empty. Invalid text is an error, because replacing it would change a payload.
@@ -62,6 +68,7 @@ impl Lines {
         };
         let line = line.filter(|line| !line.contains('\0'));
         let line = line.ok_or_else(|| invalid("invalid text encoding; save the file as UTF-8"))?;
+        self.is_interrupted |= line.as_bytes().ends_with(crate::export::INTERRUPTED);
         // Concatenated files have a byte order mark in later lines too.
         Ok(Some(line.trim_start_matches('\u{feff}').trim().to_owned()))
     }

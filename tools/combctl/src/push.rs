@@ -403,7 +403,8 @@ impl<'a> Pusher<'a> {
     }
 
     /// Pushes the lines after the first `skip`. Blank lines count, so that numbers match those of an editor.
-    fn add_file(&mut self, (mut lines, bytes): (Lines, u64), skip: u64) -> Result<(), Failure> {
+    /// Returns false if they are from an export that has failed.
+    fn add_file(&mut self, (mut lines, bytes): (Lines, u64), skip: u64) -> Result<bool, Failure> {
         let progress = Progress::new("importing");
         // Only `export` marks repeated ids, and its earlier versions did not.
         let mut repeats = Repeats::default();
@@ -415,6 +416,10 @@ impl<'a> Pusher<'a> {
                         "--skip {skip} passes over the whole file, which has {} line(s)",
                         number - 1
                     ));
+                    break;
+                }
+                Ok(None) if number == 1 => {
+                    warn("the input is empty; if its queue is not, the export has not finished");
                     break;
                 }
                 Ok(None) => break,
@@ -442,7 +447,13 @@ impl<'a> Pusher<'a> {
                 self.add(&line, is_repeat, number.to_string(), number.to_string())?;
             }
         }
-        self.send()
+        self.send()?;
+        if lines.is_interrupted() {
+            warn(
+                "the export that wrote this input has failed, so later messages are missing; export them too",
+            );
+        }
+        Ok(!lines.is_interrupted())
     }
 
     /// Reports an interrupted run. `resume` names the option with which to continue after a place.
@@ -509,7 +520,7 @@ pub(crate) fn import(
     }
     let mut pusher = Pusher::new(target, connection, keys, "line", true)?;
     let resume = |place: Option<&str>| Some(format!("--skip {}", place.unwrap_or(&skip.to_string())));
-    pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
+    let has_end = pusher.add_file(input, skip).map_err(|error| pusher.interrupted(error, resume))?;
     if let count @ 1.. = pusher.precheck.revived_ids {
         warn(&format!("copies get a new time, so {count} message(s) {}", crate::copy_effects::REVIVES_ID));
     }
@@ -524,7 +535,7 @@ pub(crate) fn import(
             ));
         }
     }
-    Ok(pusher.end(output)? && is_finished)
+    Ok(pusher.end(output)? && is_finished && has_end)
 }
 
 /// Stores all lines of a file in a data directory, whose queues have contracts.

@@ -3,13 +3,12 @@
 mod earlier;
 mod order;
 mod pipeline;
+mod printer;
 mod render;
 mod resume;
 mod stretches;
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, BufWriter, IsTerminal as _, Write as _};
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
@@ -17,7 +16,6 @@ use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::format::entry::Entry;
 use comb::http::wire_time;
-use comb::telemetry::escape;
 use comb::types::{Offset, WallTime};
 use comb::unstable::tables::load_named;
 use serde::Serialize;
@@ -25,12 +23,12 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 pub(crate) use self::pipeline::{Exported, each_message};
+pub(crate) use self::printer::{INTERRUPTED, Printer};
 pub(crate) use self::resume::{OutputFile, ProgressFile, creation_time, unfinished_mark};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
 use crate::left_behind;
-use crate::output::Lines;
 use crate::partitions::Loading;
 use crate::partitions::PartitionWalk;
 use crate::progress::Progress;
@@ -296,45 +294,6 @@ pub(crate) fn mark_recipient(line: &mut String, group: &str) {
     line.insert_str(1, &format!("\"onlyForGroup\":{},", json!(group)));
 }
 
-/// Prints exported lines. A file or pipe gets payloads byte for byte, and a terminal gets them escaped.
-pub(crate) enum Printer {
-    Terminal(Lines),
-    Redirected(Lines),
-    File(BufWriter<File>),
-}
-
-impl Printer {
-    pub(crate) fn new() -> Printer {
-        if io::stdout().is_terminal() {
-            Printer::Terminal(Lines::new())
-        } else {
-            Printer::Redirected(Lines::new())
-        }
-    }
-
-    fn to_file(file: File) -> Printer {
-        Printer::File(BufWriter::with_capacity(256 << 10, file))
-    }
-
-    pub(crate) fn put(&mut self, line: &str) -> io::Result<()> {
-        match self {
-            Printer::Terminal(lines) => lines.put(&escape::json(line)),
-            Printer::Redirected(lines) => lines.put(line),
-            Printer::File(file) => writeln!(file, "{line}"),
-        }
-    }
-
-    pub(crate) fn end(self) -> io::Result<()> {
-        match self {
-            Printer::Terminal(lines) | Printer::Redirected(lines) => lines.end(),
-            Printer::File(file) => {
-                let file = file.into_inner()?;
-                if file.metadata()?.is_file() { file.sync_data() } else { Ok(()) }
-            }
-        }
-    }
-}
-
 /// An object on one line, with one more field whose value is JSON already.
 pub(crate) fn with_raw(object: &Value, field: &str, json: &str) -> String {
     let object = object.to_string();
@@ -358,11 +317,8 @@ pub(crate) fn run(
              duplicates; to split or combine exports, omit --order",
         );
     }
-    let progress = if let Printer::File(_) = lines {
-        Progress::new("exporting")
-    } else {
-        Progress::beside_output("exporting")
-    };
+    let progress =
+        if lines.is_file() { Progress::new("exporting") } else { Progress::beside_output("exporting") };
     let mut expired = crate::copy_effects::Expired::new(&directory.state, &selection.queue);
     let lost = each_message(directory, selection, order, Some(keys), &progress, |message| {
         expired.note(message.line);

@@ -41,7 +41,7 @@ impl OutputFile {
     /// Returns the output, and the part of the selection that it lacks.
     pub(crate) fn open(&self, selection: &Selection) -> Result<(Printer, Selection), Failure> {
         let mut selection = selection.clone();
-        let Some(path) = &self.output else { return Ok((Printer::new(), selection)) };
+        let Some(path) = &self.output else { return Ok((Printer::to_stdout()?, selection)) };
         let rejected = |problem: &str| Failure::Plain(format!("{} {problem}", path.display()));
         let file = File::options().read(true).append(true).create(true).open(path);
         let file = file.map_err(|error| with_path(&error, "opening", path))?;

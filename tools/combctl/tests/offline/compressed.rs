@@ -1,6 +1,8 @@
 //! Directories with compressed segments, and exports and replays that are selective or interrupted.
 
 use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -215,6 +217,40 @@ async fn an_interrupted_export_or_replay_resumes() {
     assert!(
         ctl(&data, &[&replay[..], &["--into", "other"]].concat()).error.contains("belongs to the replay")
     );
+}
+
+#[tokio::test]
+async fn the_import_of_a_failed_or_killed_export_to_standard_output_fails() {
+    let (daemon, lane) = small("piped");
+    let item = |number| json!({"queue": lane.queue, "payload": payload(number)});
+    for first in (0..200).step_by(20) {
+        lane.api.push_items((first..first + 20).map(item).collect()).await;
+    }
+    let (home, file) = target();
+    let import = |input: &[u8]| {
+        fs::write(&file, input).unwrap();
+        ctl(home.path(), &["import", file.to_str().unwrap(), "--to-data", target().1.to_str().unwrap()])
+    };
+    assert!(import(b"").error.contains("the input is empty"));
+    let failed = ctl(&daemon.data(), &["export", &lane.queue, "--offsets=0"]).out + " \t \t";
+    let said = import(failed.as_bytes());
+    assert!(said.status == 1 && said.error.contains("has failed"), "{said:?}");
+    let resumed = failed + &ctl(&daemon.data(), &["export", &lane.queue, "--offsets=1-"]).out;
+    assert_eq!(import(resumed.as_bytes()).status, 0);
+
+    // Unlike a pipe, this socket keeps the writes apart. A kill can follow each of them.
+    let (reader, writer) = UnixDatagram::pair().unwrap();
+    let mut export = Command::new(env!("CARGO_BIN_EXE_combctl"));
+    export.arg("--data").arg(daemon.data()).args(["export", &lane.queue]).stdout(OwnedFd::from(writer));
+    let (mut export, mut output, mut chunk) = (export.spawn().unwrap(), Vec::new(), vec![0; 1 << 20]);
+    for _ in 0..3 {
+        let bytes = reader.recv(&mut chunk).unwrap();
+        output.extend_from_slice(&chunk[..bytes]);
+        let said = import(&output);
+        assert!(said.status == 2 && said.error.contains("the line is incomplete"), "{said:?}");
+    }
+    export.kill().unwrap();
+    export.wait().unwrap();
 }
 
 #[tokio::test]
