@@ -69,7 +69,10 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
 /// The reports are queued before this returns, so call it before anything else that can submit a task.
 pub(crate) fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCopy>) -> Queued {
     let is_corrupt = handle.status().has_corrupt_tail.swap(false, Ordering::AcqRel);
-    let losses = [is_corrupt.then_some(Loss::certain(LossCause::Corruption)), copy.map(|copy| copy.loss)];
+    let is_incomplete = LossMarker::Backup.exists(&OsFs::buffered(), &Layout::new(directory));
+    let copied =
+        if is_incomplete { Some(Loss::certain(LossCause::Copy)) } else { copy.map(|copy| copy.loss) };
+    let losses = [is_corrupt.then_some(Loss::certain(LossCause::Corruption)), copied];
     let report = |loss| queue(handle, ReportLoss::new(loss));
     let mut reports: Vec<_> = losses.into_iter().flatten().map(report).collect();
     let change = copy.map(|copy| if copy.is_outdated { outdated(handle) } else { ChangeShard::Copied });
@@ -104,6 +107,17 @@ async fn finish_settling(
     let (fs, layout) = (OsFs::buffered(), Layout::new(&directory));
     if is_corrupt {
         LossMarker::Commit.remove(&fs, &layout);
+    }
+    if LossMarker::Backup.exists(&fs, &layout) {
+        let losses =
+            std::fs::read_to_string(LossMarker::Backup.path(&layout)).unwrap_or_else(|it| it.to_string());
+        tracing::warn!(losses, "this directory is a backup that was incomplete when it was made");
+        let problem =
+            Code::Corrupt.because("the daemon has started on a backup that was incomplete when it was made");
+        let remedy =
+            "the log of this start names the losses; use a complete backup, or resend what is missing";
+        handle.status().meters().problems.note_harm(problem.remedy(remedy));
+        LossMarker::Backup.remove(&fs, &layout);
     }
     // A member's Raft thread removes it.
     if layout.is_member(&fs).is_ok_and(|is_member| !is_member) {

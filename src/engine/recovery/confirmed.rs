@@ -38,24 +38,27 @@ pub(crate) fn may_have_lost_power(fs: &impl Fs, layout: &Layout) -> bool {
     LossMarker::PowerCut.exists(fs, layout) || (!was_stopped && !DurableEnd::is_exact(fs, layout.root()))
 }
 
-/// An empty file that keeps a possible loss known across restarts, once a start has removed its other signs.
+/// A file that keeps a possible loss known across restarts, once a start has removed its other signs.
 #[derive(Clone, Copy)]
 pub(crate) enum LossMarker {
     /// It exists from before a corrupt last commit is erased until the ledger has recorded that loss.
     Commit,
     /// It exists from a start after a power cut until the ledger has recorded that, or a member has caught up.
     PowerCut,
+    /// `combctl backup` writes it if the copy is incomplete. It exists until the ledger has recorded that.
+    Backup,
 }
 
 impl LossMarker {
-    fn path(self, layout: &Layout) -> PathBuf {
+    pub(crate) fn path(self, layout: &Layout) -> PathBuf {
         layout.root().join(match self {
             LossMarker::Commit => "LOST-COMMIT",
             LossMarker::PowerCut => "POWER-CUT",
+            LossMarker::Backup => "INCOMPLETE",
         })
     }
 
-    pub(super) fn exists(self, fs: &impl Fs, layout: &Layout) -> bool {
+    pub(crate) fn exists(self, fs: &impl Fs, layout: &Layout) -> bool {
         fs.links(&self.path(layout)).is_ok()
     }
 

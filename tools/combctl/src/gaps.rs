@@ -1,7 +1,7 @@
 //! The file `INCOMPLETE`, in which a backup keeps the losses that its other files do not show.
 //!
-//! A backup is used long after its report was printed. Its commands therefore report these losses again, until a daemon has
-//! started on it.
+//! A backup is used long after its report was printed. Its commands therefore report these losses again. A daemon that starts
+//! on it reports them too, and then removes the file.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::directory::{Directory, identify};
+use crate::directory::Directory;
 
 pub(crate) const NAME: &str = "INCOMPLETE";
 
@@ -25,14 +25,14 @@ pub(crate) struct Gaps {
 impl Gaps {
     /// Those of a backup. Any other directory has none.
     pub(crate) fn read(root: &Path) -> Gaps {
-        let is_unused = || identify(root).is_ok_and(|(_, block, _)| block.generation == 1);
         let unreadable = || Gaps {
-            missing_end: vec![format!("losses that the corrupt file {NAME} named")],
+            missing_end: vec![format!("losses that the unreadable file {NAME} named")],
             ..Gaps::default()
         };
         match std::fs::read(root.join(NAME)) {
-            Ok(bytes) if is_unused() => serde_json::from_slice(&bytes).unwrap_or_else(|_| unreadable()),
-            _ => Gaps::default(),
+            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|_| unreadable()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Gaps::default(),
+            Err(_) => unreadable(),
         }
     }
 

@@ -63,11 +63,18 @@ async fn copies_name_the_lost_rows_and_keep_the_rest() {
                 );
             }
             assert_eq!(ctl(Path::new(again), &["verify"]).status, 1);
+            fs::remove_file(Path::new(again).join("INCOMPLETE")).unwrap();
+            fs::create_dir(Path::new(again).join("INCOMPLETE")).unwrap();
+            assert!(ctl(Path::new(again), &["verify"]).out.contains("unreadable file INCOMPLETE"));
             run(&saved, &["export", "filler"]);
         } else {
             run(&saved, &["verify"]);
         }
         let started = start(&saved, &lane);
+        if command == "backup" {
+            assert!(expect(&started.api, "corrupt").await.to_string().contains("backup that was incomplete"));
+            started.api.daemon.expect_log(&cost);
+        }
         assert_eq!(drain(&started).await, PARTITIONS);
         started.api.daemon.kill();
         run(&started.api.daemon.data(), &["verify"]);
