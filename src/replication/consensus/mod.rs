@@ -10,6 +10,7 @@ mod library;
 mod peers;
 mod power_cut;
 mod reports;
+mod spared;
 mod status;
 mod upgrade;
 
@@ -65,6 +66,8 @@ struct Identity<F: Fs> {
     leader_time: LeaderTime,
     completeness: Completeness,
     power_cut: Option<PowerCut>,
+    /// While this node leads: the members that may have the only intact copy of a confirmed write.
+    spared: Vec<NodeId>,
 }
 
 impl<F: Fs> Identity<F> {
@@ -75,6 +78,7 @@ impl<F: Fs> Identity<F> {
             completeness: Completeness::of(&raft),
             raft,
             power_cut: None,
+            spared: Vec::new(),
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),
@@ -344,10 +348,13 @@ impl<F: Fs> Consensus<F> {
     }
 
     fn flush(&mut self) -> Result<(), LogError> {
-        let sender = self.sender();
+        let (sender, withheld) = (self.sender(), self.review_spared());
         let (Identity { raft, known, .. }, peers, outlets) = (&mut self.me, &self.peers, &self.outlets);
         // A member that this flush adds is not in `known` yet, but it has just identified itself or gets a heartbeat soon.
         raft.flush(|to, message| {
+            if withheld.contains(&to) && (message.is_append() || message.snapshot.is_some()) {
+                return;
+            }
             if let Some(address) = known.get(to).map(|member| &member.address).or_else(|| peers.address(to)) {
                 outlets.send(&sender, to, address, message.channel(), Body::Raft(message));
             }

@@ -26,9 +26,9 @@ const SINCE_FORMAT: u16 = 6;
 /// The state of a member that may have lost its last batch.
 #[derive(Clone, Copy)]
 pub(super) enum PowerCut {
-    /// Until this tick, it supports only the most complete log.
-    Waiting(u64),
-    /// The wait is over, and it has not heard from all voters since.
+    /// Until `deadline`, it supports only the most complete log. If it `has_restarted`, an earlier wait may have expired.
+    Waiting { deadline: u64, has_restarted: bool },
+    /// The wait is over, and a voter is still silent, or has commits that the leader lacks.
     Expired,
     /// Until this tick, it only makes a new leader tell its ledger, because the present one may fail before it has done so.
     Ending(u64),
@@ -43,8 +43,9 @@ impl PowerCut {
         if is_new || log.format() < SINCE_FORMAT {
             return Ok(None);
         }
+        let has_restarted = LossMarker::PowerCut.exists(&log.place().fs, &log.place().layout);
         LossMarker::PowerCut.create(&log.place().fs, &log.place().layout)?;
-        Ok(Some(PowerCut::Waiting(WAIT_TIMEOUTS * election_ticks)))
+        Ok(Some(PowerCut::Waiting { deadline: WAIT_TIMEOUTS * election_ticks, has_restarted }))
     }
 }
 
@@ -52,8 +53,7 @@ impl PowerCut {
 pub(super) fn problem(silent: &str) -> String {
     format!(
         "may have lost power, and does not hear from {silent}, which delays its first vote by up to {WAIT_TIMEOUTS} election \
-         timeouts; if its disk has reported errors, run `combctl backup` on each missing member before you start it, because the \
-         only intact copy of the last write can be there"
+         timeouts; start the missing members with their data, because the only intact copy of the last write can be there"
     )
 }
 
@@ -85,8 +85,13 @@ impl<F: Fs> Consensus<F> {
 
     /// Whether the wait allows a vote for this candidate, which can be this node.
     pub(super) fn may_elect(&self, candidate: NodeId) -> bool {
-        !matches!(self.me.power_cut, Some(PowerCut::Waiting(_)))
+        !matches!(self.me.power_cut, Some(PowerCut::Waiting { .. }))
             || self.me.raft.members().voters().all(|voter| self.has_all_entries_of(candidate, voter.id))
+    }
+
+    /// Whether this node may have elected a leader without knowing the logs of all voters.
+    pub(super) fn has_voted_early(&self) -> bool {
+        matches!(self.me.power_cut, Some(PowerCut::Expired | PowerCut::Waiting { has_restarted: true, .. }))
     }
 
     pub(super) fn review_power_cut(&mut self) {
@@ -94,15 +99,17 @@ impl<F: Fs> Consensus<F> {
         let has_caught_up = raft.leader().is_some_and(|leader| self.has_all_entries_of(raft.id(), leader));
         let ending = PowerCut::Ending(self.peers.after(2));
         self.me.power_cut = match state {
-            PowerCut::Waiting(_) if has_caught_up => Some(ending),
-            PowerCut::Waiting(deadline) if self.peers.now() >= deadline => {
+            PowerCut::Waiting { has_restarted, .. } if has_caught_up => {
+                Some(if has_restarted { PowerCut::Expired } else { ending })
+            }
+            PowerCut::Waiting { deadline, .. } if self.peers.now() >= deadline => {
                 let silent = self.silent_voters().join(", ");
                 if raft.leader().is_none() && !silent.is_empty() {
                     tracing::warn!(silent, "this node {}. It now votes without them", problem(&silent));
                 }
                 Some(PowerCut::Expired)
             }
-            PowerCut::Expired if has_caught_up && self.silent_voters().is_empty() => Some(ending),
+            PowerCut::Expired if has_caught_up && self.voters_in_doubt().is_empty() => Some(ending),
             PowerCut::Ending(_) if !self.is_served() => Some(ending),
             PowerCut::Ending(end) if self.peers.now() >= end => {
                 LossMarker::PowerCut.remove(&raft.log().place().fs, &raft.log().place().layout);

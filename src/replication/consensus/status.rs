@@ -229,6 +229,9 @@ fn member_problems(
     {
         add(Code::Unreachable, true, &super::power_cut::problem(&missing));
     }
+    if members.iter().filter_map(|other| other.health).any(|it| it.spared.0.contains(&known.member.id)) {
+        add(Code::Diverged, true, super::spared::PROBLEM);
+    }
     if members.iter().any(|other| health.diverged.contains(&other.member.id)) {
         let others = addresses(&health.diverged).unwrap_or_else(|| "an unreachable member".to_owned());
         add(Code::Diverged, true, &format!("has diverged from {others}; {REMEDY}"));

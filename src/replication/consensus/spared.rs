@@ -1,0 +1,67 @@
+//! Keeps a leader from overwriting what may be the only intact copy of a confirmed write (`docs/adr/0109`).
+//!
+//! A member that has lost power can have lost its last batch. If it then votes without another member, the leader can lack a
+//! write that the two have confirmed. Nobody can tell that write from one that was never confirmed. The leader therefore sends no
+//! entries to a member that returns with other commits, until an operator has replaced that member or the majority needs it.
+
+use super::Consensus;
+use crate::io::Fs;
+use crate::replication::api::NodeId;
+use crate::replication::health::{Activity, Health};
+
+pub(super) const PROBLEM: &str = "has writes from just before a power cut that the leader lacks. They were probably never \
+    confirmed, unless another member's disk has lost them. It keeps them, and stays behind until the majority needs it. Save it \
+    with `combctl backup`, then restart it with an empty directory (docs/CLUSTER.md#diverged-histories)";
+
+impl<F: Fs> Consensus<F> {
+    /// Whether a member has uncommitted commits of an earlier term that this node's log does not show.
+    fn has_other_commits(&self, health: &Health) -> bool {
+        let (raft, last) = (&self.me.raft, health.last.0);
+        let entries = &raft.log().entries;
+        last.term < raft.term()
+            && last.mark.seq > health.committed.mark.seq
+            && entries.mark(entries.index_of(last.mark.seq)) != last.mark
+    }
+
+    /// The other voters that have such commits, or do not report.
+    pub(super) fn voters_in_doubt(&self) -> Vec<NodeId> {
+        let voters = self.others().filter(|other| other.is_voter).map(|voter| voter.id);
+        voters
+            .filter(|id| self.peers.health(*id).is_none_or(|health| self.has_other_commits(health)))
+            .collect()
+    }
+
+    /// Returns the members to which this node must send neither entries nor a snapshot now.
+    pub(super) fn review_spared(&mut self) -> Vec<NodeId> {
+        let raft = &self.me.raft;
+        let reports = || {
+            let voters = self.others().filter(|other| other.is_voter);
+            voters.filter_map(|voter| Some((voter.id, self.peers.health(voter.id)?)))
+        };
+        let mut withheld = Vec::new();
+        if raft.is_leader() && (self.has_voted_early() || reports().any(|(_, it)| it.has_voted_early.0)) {
+            withheld = self.voters_in_doubt();
+            let stores =
+                |it: &Health| it.activity != Activity::Blocked && it.allowance.full_free_bytes.is_none();
+            let followers = reports().filter(|(id, it)| !withheld.contains(id) && stores(it)).count();
+            if followers < raft.members().voters().count() / 2 {
+                withheld.clear();
+            }
+        }
+        let spared: Vec<_> = withheld.iter().copied().filter(|id| self.peers.health(*id).is_some()).collect();
+        for member in
+            self.others().filter(|other| spared.contains(&other.id) != self.me.spared.contains(&other.id))
+        {
+            if spared.contains(&member.id) {
+                tracing::error!(member = &*member.address, "a member {PROBLEM}");
+            } else if raft.is_leader() && self.peers.health(member.id).is_some() {
+                tracing::warn!(
+                    member = &*member.address,
+                    "the majority needs this member, so its writes from just before the power cut are replaced"
+                );
+            }
+        }
+        self.me.spared = spared;
+        withheld
+    }
+}
