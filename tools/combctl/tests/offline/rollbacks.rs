@@ -145,6 +145,23 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
 }
 
 #[tokio::test]
+async fn a_repeated_attempt_survives_a_power_cut_that_erases_the_last_commit() {
+    let desk = shop(Arc::new(Daemon::start(SMALL_FILES))).await;
+    let (job, daemon) = (desk.reserve().await, &desk.lane.api.daemon);
+    for _ in 0..2 {
+        assert_eq!(desk.take(&job, "attempt", json!({"attemptId": "1"})).await["attempts"], 1);
+    }
+    daemon.kill();
+    let (data, last) = (daemon.data(), last_change(&daemon.data()));
+    let frame = last["position"].as_u64().unwrap() / 4096 * 4096;
+    // The second block can hold a no-op frame.
+    write(&data, last["file"].as_str().unwrap(), frame, &[0; 8192]);
+    fs::remove_file(data.join("DURABLE")).unwrap();
+    daemon.restart();
+    assert_eq!(desk.operation(job.id()).await["attempts"], 1);
+}
+
+#[tokio::test]
 async fn open_work_is_looked_up_first_after_a_power_cut_but_not_after_a_kill_or_a_reboot() {
     for (is_stopped, has_rebooted) in [(false, false), (true, true), (false, true)] {
         let desk = shop(Arc::new(Daemon::start(SMALL_FILES))).await;
