@@ -112,7 +112,8 @@ async fn a_member_that_returns_after_an_early_vote_keeps_its_last_write_until_th
     [damaged, lagging].into_iter().find(|node| node.address != leader.address).unwrap().daemon.kill();
     let committed = leader.status().await["commitIndex"].as_u64();
     late.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
-    leader.daemon.expect_log("the majority needs this member");
+    let problems = async || cluster.leader().await.api().get("/api/v1/problems").await.text;
+    testkit::wait::until(async || problems().await.contains("were replaced")).await;
 }
 
 #[tokio::test]

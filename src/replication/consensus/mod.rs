@@ -68,6 +68,8 @@ struct Identity<F: Fs> {
     power_cut: Option<PowerCut>,
     /// While this node leads: the members that may have the only intact copy of a confirmed write.
     spared: Vec<NodeId>,
+    /// Those of which it replaces such a copy, because the majority needs them.
+    overruled: Vec<NodeId>,
 }
 
 impl<F: Fs> Identity<F> {
@@ -79,6 +81,7 @@ impl<F: Fs> Identity<F> {
             raft,
             power_cut: None,
             spared: Vec::new(),
+            overruled: Vec::new(),
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),

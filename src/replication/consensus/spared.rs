@@ -6,6 +6,7 @@
 
 use super::Consensus;
 use crate::io::Fs;
+use crate::problems::Code;
 use crate::replication::api::NodeId;
 use crate::replication::health::{Activity, Health};
 
@@ -38,30 +39,44 @@ impl<F: Fs> Consensus<F> {
             let voters = self.others().filter(|other| other.is_voter);
             voters.filter_map(|voter| Some((voter.id, self.peers.health(voter.id)?)))
         };
-        let mut withheld = Vec::new();
-        if raft.is_leader() && (self.has_voted_early() || reports().any(|(_, it)| it.has_voted_early.0)) {
-            withheld = self.voters_in_doubt();
-            let stores =
-                |it: &Health| it.activity != Activity::Blocked && it.allowance.full_free_bytes.is_none();
-            let followers = reports().filter(|(id, it)| !withheld.contains(id) && stores(it)).count();
-            if followers < raft.members().voters().count() / 2 {
-                withheld.clear();
-            }
+        let has_early_vote = || self.has_voted_early() || reports().any(|(_, it)| it.has_voted_early.0);
+        let mut withheld =
+            if raft.is_leader() && has_early_vote() { self.voters_in_doubt() } else { Vec::new() };
+        if withheld.is_empty() {
+            (self.me.spared, self.me.overruled) = Default::default();
+            return withheld;
         }
-        let spared: Vec<_> = withheld.iter().copied().filter(|id| self.peers.health(*id).is_some()).collect();
-        for member in
-            self.others().filter(|other| spared.contains(&other.id) != self.me.spared.contains(&other.id))
+        let stores = |it: &Health| it.activity != Activity::Blocked && it.allowance.full_free_bytes.is_none();
+        let followers = reports().filter(|(id, it)| !withheld.contains(id) && stores(it)).count();
+        let is_needed = followers < raft.members().voters().count() / 2;
+        let returned: Vec<_> =
+            withheld.iter().copied().filter(|id| self.peers.health(*id).is_some()).collect();
+        let known = if is_needed { &self.me.overruled } else { &self.me.spared };
+        for member in self.others().filter(|other| returned.contains(&other.id) && !known.contains(&other.id))
         {
-            if spared.contains(&member.id) {
+            if is_needed {
+                self.report_replacement(&member.address);
+            } else {
                 tracing::error!(member = &*member.address, "a member {PROBLEM}");
-            } else if raft.is_leader() && self.peers.health(member.id).is_some() {
-                tracing::warn!(
-                    member = &*member.address,
-                    "the majority needs this member, so its writes from just before the power cut are replaced"
-                );
             }
         }
-        self.me.spared = spared;
+        if is_needed {
+            // A member gets entries only after its report, so that a replacement is noticed.
+            withheld.retain(|id| !returned.contains(id));
+            (self.me.spared, self.me.overruled) = (Vec::new(), returned);
+        } else {
+            (self.me.spared, self.me.overruled) = (returned, Vec::new());
+        }
         withheld
+    }
+
+    fn report_replacement(&self, member: &str) {
+        let cause =
+            "the majority has needed a member, so its writes from just before a power cut were replaced";
+        let remedy = "if another member's disk has reported errors, resend what was confirmed just before that power cut";
+        tracing::error!(member, "{cause}; {remedy}");
+        if let Some(data) = self.data.open_data() {
+            data.status.meters().problems.note_harm(Code::Corrupt.because(cause).remedy(remedy));
+        }
     }
 }

@@ -194,6 +194,13 @@ fn member_problems(
         add(Code::Learner, true, "does not vote yet");
     }
     match known.health.map(|health| health.activity) {
+        _ if members
+            .iter()
+            .filter_map(|other| other.health)
+            .any(|it| it.spared.0.contains(&known.member.id)) =>
+        {
+            add(Code::Diverged, true, super::spared::PROBLEM)
+        }
         Some(Activity::Recovering) => {
             add(Code::NotReady, true, "is opening or closing its data directory; wait")
         }
@@ -228,9 +235,6 @@ fn member_problems(
         && !missing.is_empty()
     {
         add(Code::Unreachable, true, &super::power_cut::problem(&missing));
-    }
-    if members.iter().filter_map(|other| other.health).any(|it| it.spared.0.contains(&known.member.id)) {
-        add(Code::Diverged, true, super::spared::PROBLEM);
     }
     if members.iter().any(|other| health.diverged.contains(&other.member.id)) {
         let others = addresses(&health.diverged).unwrap_or_else(|| "an unreachable member".to_owned());
