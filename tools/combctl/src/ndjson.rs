@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
+use crate::import_line::Line;
+
 /// Yields each line without its line ending and byte order mark. The input is UTF-8, or UTF-16 with a byte order mark,
 /// which Windows PowerShell writes.
 pub(crate) struct Lines {
@@ -10,6 +12,7 @@ pub(crate) struct Lines {
     utf16: Option<fn([u8; 2]) -> u16>,
     bytes_read: u64,
     is_interrupted: bool,
+    previous: String,
 }
 
 fn invalid(text: &str) -> io::Error {
@@ -33,7 +36,7 @@ impl Lines {
             }
             _ => None,
         };
-        Ok(Lines { input, utf16, bytes_read: 0, is_interrupted: false })
+        Ok(Lines { input, utf16, bytes_read: 0, is_interrupted: false, previous: String::new() })
     }
 
     /// Replaces the input with its remaining lines in UTF-8.
@@ -45,7 +48,7 @@ impl Lines {
         self.bytes_read
     }
 
-    /// Whether the input has ended with the mark of an export that failed.
+    /// Whether the input has the mark of an export that failed, without further lines of its queue.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.is_interrupted
     }
@@ -68,7 +71,11 @@ impl Lines {
         };
         let line = line.filter(|line| !line.contains('\0'));
         let line = line.ok_or_else(|| invalid("invalid text encoding; save the file as UTF-8"))?;
-        self.is_interrupted |= line.as_bytes().ends_with(crate::export::INTERRUPTED);
+        if line.as_bytes().starts_with(crate::export::INTERRUPTED) {
+            let queue = |text: &str| Line::parse(text.trim()).ok().map(|line| line.queue);
+            self.is_interrupted |= queue(&line).is_none_or(|next| Some(next) != queue(&self.previous));
+        }
+        self.previous.clone_from(&line);
         // Concatenated files have a byte order mark in later lines too.
         Ok(Some(line.trim_start_matches('\u{feff}').trim().to_owned()))
     }

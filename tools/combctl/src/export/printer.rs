@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileTypeExt as _;
 
 use comb::telemetry::escape;
 
@@ -14,9 +15,13 @@ pub(crate) const INTERRUPTED: &[u8] = b" \t \t";
 
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// A kill cannot split a write to a pipe that is no larger than this.
+const PIPE_BUF: usize = 4096;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Terminal,
+    Pipe,
     Redirected,
     /// The file of `--output`.
     File,
@@ -36,7 +41,11 @@ impl Printer {
     pub(super) fn to_stdout() -> io::Result<Printer> {
         // The buffer of `Stdout` would end each write at a line break.
         let out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        let kind = if out.is_terminal() { Kind::Terminal } else { Kind::Redirected };
+        let kind = match out.is_terminal() {
+            true => Kind::Terminal,
+            false if out.metadata()?.file_type().is_fifo() => Kind::Pipe,
+            false => Kind::Redirected,
+        };
         Ok(Printer::new(out, kind))
     }
 
@@ -56,23 +65,49 @@ impl Printer {
         let start = self.buffer.len();
         match self.kind {
             Kind::Terminal => writeln!(self.buffer, "{}", escape::json(line))?,
-            Kind::Redirected | Kind::File => writeln!(self.buffer, "{line}")?,
+            _ => writeln!(self.buffer, "{line}")?,
         }
         // The first byte goes out at once, because an empty output is that of an empty queue.
         if start >= BUFFER_BYTES || (!self.has_written && self.kind != Kind::Terminal) {
             self.has_written = true;
-            let written = self.out.write_all(self.buffer.drain(..=start).as_slice());
-            self.is_closed = written.is_err();
-            return written;
+            self.write(start + 1).inspect_err(|_| self.is_closed = true)?;
         }
+        Ok(())
+    }
+
+    /// Writes and removes the first `bytes` of the buffer.
+    fn write(&mut self, bytes: usize) -> io::Result<()> {
+        let limit = if self.kind == Kind::Pipe { PIPE_BUF } else { bytes };
+        let mut done = 0;
+        while done < bytes {
+            let end = if done + limit < bytes { within_line(&self.buffer, done + limit) } else { bytes };
+            match self.out.write(&self.buffer[done..end]) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => done += written,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => {
+                    // A full disk can end a file anywhere. Only a regular file can be truncated.
+                    let excess = (done - within_line(&self.buffer, done)) as u64;
+                    let _ =
+                        self.out.metadata().and_then(|it| self.out.set_len(it.len().saturating_sub(excess)));
+                    return Err(error);
+                }
+            }
+        }
+        self.buffer.drain(..bytes);
         Ok(())
     }
 
     pub(crate) fn end(mut self) -> io::Result<()> {
         self.is_closed = true;
-        self.out.write_all(&self.buffer)?;
+        self.write(self.buffer.len())?;
         if self.is_file() && self.out.metadata()?.is_file() { self.out.sync_data() } else { Ok(()) }
     }
+}
+
+/// The last position up to `end` that is not beside a line break, or 0.
+fn within_line(bytes: &[u8], end: usize) -> usize {
+    (1..=end).rfind(|at| bytes[at - 1] != b'\n' && bytes.get(*at) != Some(&b'\n')).unwrap_or(0)
 }
 
 impl Drop for Printer {
@@ -83,7 +118,7 @@ impl Drop for Printer {
                 self.buffer.extend_from_slice(INTERRUPTED);
             }
             // The command is already failing.
-            let _ = self.out.write_all(&self.buffer);
+            let _ = self.write(self.buffer.len());
         }
     }
 }
@@ -93,19 +128,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_output_that_is_not_ended_keeps_its_lines_and_gets_the_mark() {
+    fn a_write_does_not_end_beside_a_line_break() {
+        assert_eq!([0, 2, 3, 4, 5].map(|end| within_line(b"{1}\n{2}\n", end)), [0, 2, 2, 2, 5]);
+    }
+
+    #[test]
+    fn an_output_that_is_not_ended_keeps_its_lines_and_gets_the_mark() -> io::Result<()> {
         for (lines, is_ended, expected) in
             [(2, true, "{}\n{}\n"), (2, false, "{}\n{}\n \t \t"), (0, false, "")]
         {
-            let file = tempfile::NamedTempFile::new().unwrap();
-            let mut printer = Printer::to_file(file.reopen().unwrap());
-            (0..lines).for_each(|_| printer.put("{}").unwrap());
+            let file = tempfile::NamedTempFile::new()?;
+            let mut printer = Printer::to_file(file.reopen()?);
+            (0..lines).try_for_each(|_| printer.put("{}"))?;
             if is_ended {
-                printer.end().unwrap()
+                printer.end()?
             } else {
                 drop(printer)
             }
-            assert_eq!(std::fs::read_to_string(file.path()).unwrap(), expected);
+            assert_eq!(std::fs::read_to_string(file.path())?, expected);
         }
+        Ok(())
     }
 }

@@ -235,6 +235,8 @@ async fn the_import_of_a_failed_or_killed_export_to_standard_output_fails() {
     let failed = ctl(&daemon.data(), &["export", &lane.queue, "--offsets=0"]).out + " \t \t";
     let said = import(failed.as_bytes());
     assert!(said.status == 1 && said.error.contains("has failed"), "{said:?}");
+    let other = json!({"queue": "other", "transactionId": "a", "payload": 1});
+    assert_eq!(import(format!("{failed}{other}\n").as_bytes()).status, 1);
     let resumed = failed + &ctl(&daemon.data(), &["export", &lane.queue, "--offsets=1-"]).out;
     assert_eq!(import(resumed.as_bytes()).status, 0);
 
