@@ -109,8 +109,7 @@ async fn finish_settling(
         LossMarker::Commit.remove(&fs, &layout);
     }
     if LossMarker::Backup.exists(&fs, &layout) {
-        let losses =
-            std::fs::read_to_string(LossMarker::Backup.path(&layout)).unwrap_or_else(|it| it.to_string());
+        let losses = LossMarker::Backup.text(&fs, &layout);
         tracing::warn!(losses, "this directory is a backup that was incomplete when it was made");
         let problem =
             Code::Corrupt.because("the daemon has started on a backup that was incomplete when it was made");

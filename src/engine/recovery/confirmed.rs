@@ -6,8 +6,11 @@ use std::path::PathBuf;
 
 use crate::engine::{Layout, superblock};
 use crate::io::durable_end::DurableEnd;
-use crate::io::{Fs, OpenMode};
+use crate::io::{Fs, FsFile as _, OpenMode, ReadAt as _};
 use crate::types::{LogId, Seq};
+
+/// The most that is logged of a marker.
+const TEXT_BYTES: u64 = 16 << 10;
 
 /// The commits that are known to have existed, whatever the files of the log show.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +53,7 @@ pub(crate) enum LossMarker {
 }
 
 impl LossMarker {
-    pub(crate) fn path(self, layout: &Layout) -> PathBuf {
+    fn path(self, layout: &Layout) -> PathBuf {
         layout.root().join(match self {
             LossMarker::Commit => "LOST-COMMIT",
             LossMarker::PowerCut => "POWER-CUT",
@@ -60,6 +63,13 @@ impl LossMarker {
 
     pub(crate) fn exists(self, fs: &impl Fs, layout: &Layout) -> bool {
         fs.links(&self.path(layout)).is_ok()
+    }
+
+    /// The start of its content, or why that cannot be read.
+    pub(crate) fn text(self, fs: &impl Fs, layout: &Layout) -> String {
+        fs.open(&self.path(layout), OpenMode::Read)
+            .and_then(|file| file.read_at(0, file.bytes()?.min(TEXT_BYTES) as usize))
+            .map_or_else(|error| error.to_string(), |bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
     pub(crate) fn create(self, fs: &impl Fs, layout: &Layout) -> io::Result<()> {

@@ -227,6 +227,9 @@ fn report(
     drop(copy);
     let corrupt: Vec<_> = damaged.iter().map(|it| it.segment).collect();
     let mut checked = Completeness::check(target, new_log, &corrupt, false, output, &mut document)?;
+    if new_log.is_none() {
+        Gaps::add_unreadable(target, checked.lost_locally + checked.lost_remotely)?;
+    }
     checked.note_lost_rows(&directory.lost_rows, &mut document);
     checked.note_missing_end(directory, &mut document);
     checked.note_gaps(&Gaps::read(directory.layout.root()), &mut document);

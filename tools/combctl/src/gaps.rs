@@ -20,6 +20,9 @@ pub(crate) struct Gaps {
     pub(crate) lost_rows: Vec<String>,
     /// Why the source may have lacked confirmed commits.
     pub(crate) missing_end: Vec<String>,
+    /// The commands see these in the files, but a daemon finds them only when it reads them.
+    #[serde(default)]
+    unreadable_messages: u64,
 }
 
 impl Gaps {
@@ -42,12 +45,23 @@ impl Gaps {
         gaps.lost_rows.extend(source.lost_rows.iter().map(|lost| lost.cost()));
         // A corrupt last commit has its own marker.
         gaps.missing_end.extend(source.missing_end.clone().filter(|_| !source.has_corrupt_tail()));
-        if gaps.texts().next().is_none() {
-            return Ok(());
+        if gaps.texts().next().is_some() { gaps.write(target) } else { Ok(()) }
+    }
+
+    /// Records that a new backup has this many unreadable messages.
+    pub(crate) fn add_unreadable(target: &Path, unreadable_messages: u64) -> io::Result<()> {
+        if unreadable_messages > 0 {
+            Gaps { unreadable_messages, ..Gaps::read(target) }.write(target)
+        } else {
+            Ok(())
         }
+    }
+
+    fn write(&self, target: &Path) -> io::Result<()> {
         let mut file = File::create(target.join(NAME))?;
-        file.write_all(&serde_json::to_vec(&gaps)?)?;
-        file.sync_all()
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.sync_all()?;
+        File::open(target)?.sync_all()
     }
 
     /// A sentence about each.

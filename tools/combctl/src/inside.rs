@@ -72,6 +72,13 @@ impl Inside {
             }
         }
         reject_corrupt_tail(path)?;
+        // Opening it would remove the list before a daemon has reported it.
+        if path.join(crate::gaps::NAME).exists() {
+            return Err(Failure::Plain(format!(
+                "{} is an incomplete backup; `combctl verify` names its losses. Restore it, and write to the result",
+                path.display()
+            )));
+        }
         let builder =
             SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));
         let builder = keys.configure(builder.set("memory.limit", memory_share()));

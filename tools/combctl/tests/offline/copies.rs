@@ -198,6 +198,9 @@ async fn damage_in_a_sealed_segment_costs_a_copy_what_it_cost_before() {
         assert!(after.status == 1 && after.out == before.out, "{command}: {}", after.error);
         let new = lane_on(Daemon::start_on(&path, SMALL_FILES), &lane);
         assert_eq!(new.partition("p").pop(1).await.messages[0].offset, 0);
+        if command == "backup" {
+            new.api.daemon.expect_log("a backup that was incomplete");
+        }
     }
 }
 
