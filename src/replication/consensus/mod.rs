@@ -10,7 +10,7 @@ mod library;
 mod peers;
 mod power_cut;
 mod reports;
-mod spared;
+pub(super) mod spared;
 mod status;
 mod upgrade;
 
@@ -26,6 +26,7 @@ use self::leadership::{Caretaking, Handover, successor};
 use self::library::{Raft, Timing};
 use self::peers::Peers;
 use self::power_cut::PowerCut;
+use self::spared::Spared;
 pub(super) use self::status::SharedStatus;
 use self::upgrade::Formats;
 use super::agreement::Profile;
@@ -66,10 +67,7 @@ struct Identity<F: Fs> {
     leader_time: LeaderTime,
     completeness: Completeness,
     power_cut: Option<PowerCut>,
-    /// While this node leads: the members that may have the only intact copy of a confirmed write.
-    spared: Vec<NodeId>,
-    /// Those of which it replaces such a copy, because the majority needs them.
-    overruled: Vec<NodeId>,
+    spared: Spared,
 }
 
 impl<F: Fs> Identity<F> {
@@ -80,8 +78,7 @@ impl<F: Fs> Identity<F> {
             completeness: Completeness::of(&raft),
             raft,
             power_cut: None,
-            spared: Vec::new(),
-            overruled: Vec::new(),
+            spared: Spared::default(),
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),

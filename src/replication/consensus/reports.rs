@@ -81,7 +81,7 @@ impl<F: Fs> Consensus<F> {
             last: Appended(self.point(raft.last_index()).unwrap_or_default()),
             has_lost_power: Appended(self.me.power_cut.is_some()),
             has_voted_early: Appended(self.has_voted_early()),
-            spared: Appended(self.me.spared.clone()),
+            spared: Appended(self.me.spared.members.clone()),
             weaknesses: self.weaknesses.clone(),
             profile: self.profile.1.clone(),
             leader_time: self.me.leader_time,

@@ -10,9 +10,19 @@ use crate::problems::Code;
 use crate::replication::api::NodeId;
 use crate::replication::health::{Activity, Health};
 
-pub(super) const PROBLEM: &str = "has writes from just before a power cut that the leader lacks. They were probably never \
-    confirmed, unless another member's disk has lost them. It keeps them, and stays behind until the majority needs it. Save it \
-    with `combctl backup`, then restart it with an empty directory (docs/CLUSTER.md#diverged-histories)";
+pub(in crate::replication) const PROBLEM: &str = "has writes from just before a power cut that the leader may lack, and keeps them until the majority needs it; they were \
+     probably never confirmed, unless another member's disk has lost them. Save it with `combctl backup`, then restart it with an \
+     empty directory (docs/CLUSTER.md#diverged-histories)";
+
+#[derive(Default)]
+pub(super) struct Spared {
+    /// Whether a member has voted without the others, and a voter has been in doubt ever since.
+    has_early_vote: bool,
+    /// While this node leads: the members that may have the only intact copy of a confirmed write.
+    pub(super) members: Vec<NodeId>,
+    /// Those in which it replaces such a copy, because the majority needs them.
+    overruled: Vec<NodeId>,
+}
 
 impl<F: Fs> Consensus<F> {
     /// Whether a member has uncommitted commits of an earlier term that this node's log does not show.
@@ -39,19 +49,21 @@ impl<F: Fs> Consensus<F> {
             let voters = self.others().filter(|other| other.is_voter);
             voters.filter_map(|voter| Some((voter.id, self.peers.health(voter.id)?)))
         };
-        let has_early_vote = || self.has_voted_early() || reports().any(|(_, it)| it.has_voted_early.0);
-        let mut withheld =
-            if raft.is_leader() && has_early_vote() { self.voters_in_doubt() } else { Vec::new() };
-        if withheld.is_empty() {
-            (self.me.spared, self.me.overruled) = Default::default();
-            return withheld;
+        // The member that has voted can fail first.
+        let has_early_vote = self.me.spared.has_early_vote
+            || self.has_voted_early()
+            || reports().any(|(_, it)| it.has_voted_early.0);
+        let mut withheld = if has_early_vote { self.voters_in_doubt() } else { Vec::new() };
+        if withheld.is_empty() || !raft.is_leader() {
+            self.me.spared = Spared { has_early_vote: !withheld.is_empty(), ..Spared::default() };
+            return Vec::new();
         }
         let stores = |it: &Health| it.activity != Activity::Blocked && it.allowance.full_free_bytes.is_none();
         let followers = reports().filter(|(id, it)| !withheld.contains(id) && stores(it)).count();
         let is_needed = followers < raft.members().voters().count() / 2;
         let returned: Vec<_> =
             withheld.iter().copied().filter(|id| self.peers.health(*id).is_some()).collect();
-        let known = if is_needed { &self.me.overruled } else { &self.me.spared };
+        let known = if is_needed { &self.me.spared.overruled } else { &self.me.spared.members };
         for member in self.others().filter(|other| returned.contains(&other.id) && !known.contains(&other.id))
         {
             if is_needed {
@@ -63,9 +75,9 @@ impl<F: Fs> Consensus<F> {
         if is_needed {
             // A member gets entries only after its report, so that a replacement is noticed.
             withheld.retain(|id| !returned.contains(id));
-            (self.me.spared, self.me.overruled) = (Vec::new(), returned);
+            self.me.spared = Spared { has_early_vote, members: Vec::new(), overruled: returned };
         } else {
-            (self.me.spared, self.me.overruled) = (returned, Vec::new());
+            self.me.spared = Spared { has_early_vote, members: returned, overruled: Vec::new() };
         }
         withheld
     }
