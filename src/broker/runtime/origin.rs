@@ -69,7 +69,7 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
 /// The reports are queued before this returns, so call it before anything else that can submit a task.
 pub(crate) fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCopy>) -> Queued {
     let is_corrupt = handle.status().has_corrupt_tail.swap(false, Ordering::AcqRel);
-    let is_incomplete = LossMarker::Backup.exists(&OsFs::buffered(), &Layout::new(directory));
+    let is_incomplete = note_incomplete_backup(handle, directory);
     let copied =
         if is_incomplete { Some(Loss::certain(LossCause::Copy)) } else { copy.map(|copy| copy.loss) };
     let losses = [is_corrupt.then_some(Loss::certain(LossCause::Corruption)), copied];
@@ -79,6 +79,22 @@ pub(crate) fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCo
     reports.extend(change.map(|change| queue(handle, change)));
     reports.extend(report_power_cut(handle));
     finish_settling(handle.clone(), directory.to_owned(), reports, is_corrupt).boxed()
+}
+
+/// Logs and lists the losses of an incomplete backup. Returns whether the directory is one.
+fn note_incomplete_backup(handle: &Handle, directory: &Path) -> bool {
+    let (fs, layout) = (OsFs::buffered(), Layout::new(directory));
+    let is_incomplete = LossMarker::Backup.exists(&fs, &layout);
+    if is_incomplete {
+        let losses = LossMarker::Backup.text(&fs, &layout);
+        tracing::warn!(losses, "this directory is a backup that was incomplete when it was made");
+        let problem =
+            Code::Corrupt.because("the daemon has started on a backup that was incomplete when it was made");
+        let remedy =
+            "the log of this start names the losses; use a complete backup, or resend what is missing";
+        handle.status().meters().problems.note_harm(problem.remedy(remedy));
+    }
+    is_incomplete
 }
 
 type Queued = BoxFuture<'static, Result<(), RequestError>>;
@@ -108,16 +124,7 @@ async fn finish_settling(
     if is_corrupt {
         LossMarker::Commit.remove(&fs, &layout);
     }
-    if LossMarker::Backup.exists(&fs, &layout) {
-        let losses = LossMarker::Backup.text(&fs, &layout);
-        tracing::warn!(losses, "this directory is a backup that was incomplete when it was made");
-        let problem =
-            Code::Corrupt.because("the daemon has started on a backup that was incomplete when it was made");
-        let remedy =
-            "the log of this start names the losses; use a complete backup, or resend what is missing";
-        handle.status().meters().problems.note_harm(problem.remedy(remedy));
-        LossMarker::Backup.remove(&fs, &layout);
-    }
+    LossMarker::Backup.remove(&fs, &layout);
     // A member's Raft thread removes it.
     if layout.is_member(&fs).is_ok_and(|is_member| !is_member) {
         LossMarker::PowerCut.remove(&fs, &layout);
