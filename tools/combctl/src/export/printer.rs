@@ -81,7 +81,7 @@ impl Printer {
         let mut done = 0;
         while done < bytes {
             let end = if done + limit < bytes { within_line(&self.buffer, done + limit) } else { bytes };
-            match self.out.write(&self.buffer[done..end]) {
+            match self.out.write(self.buffer.get(done..end).unwrap_or_default()) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => done += written,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -107,7 +107,7 @@ impl Printer {
 
 /// The last position up to `end` that is not beside a line break, or 0.
 fn within_line(bytes: &[u8], end: usize) -> usize {
-    (1..=end).rfind(|at| bytes[at - 1] != b'\n' && bytes.get(*at) != Some(&b'\n')).unwrap_or(0)
+    (1..=end).rfind(|at| ![bytes.get(at - 1), bytes.get(*at)].contains(&Some(&b'\n'))).unwrap_or(0)
 }
 
 impl Drop for Printer {

@@ -266,7 +266,7 @@ impl Cluster {
         let spared = self.hosts.iter().position(|host| host.problems().contains(&"spared"));
         // A spared member does not learn of membership changes, so only the leader's list counts.
         let members =
-            self.leader().and_then(|leader| self.hosts[leader].status()).map(|status| status.members);
+            self.leader().and_then(|leader| self.host(leader).status()).map(|status| status.members);
         let votes = |host: &Host| {
             let node = host.status().and_then(|status| status.node);
             members.iter().flatten().any(|member| Some(member.id) == node && member.is_voter)
