@@ -13,6 +13,7 @@ use super::names::check_names;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
 use crate::broker::delivery::misdirected::{Doubt, Misdirection};
+use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::pop::Pop;
 use crate::broker::protocol::{AckCall, BrokerError};
@@ -133,6 +134,7 @@ impl Service {
         let (call, delays) = self.ack_call(&pop.group, acks)?;
         self.check_decisions(&mut steps).await?;
         self.check_may_attempt(&steps)?;
+        let attempts = RepeatAttempts::among(&steps, &[]);
         let release = release.map(|lease| ReleaseLease {
             lease,
             queue: pop.queue().into(),
@@ -173,6 +175,7 @@ impl Service {
         pop.notices.store(presence.map_or(0, |it| it.notices()), Ordering::Relaxed);
         watched.iter().for_each(warn_if_misdirected);
         self.finish_ack(&pop.group, acks, &reported.acks).await?;
+        self.repeat_attempts(attempts).await?;
         Ok((reported, popped))
     }
 }

@@ -24,6 +24,7 @@ use super::{Error, Service};
 use crate::auth::QueueScope;
 use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::CursorPosition;
+use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::kv::{Action, Op};
 use crate::broker::protocol::{PushGroup, Reference, RequestError, RollbackReason, TransactionAck};
@@ -145,8 +146,9 @@ impl<'a> TransactionBatch<'a> {
             })
         } else {
             handle.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
+            let attempts = RepeatAttempts::among(&steps, &[]);
             let task = RiderTransaction::new(transaction, steps, &delays, riders).watched(watched.as_ref());
-            Box::pin(async move { handle.run(task).await })
+            Box::pin(async move { handle.run_with_attempts(task, attempts).await })
         };
         let reply = match service.timed(&service.meters().requests.ack_us, &mut outcome).await {
             Err(error) if error.is_timeout() => {

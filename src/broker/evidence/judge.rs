@@ -272,10 +272,6 @@ fn advance(
     if let Some(seconds) = attempt_seconds.filter(|_| operation.attempts > attempts) {
         unresolved::extend_attempt(operation, seconds, cx.allows_format(note::WORKFLOW_FORMAT), context);
     }
-    // A repeated attempt is written again, in a later commit. A disk that erases one of the two then cannot hide it.
-    if matches!(step, Step::Attempt { .. }) {
-        Arc::make_mut(operation);
-    }
     if matches!(step, Step::Unknown { .. }) && retries_by_itself(cx, operation) {
         unresolved::retry(Arc::make_mut(operation), context.stamp);
     }

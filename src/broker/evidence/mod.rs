@@ -20,6 +20,7 @@ pub(super) mod acks;
 pub(crate) mod admit;
 mod annotation;
 pub(super) mod archive;
+pub(crate) mod attempts;
 pub(crate) mod audit;
 pub(crate) mod catalog;
 pub(super) mod contracts;

@@ -13,6 +13,7 @@ use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
 use super::status_words::{is_no_compensation, is_prose, is_status};
+pub(crate) use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::decisions::{Subject, is_decision};
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::ReadOperation;
@@ -506,7 +507,17 @@ impl Service {
     pub(crate) async fn take_steps(&self, mut steps: Vec<AnyStep>) -> Result<Vec<Outcome>, Error> {
         self.check_decisions(&mut steps).await?;
         self.check_may_attempt(&steps)?;
-        self.take_controlled(steps).await
+        let attempts = RepeatAttempts::among(&steps, &[]);
+        let outcomes = self.take_controlled(steps).await?;
+        self.repeat_attempts(attempts).await.map(|()| outcomes)
+    }
+
+    /// Call it between the commit of a request's steps and its response.
+    pub(crate) async fn repeat_attempts(&self, attempts: Option<RepeatAttempts>) -> Result<(), Error> {
+        match attempts {
+            Some(attempts) => Box::pin(self.run(attempts)).await,
+            None => Ok(()),
+        }
     }
 
     /// Looks up an operation.

@@ -103,13 +103,6 @@ async def test_the_provider_is_not_called_for_an_attempt_that_was_confirmed_late
     assert shop.provider.calls == ["a"]
 
 
-async def test_an_effect_without_a_lookup_sends_each_attempt_twice(shop: Shop, proxy: Proxy) -> None:
-    await shop.push("ab")
-    shop.worker(lookup=False, source="payments")
-    assert [(await shop.reaches(order))["attempts"] for order in "ab"] == [1, 1]
-    assert (proxy.steps["attempt"], shop.provider.calls) == (4, ["a", "b"])
-
-
 async def test_a_slow_call_keeps_its_lease_by_reporting_progress(shop: Shop) -> None:
     shop.provider.script["a"] = [Behaviour(respond_when=(done := asyncio.Event()))]
     await shop.push("a")

@@ -1,6 +1,7 @@
 //! Has workers look up the operations that were open at a power cut (`docs/adr/0109`).
 //!
-//! After a power cut, a last commit that the disk has erased leaves no trace, and it may have recorded an attempt. A worker asks
+//! A disk that has lost its last writes in a power cut leaves no trace of them. Every attempt is in two commits, so this matters
+//! only if it has lost both. A worker asks
 //! for an attempt only after the delivery of its operation is durable. Operations that the ledger receives later are therefore
 //! not in doubt, and neither held nor delayed.
 
@@ -46,9 +47,9 @@ fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
     }
     if operations > 0 || !cx.state.ledger.contracts.is_empty() {
         tracing::warn!(
-            "a power cut may have hidden damage to the last commit, so workers and relays must look up any operation that was open \
-             before they run it. That protects neither an effect without a lookup nor earlier commits; if the disk has reported \
-             errors, run `combctl contracts declare-restore` before you start the workers"
+            "a power cut may have hidden damage to the last commit, so workers with a lookup first check the operations that were \
+             open; if the disk has reported errors or does not honour flushes, run `combctl contracts declare-restore` before you \
+             start the workers"
         );
     } else if !cx.state.queues.is_empty() {
         tracing::warn!(

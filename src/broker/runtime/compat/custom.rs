@@ -12,6 +12,7 @@ use crate::broker::delivery::controls::ControlledSteps;
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::tasks::{CancelPoll, ExtendLease, ReturnLease};
 use crate::broker::evidence::admit::AdmitVersioned;
+use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{Action, AnyStep, Outcome};
 use crate::broker::evidence::tasks::{DeleteContract, ListOperations, NoteDiffering, ReadOperation};
@@ -43,6 +44,9 @@ impl Handle {
         let mut call = entry.task;
         if let Some((_, Some(caller))) = Call::<ReadPolicy>::of(&mut call).and_then(Call::take) {
             return Ok(Box::pin(async { caller.send(Ok(Default::default())) }));
+        }
+        if let Some((_, Some(caller))) = Call::<RepeatAttempts>::of(&mut call).and_then(Call::take) {
+            return Ok(Box::pin(async { caller.send(Ok(())) }));
         }
         let handle = self.clone();
         macro_rules! pairs {

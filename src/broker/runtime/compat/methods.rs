@@ -4,7 +4,6 @@ use crate::broker::delivery::contracts::PutContract;
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::evidence::admit::AdmitVersioned;
-use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::tasks::{DeleteContract, ListOperations, NoteDiffering, ReadOperation};
 use crate::broker::protocol::evidence::{
     Admit, Admitted, ContractQuery, ContractRefusal, ContractView, DifferingPush, OperationPage,
@@ -111,7 +110,7 @@ methods! {
         |reply| reply.map(|(admitted, _)| admitted);
     /// Applies workflow steps to operations.
     fn take_steps(steps: Vec<StepRequest>) -> Vec<StepVerdict>
-        = run(TakeSteps::new(steps.into_iter().map(Into::into).collect())),
+        = take_released_steps(steps),
         |outcomes| outcomes.into_iter().map(|outcome| outcome.verdict).collect();
     /// Finds an operation.
     fn operation(id: OperationId) -> Option<OperationView> = run(ReadOperation(id));

@@ -25,7 +25,10 @@ use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::delivery::misdirected::Misdirection;
-use crate::broker::evidence::request::AnyStep;
+use crate::broker::evidence::attempts::RepeatAttempts;
+use crate::broker::evidence::perform::TakeSteps;
+use crate::broker::evidence::request::{AnyStep, Outcome};
+use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::protocol::{
     AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, RequestError, Transaction, TransactionReply,
 };
@@ -288,9 +291,31 @@ impl Handle {
         misdirection: Option<&Misdirection>,
     ) -> impl TaskFuture<TransactionReply> {
         self.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
-        self.run(
-            TransactionWork::new(transaction).with_steps(steps).with_delays(delays).watched(misdirection),
-        )
+        let attempts = RepeatAttempts::among(&steps, &transaction.steps);
+        let work =
+            TransactionWork::new(transaction).with_steps(steps).with_delays(delays).watched(misdirection);
+        self.run_with_attempts(work, attempts)
+    }
+
+    /// Runs a task that takes evidence steps, and then writes the attempts among them again.
+    pub(crate) fn run_with_attempts<T: Task>(
+        &self,
+        task: T,
+        attempts: Option<RepeatAttempts>,
+    ) -> impl TaskFuture<T::Output> {
+        let running = self.run(task);
+        async move {
+            let output = running.await?;
+            if let Some(attempts) = attempts {
+                self.run(attempts).await?;
+            }
+            Ok(output)
+        }
+    }
+
+    pub(crate) fn take_released_steps(&self, steps: Vec<StepRequest>) -> impl TaskFuture<Vec<Outcome>> {
+        let attempts = RepeatAttempts::among(&[], &steps);
+        self.run_with_attempts(TakeSteps::new(steps.into_iter().map(Into::into).collect()), attempts)
     }
 
     pub(crate) async fn replay_letter(

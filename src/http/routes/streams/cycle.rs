@@ -12,7 +12,7 @@ use crate::service::ack::{AckSource as _, AckStatus};
 use crate::service::batch::{Item, PushBatch};
 use crate::service::evidence::differing::differing;
 use crate::service::evidence::model::StepResult;
-use crate::service::evidence::steps::{EvidenceStep, requests, result};
+use crate::service::evidence::steps::{EvidenceStep, RepeatAttempts, requests, result};
 #[cfg(test)]
 use crate::service::headers::Headers;
 use crate::service::headers::{self};
@@ -336,12 +336,14 @@ async fn cycle(request: &mut Request) -> Reply {
     let ((pushes, places), has_ack) = (batch.finish(), ack.is_some());
     let group = given(&body.group).map(str::to_owned);
     let output = Transaction { pushes, ..Transaction::default() };
+    let attempts = RepeatAttempts::among(&steps, &[]);
     let cycle = Cycle::new(query, partition, group, changes, ack, output).with_steps(steps);
     let committed = match app.commit_cycle(cycle).await? {
         Ok(committed) => committed,
         Err(rejection) => return Ok(rolled_back(explain(rejection)?)),
     };
     app.meters().streams.committed.add_shared(1);
+    app.repeat_attempts(attempts).await?;
     // As in a push, a contract on the sink learns of duplicates whose payload differs.
     let duplicates = repeated(&places, &committed.pushes, &payloads)?;
     if !duplicates.is_empty() {

@@ -145,20 +145,33 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
 }
 
 #[tokio::test]
-async fn a_repeated_attempt_survives_a_power_cut_that_erases_the_last_commit() {
-    let desk = shop(Arc::new(Daemon::start(SMALL_FILES))).await;
-    let (job, daemon) = (desk.reserve().await, &desk.lane.api.daemon);
-    for _ in 0..2 {
-        assert_eq!(desk.take(&job, "attempt", json!({"attemptId": "1"})).await["attempts"], 1);
+async fn an_attempt_survives_a_power_cut_that_erases_the_last_commit() {
+    for route in ["operations/batch", "transaction", "transaction?riders", "ack-and-pop"] {
+        let desk = shop(Arc::new(Daemon::start(SMALL_FILES))).await;
+        let (job, daemon) = (desk.reserve().await, &desk.lane.api.daemon);
+        let steps = [job.shown_with(json!({"operationId": job.id(), "step": "attempt", "attemptId": "1"}))];
+        let (path, body) = match route {
+            "transaction?riders" => (
+                "transaction".to_owned(),
+                json!({"steps": steps, "kv": [{"op": "put", "ns": "n", "key": "k", "value": 1, "forever": true}]}),
+            ),
+            "ack-and-pop" => (
+                format!("{route}/queue/{}?consumerGroup={}", desk.lane.queue, desk.lane.group),
+                json!({"steps": steps, "pop": false}),
+            ),
+            _ => (route.to_owned(), json!({"steps": steps})),
+        };
+        let reply = desk.lane.api.post(&format!("/api/v1/{path}"), &body).await;
+        assert!(reply.text.contains("attempt_open"), "{route}: {}", reply.text);
+        daemon.kill();
+        let (data, last) = (daemon.data(), last_change(&daemon.data()));
+        let frame = last["position"].as_u64().unwrap() / 4096 * 4096;
+        // The second block can hold a no-op frame.
+        write(&data, last["file"].as_str().unwrap(), frame, &[0; 8192]);
+        fs::remove_file(data.join("DURABLE")).unwrap();
+        daemon.restart();
+        assert_eq!(desk.operation(job.id()).await["attempts"], 1, "{route}");
     }
-    daemon.kill();
-    let (data, last) = (daemon.data(), last_change(&daemon.data()));
-    let frame = last["position"].as_u64().unwrap() / 4096 * 4096;
-    // The second block can hold a no-op frame.
-    write(&data, last["file"].as_str().unwrap(), frame, &[0; 8192]);
-    fs::remove_file(data.join("DURABLE")).unwrap();
-    daemon.restart();
-    assert_eq!(desk.operation(job.id()).await["attempts"], 1);
 }
 
 #[tokio::test]

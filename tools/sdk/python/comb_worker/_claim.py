@@ -19,8 +19,6 @@ class Claim:
 
     async def attempt(self) -> Json:
         """Announces this claim's one call. Make it only after this has returned."""
-        await self._take("attempt", attemptId=attempt_id(self.operation))
-        # Only a second record shows the attempt if a power cut damages the last commit.
         return await self._take("attempt", attemptId=attempt_id(self.operation))
 
     async def confirm(self, result_id: ResultId, source: str | None = None) -> Json:

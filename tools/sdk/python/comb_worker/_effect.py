@@ -384,10 +384,6 @@ class EffectRunner(Subscription):
         batch.steps.append(self._ledger.marked(attempt))
         sent = time.monotonic()
         results = await _flush(session, batch)
-        if results[-1]["success"] and not self._reconciler:
-            # Without a lookup, only a second record shows the attempt if a power cut damages the last commit.
-            batch.steps.append(attempt)
-            results += await _flush(session, batch)
         if not results[-1]["success"]:
             return None
         timeout = self._terms.call_timeout(results[-1]["operation"]["attempt"], time.monotonic() - sent)

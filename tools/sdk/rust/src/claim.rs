@@ -63,10 +63,7 @@ impl Claim {
 
     /// Announces the call. Call the provider once, after this has succeeded and before `attempt.callBefore`.
     pub async fn attempt(&self) -> Result<Value, Error> {
-        let fields = json!({"attemptId": self.operation.own_attempt_id()});
-        self.step("attempt", fields.clone()).await?;
-        // Only a second record shows the attempt if a power cut damages the last commit.
-        self.step("attempt", fields).await
+        self.step("attempt", json!({"attemptId": self.operation.own_attempt_id()})).await
     }
 
     /// Records that the effect happened. `source` names the system that issued the id.

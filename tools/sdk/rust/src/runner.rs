@@ -425,18 +425,12 @@ impl EffectRunner {
             batch.heartbeat.send_replace(Some(operation.step(Action::Heartbeat)));
             return Ok(Some(Call::new(Some(message), self.terms.timeout)));
         }
-        let step = operation.step(Action::Attempt {
+        batch.steps.push(self.ledger.marked(operation.step(Action::Attempt {
             attempt_id: operation.own_attempt_id(),
             attempt_seconds: self.ledger.is_current().then_some(self.terms.attempt_seconds),
-        });
-        batch.steps.push(self.ledger.marked(step.clone()));
+        })));
         let sent = Instant::now();
-        let mut results = batch.flush(session).await?;
-        if self.effect.lookup.is_none() && results.last().is_some_and(|result| result.success) {
-            // Without a lookup, only a second record shows the attempt if a power cut damages the last commit.
-            batch.steps.push(step);
-            results.extend(batch.flush(session).await?);
-        }
+        let results = batch.flush(session).await?;
         let opened = results.last().filter(|result| result.success);
         let Some(Operation { attempt: Some(attempt), attempts, .. }) =
             opened.and_then(|result| result.operation.as_ref())

@@ -17,11 +17,8 @@ export class Claim {
   }
 
   /** Announces this claim's one call. Make it only after this has succeeded. */
-  async attempt(options?: Abortable): Promise<Operation> {
-    const fields = { attemptId: attemptId(this.operation) };
-    await this.#take("attempt", fields, options);
-    // Only a second record shows the attempt if a power cut damages the last commit.
-    return this.#take("attempt", fields, options);
+  attempt(options?: Abortable): Promise<Operation> {
+    return this.#take("attempt", { attemptId: attemptId(this.operation) }, options);
   }
 
   /** Records that the effect happened. */

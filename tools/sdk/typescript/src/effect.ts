@@ -334,15 +334,11 @@ export class Effect extends Subscription<EffectOptions> {
       return this.#call(batch, message, data, terms.timeout);
     }
     const attemptSeconds = ledger.isCurrent ? terms.attemptSeconds : undefined;
-    const attempt = ownerStep(operation, "attempt", { attemptId: attemptId(operation), attemptSeconds });
-    batch.steps.push(ledger.marked(attempt));
+    batch.steps.push(
+      ledger.marked(ownerStep(operation, "attempt", { attemptId: attemptId(operation), attemptSeconds })),
+    );
     const sent = now();
-    let results = await batch.flush(session);
-    if (results.at(-1)?.success && !this.reconciler) {
-      // Without a lookup, only a second record shows the attempt if a power cut damages the last commit.
-      batch.steps.push(attempt);
-      results = [...results, ...(await batch.flush(session))];
-    }
+    const results = await batch.flush(session);
     const opened = results.at(-1);
     if (opened?.success) {
       const timeout = terms.callTimeout(opened.operation, now() - sent);

@@ -1,0 +1,63 @@
+//! Writes an attempt a second time before its worker learns that it may call the provider (`docs/adr/0109`).
+//!
+//! After a power cut, a last commit that the disk has erased leaves no trace. The second record is staged only when the first is
+//! durable, so it is in a later commit, and the loss of one of them cannot hide the attempt.
+
+use std::sync::Arc;
+
+use super::holes::step_bytes;
+use super::keeper::MESSAGES_PER_TURN;
+use super::request::{Action, AnyStep};
+use super::stage::{ledger_room, stage_operation};
+use crate::broker::operation::steps::Step;
+use crate::broker::protocol::evidence::StepRequest;
+use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::staging::Staging;
+use crate::broker::staging::task::tasks;
+use crate::format::ledger::Effect;
+use crate::types::OperationId;
+
+/// The operations and the ids of the attempts among the steps of a request. Run it after that request's commit.
+pub(crate) struct RepeatAttempts(Vec<(OperationId, String)>);
+
+impl RepeatAttempts {
+    /// `None` if no step is an attempt. `released` has the steps that came through the released types.
+    pub(crate) fn among(steps: &[AnyStep], released: &[StepRequest]) -> Option<RepeatAttempts> {
+        let steps = steps.iter().filter_map(|it| match &it.action {
+            Action::Transition(step) => Some((it.operation, step)),
+            _ => None,
+        });
+        let attempts = steps.chain(released.iter().map(|it| (it.operation, &it.step))).filter_map(
+            |(operation, step)| {
+                if let Step::Attempt { id } = step { Some((operation, id.clone())) } else { None }
+            },
+        );
+        Some(RepeatAttempts(attempts.collect())).filter(|it| !it.0.is_empty())
+    }
+
+    fn stage(&mut self, cx: &mut Staging<'_>) -> Result<(), Interrupt> {
+        let mut messages = 0;
+        while let Some((operation, id)) = self.0.last() {
+            if messages >= MESSAGES_PER_TURN {
+                return Err(Wait::Yield.into());
+            }
+            // A rejected attempt needs no record, and one that has ended has a later one.
+            let open = cx.state.ledger.operations.get(operation).filter(|it| {
+                it.effect == Effect::Attempted && it.attempt.as_ref().is_some_and(|attempt| attempt.id == *id)
+            });
+            if let Some(open) = open.map(Arc::clone) {
+                ledger_room(cx, step_bytes(&open))?;
+                messages += 1 + open.deliveries.len();
+                stage_operation(cx, open);
+            }
+            self.0.pop();
+        }
+        Ok(())
+    }
+}
+
+tasks! {
+    impl Task for RepeatAttempts => () {
+        |task, cx| task.stage(cx);
+    }
+}
