@@ -81,10 +81,10 @@ pub(super) struct Health {
     pub(super) last: Appended<Point>,
     /// It has started after a power cut, and may still lack the last batch that it confirmed.
     pub(super) has_lost_power: Appended<bool>,
-    /// After that power cut, it has not waited for all voters.
-    pub(super) has_voted_early: Appended<bool>,
-    /// The members whose entries it does not replace as the leader, because of such a vote.
-    pub(super) spared: Appended<Vec<NodeId>>,
+    /// It knows that such a member has not waited for all voters, so it saves the commits that a leader replaces.
+    pub(super) knows_early_vote: Appended<bool>,
+    /// The files in which it has saved some.
+    pub(super) saved: Appended<Vec<Arc<str>>>,
 }
 
 /// A problem that a member reports: its code, and its cause with the remedy.
@@ -111,6 +111,6 @@ fields! {
     Health {
         version, term, committed, applied, activity, voters, silent, diverged, free_bytes, allowance, live_segments,
         wishes, corrupt, weaknesses, profile, leader_time, archive, erased, is_old_copy, last,
-        has_lost_power, has_voted_early, spared
+        has_lost_power, knows_early_vote, saved
     }
 }

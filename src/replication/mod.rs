@@ -43,4 +43,4 @@ pub(crate) use self::init::rehearse_opening;
 pub use self::init::{init, is_member};
 pub use self::node::Node;
 #[cfg(feature = "unstable")]
-pub use self::offline::RaftTail;
+pub use self::offline::{RaftTail, ReplacedCommits};

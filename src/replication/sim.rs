@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use super::agreement::Profile;
 use super::api::{Change, ChangeError, ClusterStatus, Event, Exit, NodeSettings, Packet};
-use super::consensus::spared::PROBLEM as SPARED;
 use super::consensus::{Consensus, SharedStatus};
 use super::log::Place;
 use super::messages::{Context, Input, Order, Outlet, Outlets, Request};
@@ -23,7 +22,6 @@ use crate::engine::Layout;
 use crate::engine::integrity::Suspect;
 use crate::io::sim::{SimDisk, SimFs, SimRing};
 use crate::io::{Clock, IdSource, Waker};
-use crate::problems::{Code, Problem};
 use crate::types::Seq;
 
 struct Simulated {
@@ -247,18 +245,10 @@ pub async fn access_key(handle: Handle, name: &str, ttl_seconds: Option<u64>) ->
     Some(!handle.run(batch).await.ok()?.ok()?.first()?.rows().is_empty())
 }
 
-/// The codes of the problems that make it unsafe to stop a node. A member that a leader spares after a power cut has no
-/// other committed history, so it gets `spared` instead of `diverged`, or `other_spared` on the other nodes.
+/// The codes of the problems that make it unsafe to stop a node.
 #[must_use]
 pub fn critical_problems(status: &ClusterStatus) -> Vec<&'static str> {
-    let own = status.members.iter().find(|member| Some(member.id) == status.node);
-    let name = |problem: &Problem| match problem.cause.split_once(' ') {
-        Some((address, text)) if problem.code == Code::Diverged && SPARED.starts_with(text) => {
-            if own.is_some_and(|own| *own.address == *address) { "spared" } else { "other_spared" }
-        }
-        _ => problem.code.name(),
-    };
-    status.problems.iter().filter(|problem| problem.forbids_stop).map(name).collect()
+    status.problems.iter().filter(|problem| problem.forbids_stop).map(|problem| problem.code.name()).collect()
 }
 
 /// The snapshots that a process has begun to receive, and the bytes of those and of repairs.

@@ -78,45 +78,6 @@ async fn a_member_that_does_not_return_is_named_and_open_work_is_looked_up() {
 }
 
 #[tokio::test]
-async fn a_member_that_returns_after_an_early_vote_keeps_its_last_write_until_the_majority_needs_it() {
-    let cluster = start(3, &[]).await;
-    let [late, damaged, lagging] = cluster.roles().await;
-    let queue = lane(late);
-    queue.push(&["earlier"]).await;
-    [damaged, lagging].iter().for_each(|node| node.daemon.kill());
-    // The logs are then the same as if `damaged` had confirmed this push, and had lost it.
-    let (api, items) =
-        (late.api(), json!([{"queue": queue.queue, "transactionId": "only-copy", "payload": 1}]));
-    let pushing = tokio::spawn(async move { api.post("/api/v1/push", &json!({"items": items})).await });
-    let has_push = |path: &PathBuf| fs::read(path).is_ok_and(|it| it.windows(9).any(|it| it == b"only-copy"));
-    testkit::wait::until(async || files(&late.daemon.data().join("raft")).iter().any(has_push)).await;
-    pushing.abort();
-    late.daemon.kill();
-    fs::remove_file(damaged.daemon.data().join("DURABLE")).unwrap();
-    [damaged, lagging].into_iter().for_each(|node| launch(node, 400));
-    damaged.daemon.expect_log("It now votes without them");
-    let leader = cluster.leader().await;
-    through(leader, &queue).push(&["later"]).await;
-
-    launch(late, 400);
-    let is_listed =
-        async || leader.api().get("/api/v1/problems").await.text.contains("just before a power cut");
-    testkit::wait::until(is_listed).await;
-    let own = late.status().await["commitIndex"].as_u64();
-    through(leader, &queue).push(&["latest"]).await;
-    terminate(late).await;
-    late.daemon.launch();
-    late.wait_for(|status| !status["leader"].is_null()).await;
-    testkit::wait::until(is_listed).await;
-    assert!(late.status().await["commitIndex"].as_u64() <= own);
-    [damaged, lagging].into_iter().find(|node| node.address != leader.address).unwrap().daemon.kill();
-    let committed = leader.status().await["commitIndex"].as_u64();
-    late.wait_for(|status| status["appliedIndex"].as_u64() >= committed).await;
-    let problems = async || cluster.leader().await.api().get("/api/v1/problems").await.text;
-    testkit::wait::until(async || problems().await.contains("were replaced")).await;
-}
-
-#[tokio::test]
 async fn an_only_member_has_open_work_looked_up_after_a_power_cut_but_not_after_a_kill() {
     for is_cut in [false, true] {
         let cluster = start(1, &[]).await;

@@ -48,6 +48,8 @@ pub(crate) enum LossMarker {
     Commit,
     /// It exists from a start after a power cut until the ledger has recorded that, or a member has caught up.
     PowerCut,
+    /// It exists from when a member hears of a vote without all voters after a power cut, until no voter is in doubt.
+    EarlyVote,
     /// `combctl backup` writes it if the copy is incomplete. It exists until the ledger has recorded that.
     Backup,
 }
@@ -57,6 +59,7 @@ impl LossMarker {
         layout.root().join(match self {
             LossMarker::Commit => "LOST-COMMIT",
             LossMarker::PowerCut => "POWER-CUT",
+            LossMarker::EarlyVote => "EARLY-VOTE",
             LossMarker::Backup => "INCOMPLETE",
         })
     }

@@ -490,8 +490,13 @@ impl<F: Fs> Raft<F> {
     }
 
     /// Sends messages, makes entries and votes durable, and applies committed membership changes. A leader sends its
-    /// entries before it writes them; every other message waits for the fsync.
-    pub(super) fn flush(&mut self, mut send: impl FnMut(NodeId, RaftMessage)) -> Result<(), LogError> {
+    /// entries before it writes them; every other message waits for the fsync. With `saves_replaced`, the commits that a leader
+    /// replaces are saved first.
+    pub(super) fn flush(
+        &mut self,
+        saves_replaced: bool,
+        mut send: impl FnMut(NodeId, RaftMessage),
+    ) -> Result<(), LogError> {
         while self.node.has_ready() {
             let mut snapshots = Vec::new();
             let mut send_all = |messages: Vec<eraftpb::Message>| {
@@ -514,7 +519,14 @@ impl<F: Fs> Raft<F> {
             let mut committed = ready.committed_entries().last().map(|entry| entry.index);
             if !ready.snapshot().is_empty() {
                 committed = Some(ready.snapshot().get_metadata().index);
-                self.restore(hard, base_of(ready.snapshot()))?;
+                let base = base_of(ready.snapshot());
+                if saves_replaced {
+                    self.log().save_before_restore(&base, self.committed())?;
+                }
+                self.restore(hard, base)?;
+            }
+            if let Some(first) = ready.entries().first().filter(|_| saves_replaced) {
+                self.log().save_before_append(first.index)?;
             }
             if ready.must_sync() {
                 self.log_mut().append(hard, ready.entries().iter().map(entry_of).collect())?;
@@ -582,7 +594,7 @@ mod tests {
         let mut elect = || {
             raft.step_down();
             raft.campaign();
-            raft.flush(|_, _| ()).map(|()| raft.term())
+            raft.flush(false, |_, _| ()).map(|()| raft.term())
         };
         let (earlier, current) = (elect()?, elect()?);
         let (last_index, commit) = (raft.last_index(), Payload::Commit(Commit::default()));

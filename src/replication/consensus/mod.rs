@@ -5,12 +5,12 @@ mod changes;
 mod completeness;
 mod data;
 mod divergence;
+mod early_vote;
 mod leadership;
 mod library;
 mod peers;
 mod power_cut;
 mod reports;
-pub(super) mod spared;
 mod status;
 mod upgrade;
 
@@ -22,11 +22,11 @@ use bytes::Bytes;
 use self::changes::Changes;
 use self::completeness::Completeness;
 use self::data::{Data, Intent};
+use self::early_vote::EarlyVote;
 use self::leadership::{Caretaking, Handover, successor};
 use self::library::{Raft, Timing};
 use self::peers::Peers;
 use self::power_cut::PowerCut;
-use self::spared::Spared;
 pub(super) use self::status::SharedStatus;
 use self::upgrade::Formats;
 use super::agreement::Profile;
@@ -67,7 +67,6 @@ struct Identity<F: Fs> {
     leader_time: LeaderTime,
     completeness: Completeness,
     power_cut: Option<PowerCut>,
-    spared: Spared,
 }
 
 impl<F: Fs> Identity<F> {
@@ -78,7 +77,6 @@ impl<F: Fs> Identity<F> {
             completeness: Completeness::of(&raft),
             raft,
             power_cut: None,
-            spared: Spared::default(),
             tenure: None,
             is_removed: false,
             diverged: SortedSet::new(),
@@ -96,6 +94,7 @@ pub(super) struct Consensus<F: Fs> {
     peers: Peers,
     changes: Changes,
     formats: Formats,
+    early_vote: EarlyVote,
     handover: Option<Handover>,
     clock: Clock,
     timing: Timing,
@@ -130,6 +129,7 @@ impl<F: Fs> Consensus<F> {
     ) -> Result<Consensus<F>, Exit> {
         let Context { fs, layout, clock, ids, outlets, counters, .. } = cx;
         let was_cut = may_have_lost_power(&fs, &layout);
+        let early_vote = EarlyVote::read(&fs, &layout);
         let place = Place::new(fs, layout, ids, settings.retained_bytes);
         let log = open_log(place, &settings.address, Geometry::of(engine))?;
         let tick_us = (settings.heartbeat_ms * 1000 / TICKS_PER_HEARTBEAT).max(1);
@@ -149,6 +149,7 @@ impl<F: Fs> Consensus<F> {
             peers: Peers::new(election),
             changes: Changes::default(),
             formats: Formats { newest: settings.newest_format, due: None },
+            early_vote,
             handover: None,
             timing,
             tick_us,
@@ -348,10 +349,10 @@ impl<F: Fs> Consensus<F> {
     }
 
     fn flush(&mut self) -> Result<(), LogError> {
-        let (sender, withheld) = (self.sender(), self.review_spared());
+        let (sender, withheld) = (self.sender(), self.review_early_vote()?);
         let (Identity { raft, known, .. }, peers, outlets) = (&mut self.me, &self.peers, &self.outlets);
         // A member that this flush adds is not in `known` yet, but it has just identified itself or gets a heartbeat soon.
-        raft.flush(|to, message| {
+        raft.flush(self.early_vote.is_known, |to, message| {
             if withheld.contains(&to) && (message.is_append() || message.snapshot.is_some()) {
                 return;
             }
@@ -405,6 +406,7 @@ impl<F: Fs> Consensus<F> {
             self.send(NodeId(0), address, Body::Probe { probe });
         }
         self.review_format();
+        self.review_saved();
         self.compare_settings();
         self.tend_data();
         if let Some(meters) = self.data.open_data().map(|data| &data.status.meters().erasure)

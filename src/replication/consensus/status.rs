@@ -194,13 +194,6 @@ fn member_problems(
         add(Code::Learner, true, "does not vote yet");
     }
     match known.health.map(|health| health.activity) {
-        _ if members
-            .iter()
-            .filter_map(|other| other.health)
-            .any(|it| it.spared.0.contains(&known.member.id)) =>
-        {
-            add(Code::Diverged, true, super::spared::PROBLEM)
-        }
         Some(Activity::Recovering) => {
             add(Code::NotReady, true, "is opening or closing its data directory; wait")
         }
@@ -239,6 +232,9 @@ fn member_problems(
     if members.iter().any(|other| health.diverged.contains(&other.member.id)) {
         let others = addresses(&health.diverged).unwrap_or_else(|| "an unreachable member".to_owned());
         add(Code::Diverged, true, &format!("has diverged from {others}; {REMEDY}"));
+    }
+    for file in &health.saved.0 {
+        add(Code::Diverged, false, &super::early_vote::problem(file));
     }
     if let Some(free_bytes) = health.allowance.full_free_bytes {
         let free = mib(free_bytes);

@@ -12,6 +12,7 @@
 mod entries;
 mod file;
 mod recovery;
+pub(super) mod replaced;
 #[cfg(test)]
 mod tests;
 

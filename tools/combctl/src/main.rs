@@ -316,6 +316,9 @@ Examples:
     /// too, the lost ids can be pushed again. The NDJSON file goes inside the target if its parent is not writable, and has
     /// `encryptedPayload` for encrypted messages. More than 20 affected partitions are listed in <target>.lost.txt.
     /// It needs the encryption key only to store later messages under a contract (`messagesImported`).
+    ///
+    /// If --data names a file quarantine/*.commits of a cluster member, it only writes the messages and timers of that file
+    /// to <target>.ndjson and <target>.timers.ndjson, and the member can keep running.
     #[command(after_help = "\
 Exit status: 0 nothing lost, 1 some data lost, 2 nothing recovered or unreachable archive.
 
@@ -467,7 +470,13 @@ Examples:
 
 fn main() -> ExitCode {
     let matches = help::by_topic(spellings::accept(Args::command())).get_matches();
-    let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let mut args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    if let (Command::Export { selection, .. } | Command::Replay { selection, .. }, Some((_, options))) =
+        (&mut args.command, matches.subcommand())
+    {
+        selection.typed_times =
+            ["since", "before"].map(|name| Some(options.get_raw(name)?.next()?.to_string_lossy().into()));
+    }
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
     // `COMB_URL` must not redirect an export that has a directory to read.
     let lacks_directory =

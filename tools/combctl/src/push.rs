@@ -675,6 +675,7 @@ pub(crate) fn replay(
         pusher.interrupted(error, resume)
     })?;
     drop(progress);
+    pusher.progress_file.iter_mut().try_for_each(ProgressFile::finish)?;
     let has_other_timers =
         effects.report(&directory.state, &pusher.precheck.view, |id| pusher.timer_ids.contains_key(id));
     left_behind::report(&directory.state, &selection, Some(groups.copied()));

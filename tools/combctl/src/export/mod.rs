@@ -6,6 +6,7 @@ mod pipeline;
 mod printer;
 mod render;
 mod resume;
+mod scope;
 mod stretches;
 
 use std::fmt;
@@ -61,6 +62,9 @@ pub(crate) struct Selection {
     /// How many messages earlier runs have copied, if a file records that.
     #[arg(skip)]
     pub(crate) copied: Option<u64>,
+    /// The text of `since` and of `before`.
+    #[arg(skip)]
+    pub(crate) typed_times: [Option<String>; 2],
 }
 
 impl Selection {
@@ -322,7 +326,11 @@ pub(crate) fn run(
     let mut expired = crate::copy_effects::Expired::new(&directory.state, &selection.queue);
     let lost = each_message(directory, selection, order, Some(keys), &progress, |message| {
         expired.note(message.line);
-        Ok(lines.put(message.line)?)
+        lines.put(message.line)?;
+        if order == Order::Partition {
+            lines.note_place(message.partition, message.offset, message.seen);
+        }
+        Ok(())
     })?;
     lines.end()?;
     expired.report();

@@ -9,6 +9,9 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileTypeExt as _;
 
 use comb::telemetry::escape;
+use comb::types::{Offset, WallTime};
+
+use super::After;
 
 /// A last line without a line break. Parsers of JSON ignore it, also if a resumed export is appended.
 pub(crate) const INTERRUPTED: &[u8] = b" \t \t";
@@ -35,6 +38,8 @@ pub(crate) struct Printer {
     has_written: bool,
     /// Whether it has been ended, or a write has failed.
     is_closed: bool,
+    /// The message of the last line.
+    place: Option<After>,
 }
 
 impl Printer {
@@ -54,7 +59,7 @@ impl Printer {
     }
 
     fn new(out: File, kind: Kind) -> Printer {
-        Printer { out, kind, buffer: Vec::new(), has_written: false, is_closed: false }
+        Printer { out, kind, buffer: Vec::new(), has_written: false, is_closed: false, place: None }
     }
 
     pub(super) fn is_file(&self) -> bool {
@@ -73,6 +78,13 @@ impl Printer {
             self.write(start + 1).inspect_err(|_| self.is_closed = true)?;
         }
         Ok(())
+    }
+
+    /// Records the message of the last line, so that a failure can say where to resume. `seen` is as in [`After`].
+    pub(crate) fn note_place(&mut self, partition: &str, offset: Offset, seen: WallTime) {
+        let place = self.place.get_or_insert_with(|| After { partition: String::new(), offset, seen: None });
+        partition.clone_into(&mut place.partition);
+        (place.offset, place.seen) = (offset, place.seen.max(Some(seen)));
     }
 
     /// Writes and removes the first `bytes` of the buffer.
@@ -118,7 +130,14 @@ impl Drop for Printer {
                 self.buffer.extend_from_slice(INTERRUPTED);
             }
             // The command is already failing.
-            let _ = self.write(self.buffer.len());
+            if self.write(self.buffer.len()).is_ok()
+                && let Some(place) = self.place.as_ref().filter(|_| !self.is_file())
+            {
+                crate::output::warn(&format!(
+                    "the export is incomplete; resume with --after {:?}",
+                    place.to_string()
+                ));
+            }
         }
     }
 }

@@ -12,6 +12,7 @@ use comb::io::with_path;
 use comb::types::{Offset, WallTime};
 use serde::{Deserialize, Serialize};
 
+use super::scope::Scope;
 use super::{After, Printer, Selection};
 use crate::failure::Failure;
 use crate::live::deployment::spread::Counts;
@@ -52,9 +53,12 @@ impl OutputFile {
         if bytes > 0 && !self.resume {
             return Err(rejected("already exists; continue it with --resume, or name another file"));
         }
+        let end = line_start(&file, bytes)?;
+        let scope =
+            fs::read(unfinished_mark(path)).ok().and_then(|it| serde_json::from_slice::<Scope>(&it).ok());
+        scope.filter(|_| end > 0).map_or(Ok(()), |scope| scope.resume(&mut selection))?;
         let foreign =
             || rejected(&format!("is not an export of queue {:?}; name another file", selection.queue));
-        let end = line_start(&file, bytes)?;
         if end > 0 {
             let line = read(&file, line_start(&file, end - 1)?, end)?;
             let place =
@@ -76,7 +80,10 @@ impl OutputFile {
         }
         // A device or a link has no mark, and neither has a file in a directory that cannot be written.
         if path.symlink_metadata().is_ok_and(|it| it.is_file()) {
-            let _ = File::create(unfinished_mark(path)).and_then(|mark| mark.sync_all());
+            let mark = unfinished_mark(path);
+            // An empty mark fits on a full disk too.
+            let _ = File::options().append(true).create(true).open(&mark).and_then(|mark| mark.sync_all());
+            let _ = replace(&mark, &Scope::of(&selection));
         }
         Ok((Printer::to_file(file), selection))
     }
@@ -90,7 +97,17 @@ impl OutputFile {
     }
 }
 
-/// The file that exists until an export is complete, because its lines do not show that.
+/// Replaces a file with a JSON value, atomically.
+fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    let file = File::create(&temporary)?;
+    file.write_all_at(&serde_json::to_vec(value)?, 0)?;
+    file.sync_data()?;
+    fs::rename(&temporary, path)
+}
+
+/// The file that exists until an export is complete, because its lines do not show that. It contains the export's [`Scope`].
 pub(crate) fn unfinished_mark(export: &Path) -> PathBuf {
     let mut name = export.as_os_str().to_owned();
     name.push(".unfinished");
@@ -158,6 +175,9 @@ pub(crate) struct ProgressFile {
     /// What the shards of a deployment have stored beyond that.
     #[serde(default, skip_serializing_if = "Counts::is_empty")]
     pub(crate) stored: Counts,
+    /// The selection, until a run has reached its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unfinished: Option<Scope>,
 }
 
 /// `None` if the queue does not exist.
@@ -188,6 +208,7 @@ impl ProgressFile {
             after: None,
             messages: Some(0),
             stored: Counts::default(),
+            unfinished: None,
         };
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -202,6 +223,9 @@ impl ProgressFile {
             if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
                 return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
             }
+            if let Some(scope) = saved.unfinished.as_ref().filter(|_| saved.has_progress()) {
+                scope.resume(selection)?;
+            }
             file.target_created = saved.target_created;
             (file.after, file.messages, file.stored) = (saved.after, saved.messages, saved.stored);
         }
@@ -213,6 +237,7 @@ impl ProgressFile {
                 path.display()
             ));
         }
+        file.unfinished = Some(Scope::of(selection));
         file.save(file.after.clone())?;
         Ok(file)
     }
@@ -245,14 +270,12 @@ impl ProgressFile {
     /// Without a place, the earlier one stays.
     pub(crate) fn save(&mut self, after: Option<String>) -> io::Result<()> {
         self.after = after.or(self.after.take());
-        let mut temporary = self.path.clone().into_os_string();
-        temporary.push(".tmp");
-        let write = || {
-            let file = File::create(&temporary)?;
-            file.write_all_at(&serde_json::to_vec(self)?, 0)?;
-            file.sync_data()?;
-            fs::rename(&temporary, &self.path)
-        };
-        write().map_err(|error| with_path(&error, "writing", &self.path))
+        replace(&self.path, self).map_err(|error| with_path(&error, "writing", &self.path))
+    }
+
+    /// Call it when the replay has reached its end. A later one can then select other messages.
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        self.unfinished = None;
+        self.save(None)
     }
 }

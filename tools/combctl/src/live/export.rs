@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use comb::types::WallTime;
+use comb::types::{Offset, WallTime};
 
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
@@ -73,14 +73,16 @@ pub(crate) fn export(
         if let Some(since) = selection.since {
             partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
         }
-        let mut newer = page.clone();
-        if let Some(since) = selection.late_since().filter(|_| after.is_some()) {
-            partitions.locate(&mut newer, &Position::Time(input::timestamp(since)))?;
-        } else {
-            newer.iter_mut().for_each(|partition| partition.next = partition.end);
-        }
+        // The first offset of each partition from a time on. Only the counts of the passed messages need them.
+        let offsets = |time: Option<WallTime>| -> Result<Vec<u64>, Failure> {
+            let Some(time) = time.filter(|_| after.is_some()) else { return Ok(vec![u64::MAX; page.len()]) };
+            let mut located = page.clone();
+            partitions.locate(&mut located, &Position::Time(input::timestamp(time)))?;
+            Ok(located.iter().map(|partition| partition.next).collect())
+        };
+        let bounds = offsets(selection.late_since())?.into_iter().zip(offsets(selection.before)?);
         let mut selected = VecDeque::new();
-        for ((partition, start), newer) in page.into_iter().zip(starts).zip(newer) {
+        for ((partition, start), (newer, too_new)) in page.into_iter().zip(starts).zip(bounds) {
             let resumed = after.take_if(|after| after.partition == partition.name);
             if only.is_some_and(|name| name != partition.name) {
                 continue;
@@ -89,8 +91,9 @@ pub(crate) fn export(
             let end = partition.end.min(selection.offsets.last.saturating_add(1));
             let first = resumed.map_or(0, |after| after.offset.0.saturating_add(1));
             let first = if after.is_some() { end } else { first.max(lowest) };
-            preceding += first.min(end).saturating_sub(lowest);
-            late += first.min(end).saturating_sub(lowest.max(newer.next));
+            let passed = first.min(end).min(too_new);
+            preceding += passed.saturating_sub(lowest);
+            late += passed.saturating_sub(lowest.max(newer));
             selected.extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
         }
         exporter.page(selected).map(|()| true)
@@ -108,8 +111,7 @@ pub(crate) fn export(
             exporter.removed
         ));
     }
-    // This count ignores --before, so it would be too high.
-    exporter.has_skipped |= selection.before.is_none() && selection.report_passed(preceding, late) > 0;
+    exporter.has_skipped |= selection.report_passed(preceding, late) > 0;
     match inventory::left_behind(client, &selection.queue) {
         Ok(left) => left.report(&selection.queue),
         Err(failure) => {
@@ -227,6 +229,9 @@ impl Exporter<'_> {
                     let created_at = &[record.ts.get(..MILLISECONDS_END).unwrap_or_default(), "Z"].concat();
                     let head = Head { created_at, repeats_id, ..record.head(queue, &partition.name) };
                     self.printer.put(&head.line(record.payload.get()))?;
+                    let seen = self.selection.after.as_ref().and_then(|after| after.seen);
+                    let seen = seen.unwrap_or_default().max(created(record)?);
+                    self.printer.note_place(&partition.name, Offset(record.offset), seen);
                 }
             }
             partition.next = match entry.error {

@@ -11,6 +11,7 @@ mod later_commits;
 mod newest;
 mod raft_log;
 mod recover;
+mod replaced;
 mod report;
 mod rest;
 mod strays;
@@ -59,6 +60,9 @@ pub(crate) fn run(
     keys: &KeySource,
     output: &Output,
 ) -> Result<bool, Failure> {
+    if path.is_file() {
+        return replaced::run(path, target, output);
+    }
     if let Some(pid) = lock_holder(path)? {
         return Err(Failure::Plain(format!(
             "process {pid} is using {}; use `combctl backup` to copy the data of a running daemon",

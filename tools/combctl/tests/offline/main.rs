@@ -27,6 +27,8 @@ mod mutilated;
 mod paged;
 mod point_in_time;
 mod repeated_commits;
+mod replaced;
+mod resumes;
 mod rollbacks;
 mod round_trip;
 mod rows;

@@ -261,22 +261,6 @@ impl Cluster {
         }
     }
 
-    /// Follows the remedy for a member that the leader spares after a power cut, once no other member is missing.
-    fn replace_spared(&mut self) {
-        let spared = self.hosts.iter().position(|host| host.problems().contains(&"spared"));
-        // A spared member does not learn of membership changes, so only the leader's list counts.
-        let members =
-            self.leader().and_then(|leader| self.host(leader).status()).map(|status| status.members);
-        let votes = |host: &Host| {
-            let node = host.status().and_then(|status| status.node);
-            members.iter().flatten().any(|member| Some(member.id) == node && member.is_voter)
-        };
-        if let Some(index) = spared.filter(|_| self.hosts.iter().all(votes)) {
-            self.count("replaced members that were spared");
-            self.host(index).wipe();
-        }
-    }
-
     /// Ends all network faults and pauses, starts all nodes, and waits until the cluster is whole. Returns the leader.
     ///
     /// # Errors
@@ -291,7 +275,6 @@ impl Cluster {
         self.until("the cluster is whole", |cluster| {
             started = (0..cluster.hosts.len()).try_for_each(|index| cluster.start(index));
             cluster.add_missing();
-            cluster.replace_spared();
             whole_rounds = if cluster.is_whole() { whole_rounds + 1 } else { 0 };
             started.is_err() || whole_rounds > 2
         })?;
@@ -308,7 +291,6 @@ impl Cluster {
         let (mut rounds, mut started) = (0, Ok(()));
         self.until("the cluster is healthy", |cluster| {
             started = (0..cluster.hosts.len()).try_for_each(|index| cluster.start(index));
-            cluster.replace_spared();
             rounds = if cluster.hosts.iter().all(|host| host.problems().is_empty()) { rounds + 1 } else { 0 };
             started.is_err() || rounds > ELECTION_ROUNDS
         })?;

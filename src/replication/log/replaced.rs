@@ -1,0 +1,98 @@
+//! Files in the quarantine with commits that a leader has replaced, although they may have been confirmed.
+
+use std::io;
+use std::sync::Arc;
+
+use super::{LogError, RaftLog};
+use crate::engine::Layout;
+use crate::engine::replicated::Commit;
+use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile as _, OpenMode, remove_if_there};
+use crate::replication::membership::Base;
+use crate::replication::wire::{Entry, Payload, Wire as _, fields};
+
+const SUFFIX: &str = ".commits";
+
+const VERSION: u8 = 1;
+
+/// Maximum files that a member reports.
+const NAMED_MAX: usize = 4;
+
+/// The content of a file. Its CRC-32 follows it, and then zeros up to the end of the block.
+pub(in crate::replication) struct Replaced {
+    pub(in crate::replication) version: u8,
+    /// A snapshot has replaced them, so the cluster may have had some of them too.
+    pub(in crate::replication) may_be_committed: bool,
+    pub(in crate::replication) commits: Vec<Commit>,
+}
+
+fields! {
+    Replaced { version, may_be_committed, commits }
+}
+
+impl Replaced {
+    /// `None` if the content is corrupt, or that of another kind of file.
+    #[cfg(feature = "unstable")]
+    pub(in crate::replication) fn read(content: &bytes::Bytes) -> Option<Replaced> {
+        let mut rest = content.clone();
+        let replaced = Replaced::take(&mut rest).ok().filter(|it| it.version == VERSION)?;
+        let sum = crc32fast::hash(content.get(..content.len() - rest.len())?);
+        (u32::take(&mut rest) == Ok(sum)).then_some(replaced)
+    }
+}
+
+/// The paths of the first few files.
+pub(in crate::replication) fn files(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<Arc<str>>> {
+    let directory = layout.quarantine_dir();
+    let names =
+        fs.list(&directory)?.into_iter().map(|entry| entry.name).filter(|name| name.ends_with(SUFFIX));
+    Ok(names.take(NAMED_MAX).map(|name| directory.join(name).to_string_lossy().into()).collect())
+}
+
+impl<F: Fs> RaftLog<F> {
+    /// Saves the commits that `append` would replace with entries from this index on.
+    pub(in crate::replication) fn save_before_append(&self, first: u64) -> Result<(), LogError> {
+        self.save(first, false)
+    }
+
+    /// Saves the commits that `restore` would drop, unless they are certainly part of the snapshot.
+    pub(in crate::replication) fn save_before_restore(
+        &self,
+        base: &Base,
+        commit: u64,
+    ) -> Result<(), LogError> {
+        let last = self.entries.last_index();
+        let is_included = self.entries.term(last) == Some(base.term) && last <= base.index;
+        if is_included { Ok(()) } else { self.save(commit + 1, true) }
+    }
+
+    fn save(&self, first: u64, may_be_committed: bool) -> Result<(), LogError> {
+        let mut commits = Vec::new();
+        for index in first..=self.entries.last_index() {
+            if let Some(Entry { payload: Payload::Commit(commit), .. }) =
+                self.read(index, index + 1, 0)?.pop()
+            {
+                commits.extend((commit.runs + commit.records > 0).then_some(commit));
+            }
+        }
+        if commits.is_empty() {
+            return Ok(());
+        }
+        let mut content = Replaced { version: VERSION, may_be_committed, commits }.encode();
+        content.extend(crc32fast::hash(&content).to_le_bytes());
+        content.resize(content.len().next_multiple_of(BLOCK_BYTES), 0);
+        let mut blocks = AlignedBuf::new();
+        blocks.extend_from_slice(&content);
+        // After a crash, the same commits are saved again under the same name.
+        let (last, place) = (self.entries.last_index(), &self.place);
+        let name = format!("raft.{}-{last}{SUFFIX}", self.entries.term(last).unwrap_or(0));
+        let (fs, directory) = (&place.fs, place.layout.quarantine_dir());
+        Ok(place.write(|| {
+            fs.create_dir(&directory)?;
+            remove_if_there(fs, &directory.join(&name))?;
+            let file = fs.open(&directory.join(&name), OpenMode::Create)?;
+            file.write_at(0, &blocks)?;
+            file.sync_data()?;
+            fs.sync_dir(&directory).and_then(|()| fs.sync_dir(place.layout.root()))
+        })?)
+    }
+}
