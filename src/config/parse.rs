@@ -44,11 +44,22 @@ pub fn size(text: &str) -> Result<u64, ParseError> {
 /// Parses a duration with units: `500ms`, `30s`, `1h30m`, `7 days`, `PT30S`. A day is 24 hours.
 ///
 /// # Errors
-/// The text has no unit, is negative, or counts months or years.
+/// The text has no unit, is negative, counts months or years, or has a comma that may separate thousands.
 pub fn duration(text: &str) -> Result<Duration, ParseError> {
+    if may_separate_thousands(text) {
+        return Err(ParseError { expected: "a duration without a comma, such as 1500s or 1.5s" });
+    }
     let span = text.trim().parse::<Span>();
     span.and_then(|span| Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours())?))
         .map_err(|_| ParseError { expected: "a duration such as 500ms, 30s, 1h30m or 7d" })
+}
+
+/// Whether a comma stands between a number other than zero and exactly three digits. ISO 8601 reads it as a decimal mark.
+fn may_separate_thousands(text: &str) -> bool {
+    text.split(',').zip(text.split(',').skip(1)).any(|(before, after)| {
+        before.bytes().rev().take_while(u8::is_ascii_digit).any(|digit| digit != b'0')
+            && after.bytes().take_while(u8::is_ascii_digit).count() == 3
+    })
 }
 
 /// Parses a count of `unit`, written as a plain number or as a [`duration`]: for seconds, `120` and `2m` are equal.
@@ -195,6 +206,16 @@ mod tests {
         }
         for text in ["", "1.5", "1500ms", "-1s", "1s ago", "1 month", "1M", "64MiB"] {
             assert!(seconds(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_comma_that_may_separate_thousands_is_rejected() {
+        for text in ["1,000s", "86,400s", "1,440m", "PT1,000S", "1h 1,500s"] {
+            assert!(duration(text).is_err(), "{text}");
+        }
+        for (text, millis) in [("1,5s", 1500), ("0,250s", 250), ("1.500s", 1500), ("1m, 100s", 160_000)] {
+            assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text}");
         }
     }
 

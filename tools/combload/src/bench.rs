@@ -81,8 +81,8 @@ fn duration(text: &str) -> Result<f64, &'static str> {
         text.parse().or_else(|_| text.parse().map(|length: jiff::SignedDuration| length.as_secs_f64()));
     seconds
         .ok()
-        .filter(|seconds| (1.0..=86_400.0).contains(seconds))
-        .ok_or("expected a duration from 1s to 24h")
+        .filter(|seconds| (1.0..=86_400.0).contains(seconds) && !text.contains(','))
+        .ok_or("expected a duration from 1s to 24h, without a comma")
 }
 
 /// The contents of the report.
