@@ -46,6 +46,8 @@ pub(crate) struct Timers {
     published: Option<recurring::problems::Published>,
     /// The timer clock at the start of this daemon or leader.
     opened_us: u64,
+    /// The timer clock at that start, or when a schedule last had its turn late, for example because the machine was suspended.
+    resumed_us: u64,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -133,6 +135,7 @@ impl Feature for Timers {
             next_report,
             published: None,
             opened_us,
+            resumed_us: opened_us,
         };
         timers.log_ambiguous();
         timers

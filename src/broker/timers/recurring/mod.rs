@@ -196,17 +196,18 @@ impl<'a> Recurring<'a> {
     ///
     /// With `catchUp: "all"`, missed occurrences run one after another. Those that become due meanwhile wait too, unless
     /// a run takes longer than the period, because the schedule would then never catch up. While a run from before the
-    /// start is stuck, newer occurrences displace the missed ones, and wait in their place.
+    /// start is stuck, newer occurrences displace the missed ones, and wait in their place. `punctual_us` is the time
+    /// since that start, or since the daemon last stood still.
     fn wait_us(
         &self,
         calendar: &Calendar,
         (time, next): (WallTime, Option<WallTime>),
         now: Now,
-        uptime_us: u64,
+        punctual_us: u64,
     ) -> Option<u64> {
         let Recurrence { rule, handled, skipped, last_run, .. } = self.recurrence;
         let (run, runs_all) = (last_run?, rule.catch_up == CatchUp::All);
-        let was_down = |time: WallTime| now.wall.0.saturating_sub(time.0) > uptime_us;
+        let was_down = |time: WallTime| now.wall.0.saturating_sub(time.0) > punctual_us;
         let is_backlog_full = || calendar.count(time, now.wall) == CATCH_UP_MAX;
         let allowed_us = if runs_all && (was_down(time) || (was_down(handled) && is_backlog_full())) {
             u64::MAX
@@ -306,7 +307,7 @@ pub(super) fn take_turn(
     cx: &mut Staging<'_>,
     uses: (&mut EvidenceKeeper, &mut Retention, &mut Batch),
     row: &Row,
-    opened_us: u64,
+    (opened_us, resumed_us): (u64, u64),
 ) -> Result<Result<Turn, String>, Interrupt> {
     let (mut schedule, now) = (Recurring::of(row).expect("the caller has checked the key"), Now::read(cx));
     let rule = schedule.recurrence.rule;
@@ -335,7 +336,8 @@ pub(super) fn take_turn(
     let reason = if is_missed && rule.catch_up == CatchUp::None {
         why_dropped()
     } else if let Some(reason) = schedule.unfinished(cx)? {
-        if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, uptime_us) {
+        let punctual_us = now.timer_us.saturating_sub(resumed_us);
+        if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, punctual_us) {
             return Ok(Ok(Turn::Postponed(wait_us)));
         }
         reason

@@ -221,6 +221,19 @@ fn missed_occurrences_wait_for_each_other_and_hold_nothing_back() {
 }
 
 #[test]
+fn occurrences_wait_for_a_run_during_which_the_daemon_stood_still() {
+    let mut bench = bench();
+    declare_serial(&mut bench);
+    pass(&mut bench, MINUTE);
+    pass(&mut bench, 4 * MINUTE + 10 * SECOND);
+    for _ in 0..40 {
+        finish_runs(&mut bench);
+        pass(&mut bench, SECOND);
+    }
+    assert_ran(&bench, MINUTE, 1..=5);
+}
+
+#[test]
 fn the_last_hundred_occurrences_wait_for_a_stuck_run() {
     // The limit is reached while the run is stuck, or already during the downtime.
     for (downtime, stuck, first, skipped) in [(4, 126, 1, 29), (120, 10, 21, 9)] {
@@ -247,10 +260,10 @@ fn a_job_that_outlasts_its_period_returns_to_skipping_after_it_has_caught_up() {
     let mut bench = crash(bench, 2 * MINUTE + SECOND);
     pass(&mut bench, 0);
     for _ in 0..3 {
-        run_for(&mut bench, 15, 10 * SECOND);
+        run_for(&mut bench, 150, SECOND);
         assert_eq!(finish_runs(&mut bench), 1);
     }
-    run_for(&mut bench, 6, 10 * SECOND);
+    run_for(&mut bench, 60, SECOND);
     assert_ran(&bench, MINUTE, [1, 2, 8, 10]);
 }
 
