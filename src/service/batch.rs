@@ -277,7 +277,7 @@ impl<'a> PushBatch<'a> {
         let scratch = self.scratch.max(headers::scratch_bytes(item.headers.len()) + item.payload.len());
         charge(scratch - std::mem::replace(&mut self.scratch, scratch))?;
         let (headers, mut joined) = (headers::compact(item.headers, at)?, Vec::new());
-        if let Some((name, advice)) = headers::foreign(item.headers, !item.transaction_id.is_empty()) {
+        if let Some((name, advice)) = headers::foreign(item.headers, item.transaction_id) {
             super::ignored::advise(name, advice);
         }
         if headers.is_empty() {

@@ -57,15 +57,26 @@ pub(super) fn scratch_bytes(sent: usize) -> usize {
 }
 
 /// The first header with which another broker would deduplicate or delay the message, and the advice about it.
-pub(crate) fn foreign(json: &str, has_id: bool) -> Option<(&str, &'static str)> {
-    json.split('"').find_map(|text| {
+pub(crate) fn foreign<'a>(json: &'a str, transaction_id: &str) -> Option<(&'a str, &'static str)> {
+    let has_id =
+        || !is_generated(transaction_id) || (!transaction_id.is_empty() && json.contains(transaction_id));
+    let names =
+        json.split('"').zip(json.split('"').skip(1)).filter(|(_, after)| after.trim_start().starts_with(':'));
+    names.map(|(name, _)| name).find_map(|text| {
         let is = |name: &str| text.eq_ignore_ascii_case(name);
-        if is("x-delay") {
+        if is("x-delay") || is("delay") || is("amq_scheduled_delay") {
             return Some((text, "is only a header and delays nothing; use POST /api/v1/timers"));
         }
-        (!has_id && (is("nats-msg-id") || is("idempotency-key") || is("x-deduplication-header")))
+        ((is("nats-msg-id") || is("idempotency-key") || is("x-deduplication-header")) && !has_id())
             .then_some((text, "is only a header and prevents no duplicate; send it as \"transactionId\""))
     })
+}
+
+/// Whether an id is left to the daemon, or looks as if a client library has generated it: a UUIDv7, which may follow a
+/// routing key.
+fn is_generated(transaction_id: &str) -> bool {
+    let uuid = transaction_id.rsplit('}').next().and_then(super::names::uuid);
+    transaction_id.is_empty() || uuid.is_some_and(|id| uuid::Uuid::from_u128(id).get_version_num() == 7)
 }
 
 /// Validates headers and returns them as compact JSON, which is empty if there are none. `at` names the message in errors.

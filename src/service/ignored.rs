@@ -52,7 +52,11 @@ impl IgnoredNames {
     }
 
     pub(crate) fn take(&self) -> Vec<IgnoredName> {
-        std::mem::take(&mut self.0.lock())
+        let mut names = std::mem::take(&mut *self.0.lock());
+        if names.len() == NAMES_MAX {
+            names.push(IgnoredName { name: "request".to_owned(), place: TOO_MANY, known: Vec::new() });
+        }
+        names
     }
 }
 
@@ -107,6 +111,10 @@ pub(crate) fn note_beside_list<const N: usize>(fields: [(&str, bool); N]) {
     }
 }
 
+const TOO_MANY: Place = Place::Value(
+    "has too many unknown names to check them all, and they are ignored; put your own fields into the payload",
+);
+
 /// An object that holds either one operation or a list of them, and has the list.
 pub(crate) const BESIDE_LIST: Place = Place::Object("list");
 
@@ -123,7 +131,7 @@ mod tests {
         }
         (0..1000).for_each(|number| ignored.add(Place::Query, &[], &number.to_string()));
         let names = ignored.take();
-        assert_eq!(names.len(), NAMES_MAX);
+        assert_eq!((names.len(), names.last().map(|it| it.place)), (NAMES_MAX + 1, Some(TOO_MANY)));
         assert_eq!(names.first().map(|it| it.known.as_slice()), Some(&[("a", true), ("b", false)][..]));
     }
 }

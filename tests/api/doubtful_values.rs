@@ -245,7 +245,7 @@ async fn a_shorter_deduplication_window_is_warned_before_a_timer_has_created_the
 }
 
 #[tokio::test]
-async fn a_shorter_deduplication_window_is_warned_only_while_timers_are_pending() {
+async fn another_deduplication_window_is_warned_only_while_timers_are_pending() {
     let (probe, _) = fresh();
     let is_warned = async |seconds: u32| {
         let body = json!({"queue": "q", "options": {"dedupWindowSeconds": seconds}});
@@ -254,7 +254,7 @@ async fn a_shorter_deduplication_window_is_warned_only_while_timers_are_pending(
     assert_eq!([is_warned(900).await, is_warned(800).await], [false, false]);
     let timer = json!({"op": "schedule", "queue": "q", "timerKey": "k", "txn": "x", "delayMs": 600_000, "payload": "MQ=="});
     probe.api.ask("/api/v1/timers", &json!({"operations": [timer]})).await;
-    assert_eq!([is_warned(900).await, is_warned(60).await, is_warned(60).await], [false, true, false]);
+    assert_eq!([is_warned(900).await, is_warned(60).await, is_warned(60).await], [true, true, false]);
     let policy = json!({"queues": ["q*"], "options": {"dedupWindowSeconds": 0}});
     let said = probe.api.put("/api/v1/policies/short", &policy).await.text;
     assert!(said.contains("while timers are pending"), "{said}");
@@ -572,7 +572,12 @@ async fn a_header_that_deduplicates_or_delays_in_another_broker_is_warned() {
     for (name, id, is_warned) in [
         ("Nats-Msg-Id", "", true),
         ("Nats-Msg-Id", "a", false),
+        // The libraries generate such ids.
+        ("Nats-Msg-Id", "0193aaaa-0000-7000-8000-000000000002", true),
+        ("Idempotency-Key", "{p}0193aaaa-0000-7000-8000-000000000002", true),
+        ("Idempotency-Key", "0193aaaa-0000-4000-8000-000000000002", false),
         ("x-delay", "b", true),
+        ("AMQ_SCHEDULED_DELAY", "c", true),
         ("region", "", false),
     ] {
         let item = json!({"queue": "q", "payload": 1, "transactionId": id, "headers": {name: "5000"}});

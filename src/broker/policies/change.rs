@@ -14,7 +14,7 @@ use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
 use crate::broker::rules::create::{options_on_use, own_on_use};
 use crate::broker::rules::own_options::{Resolved, own_options};
 use crate::broker::rules::policy::options_of;
-use crate::broker::rules::repeated_ids::{queues_with_timers, shortens_window};
+use crate::broker::rules::repeated_ids::{changes_window, queues_with_timers};
 use crate::broker::staging::Staging;
 use crate::broker::staging::policies::{Forcing, Rule};
 use crate::broker::staging::task::Task;
@@ -48,7 +48,7 @@ pub(crate) struct PolicyEffect {
     pub(crate) distinct: Vec<(Arc<str>, [AllOptions; 2])>,
     /// The new options of the queues that may lose messages.
     pub(crate) limited: Vec<(QueueId, QueueOptions)>,
-    /// The number of queues with pending timers whose deduplication window becomes shorter, and one of them.
+    /// The number of queues with pending timers whose deduplication window changes, and one of them.
     pub(crate) exposed_timers: Option<(u64, Arc<str>)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
     pub(crate) kept: SortedMap<&'static str, (u64, Arc<str>, AllOptions)>,
@@ -75,7 +75,7 @@ impl PolicyEffect {
             self.retention_changed += 1;
             self.limited.extend(is_limited(&new.base).then(|| (queue.id, new.base.clone())));
         }
-        if shortens_window(cx, &queue.name, &new.base) {
+        if changes_window(cx, &queue.name, &new.base) {
             self.exposed_timers.get_or_insert_with(|| (0, queue.name.clone())).0 += 1;
         }
         self.queues_changed += u64::from(old != *new);
@@ -203,11 +203,11 @@ impl ChangePolicies {
     }
 }
 
-/// The queues that only their pending timers will create, and whose deduplication window these rules shorten.
+/// The queues that only their pending timers will create, and whose deduplication window these rules change.
 fn exposed_new_queues(cx: &Staging<'_>, rules: &[Rule]) -> Vec<String> {
     let new = |name: &str| Forcing::new(rules.iter(), name).over(own_on_use(cx, name)).base;
     queues_with_timers(cx)
-        .filter(|it| cx.state.queue_named(it).is_none() && shortens_window(cx, it, &new(it)))
+        .filter(|it| cx.state.queue_named(it).is_none() && changes_window(cx, it, &new(it)))
         .collect()
 }
 

@@ -15,7 +15,7 @@ use crate::broker::rules::auto_partitions::remember_count;
 use crate::broker::rules::create::{dotted, options_on_use};
 use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
 use crate::broker::rules::policy::options_of;
-use crate::broker::rules::repeated_ids::shortens_window;
+use crate::broker::rules::repeated_ids::changes_window;
 use crate::broker::staging::Staging;
 use crate::broker::staging::policies::Forcing;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
@@ -49,7 +49,7 @@ pub(crate) struct QueueChange {
     /// older format version has overwritten an own value with a forced one, the own value is unknown and appears as its
     /// default.
     pub(crate) own: [Configuration; 3],
-    /// The deduplication window becomes shorter while the queue has pending timers.
+    /// The deduplication window changes while the queue has pending timers.
     pub(crate) exposes_timers: bool,
 }
 
@@ -195,7 +195,7 @@ pub(in crate::broker) fn plan_change(
     let (new, none) = ((label(&change.namespace, &old.0), label(&change.task, &old.1)), Default::default());
     let planned = QueueChange {
         forced: forced.collect(),
-        exposes_timers: shortens_window(cx, &change.queue, &resolved.effective.base),
+        exposes_timers: changes_window(cx, &change.queue, &resolved.effective.base),
         before: known.map(|queue| labelled(&old, options_of(cx.state, queue))),
         after: labelled(&new, resolved.effective.clone()),
         defaults: labelled(&none, defaults),

@@ -18,10 +18,10 @@ pub(in crate::broker) fn message_identity(queue: &str, partition: &str, id: IdHa
     [queue, partition].iter().fold(id.0 as u64, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed))
 }
 
-/// Whether a change of a queue's options shortens the window on which its pending timers may rely.
-pub(in crate::broker) fn shortens_window(cx: &Staging<'_>, queue: &str, new: &QueueOptions) -> bool {
+/// Whether a change of a queue's options alters the window on which its pending timers may rely.
+pub(in crate::broker) fn changes_window(cx: &Staging<'_>, queue: &str, new: &QueueOptions) -> bool {
     cx.state.rows(Space::Timers).scan(&row_key(queue, ""), None).next().is_some()
-        && u64::from(new.dedup_window_seconds) < window_seconds(cx, queue)
+        && u64::from(new.dedup_window_seconds) != window_seconds(cx, queue)
 }
 
 /// The deduplication window of a queue, which need not exist yet.

@@ -164,9 +164,7 @@ fn encode(waiting: &[Waiting]) -> (Vec<PushGroup>, Vec<Option<TransactionId<'sta
             let (handle, limits) = (app.handle().ok()?, &app.config.limits);
             let item = scan_single_push(body, limits.json_depth)?;
             // A warning must come from the request's own task.
-            if !item.headers.is_empty()
-                && headers::foreign(item.headers, !item.transaction_id.is_empty()).is_some()
-            {
+            if !item.headers.is_empty() && headers::foreign(item.headers, item.transaction_id).is_some() {
                 return None;
             }
             let batch = batch.get_or_insert_with(|| PushBatch::new(handle, limits));

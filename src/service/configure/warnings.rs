@@ -9,8 +9,9 @@ use crate::format::attribute::policy::{Backoff, MAX_DELAY_MS, QueuePolicy, Retry
 use crate::service::Service;
 use crate::types::QueueOptions;
 
-pub(super) const EXPOSED_TIMERS: &str = "dedupWindowSeconds becomes shorter while timers are pending, so one that would have been dropped \
-    as a duplicate can deliver its message again; cancel any whose txn was pushed too, or keep the window until they have fired";
+pub(super) const EXPOSED_TIMERS: &str = "dedupWindowSeconds changes while timers are pending, so one whose txn was pushed too can deliver \
+    that message again if the window is shorter, or store nothing if it is longer; cancel such timers or give them a new txn, \
+    or keep the window until they have fired";
 
 /// One sentence per problem, naming the remedy.
 pub(super) fn warnings(options: &QueueOptions, policy: &QueuePolicy, keys: &Keyring) -> Vec<String> {

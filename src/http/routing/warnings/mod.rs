@@ -44,7 +44,8 @@ const HARMLESS: [(&[&str], &str); 2] = [
 /// Names with which a client may try to say that a message has failed.
 const OUTCOMES: &str = "fail* isfail* nack* nak requeue* reject* retry abandon* release redeliver dlq deadletter* error* err \
                         exception reason ok isok success* issuccess* succeeded state result outcome action type completed done \
-                        op ackstatus acktype iserror haserror processed handled term terminate* discard* drop inprogress";
+                        op ackstatus acktype iserror haserror processed handled term terminate* discard* drop inprogress \
+                        lasterr* lastfail* lastexception cause fault problem disposition decision verdict resolution options opts";
 
 /// Names that a pop's query lacks, and for which the most similar parameter would be the wrong advice.
 const POP_OPTIONS: [(&str, &str); 3] = [

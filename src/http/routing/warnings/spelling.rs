@@ -3,12 +3,12 @@
 /// Names that mean the same on different routes or in other queues, in the form of [`plain`]. A name can be in several
 /// rows, and the first row with a name that is known in its place applies.
 const SYNONYMS: &[&str] = &[
-    "consumergroup group groupid groupname consumergroupid consumergroupname consumer consumername subscription \
+    "consumergroup group cg groupid groupname consumergroupid consumergroupname consumer consumername subscription \
      subscriptionname subscriptionid durable durablename",
     "transactionid txn txid txnid id messageid msgid jobid dedupid dedupkey dedupeid dedupekey deduplicationkey deduplicationid messagededuplicationid \
-     idempotencykey uniquekey singletonkey taskid eventid requestid uuid",
+     idempotencykey uniquekey uniqueid dedup dedupe singletonkey taskid eventid requestid uuid",
     "partition partitionid partitionname partitionkey key orderingkey routingkey groupkey messagegroupid groupid group \
-     sessionid",
+     sessionid messagekey shardkey shardingkey",
     "queue queuename topic subject channel",
     "payload data body messagebody message content value",
     "headers attributes messageattributes metadata meta properties",
@@ -43,7 +43,7 @@ const UNITS: &str = "milliseconds millis msec ms seconds secs sec minutes mins h
 /// One word of each list makes a name for the time of a delivery, such as `processAt` or `run_after`.
 const DELIVERY_WORDS: &str =
     "run process execute perform start deliver delivery send publish enqueue fire due available";
-const TIME_WORDS: &str = "at after in on from time date";
+const TIME_WORDS: &str = "at after in on from time date attime timestamp";
 
 /// A name in lower case and without separators.
 fn plain(name: &str) -> String {
