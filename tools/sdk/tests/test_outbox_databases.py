@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 from comb_worker import ConfigurationError, outbox
-from comb_worker.outbox import _table
+from comb_worker.outbox import _application, _table
 from comb_worker.testing import Daemon
 from outboxes import Database, Forward, each_postgres_relay, each_relay, intercept, only_sqlite, running, take
 from shop import until
@@ -128,6 +128,20 @@ async def test_other_missing_policies_are_reported(db: Database, relay: Any, cap
     db.sql("; ".join(policies("comb_outbox_identity", "INSERT")))
     with pytest.raises(ConfigurationError, match="comb_outbox_identity"):
         await asyncio.wait_for(relay().drain(), 30)
+
+
+@each_postgres_relay
+async def test_security_behind_a_view_is_reported(db: Database, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
+    db.add(1)
+    db.sql("ALTER TABLE comb_outbox RENAME TO base")
+    db.sql("CREATE VIEW comb_outbox WITH (security_invoker = true) AS SELECT * FROM base")
+    restrict(db, *policies("base"))
+    await relay().drain()
+    assert "so the relay neither publishes" in caplog.text
+    _application._filtered_tables.clear()
+    with psycopg.connect(db.url) as connection:
+        assert outbox.status(connection).pending == 0
+    assert "so status() counts only" in caplog.text
 
 
 @each_postgres_relay

@@ -171,6 +171,19 @@ async def test_full_timer_memory_holds_up_no_ordinary_row_or_cancellation(db: Da
 
 
 @each_language
+async def test_an_ordinary_row_that_passes_a_rejected_delayed_one_is_reported(
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Daemon("--timers-memory-bytes=1MiB") as comb:
+        for name in "abcdef":
+            db.add("x" * 200_000, transaction_id=name, delay=3600)
+        async with running(relay(comb.url)):
+            await until(lambda: db.counts() == (1, 1))
+            db.add("now", transaction_id="f")
+            await until(lambda: "has passed the rejected delayed row" in caplog.text)
+
+
+@each_language
 async def test_a_full_queue_holds_up_no_cancellation(db: Database, comb: Daemon, relay: Any) -> None:
     configure(comb, maxBacklog={"messages": 1})
     db.add("fills", partition="first")

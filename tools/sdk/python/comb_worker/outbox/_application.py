@@ -25,6 +25,8 @@ MAX_REMEMBERED_QUEUES = 1024
 log = logging.getLogger("comb_worker")
 _delay_tables: dict[str, set[str]] = {}
 """For each queue, the tables in which this process has delayed messages, or about which it has warned."""
+_filtered_tables: set[str] = set()
+"""The tables for which `status` has warned about row-level security."""
 
 
 class AsyncConnection(Protocol):
@@ -210,7 +212,14 @@ def status(connection: object, *, table: str = DEFAULT_TABLE) -> object:
     """Measures the backlog, for a health check or a metric."""
 
     def result(rows: Rows) -> Status:
-        ((pending, rejected, age),) = rows
+        ((pending, rejected, age, hides_rows),) = rows
+        if hides_rows and table not in _filtered_tables:
+            _filtered_tables.add(table)
+            log.warning(
+                "row-level security applies to %s, so status() counts only the rows that this role sees; "
+                "use a role with a policy for all rows",
+                table,
+            )
         return Status(pending, rejected, max(0.0, float(age)))
 
     return run(connection, lambda driver: [Statements(driver.dialect, table).status()], {}, result)

@@ -102,13 +102,23 @@ class Statements:
         )
 
     def status(self) -> str:
-        return f"SELECT count(*), count(error), {self._age('min(created_at)')} FROM {self._table}"
+        age = self._age("min(created_at)")
+        return f"SELECT count(*), count(error), {age}, ({self.hides_rows()}) FROM {self._table}"
 
     def identity(self) -> str:
         return f"SELECT name FROM {self._identity}"
 
     def hides_rows(self) -> str:
-        return f"SELECT row_security_active('{self._table}')" if self._postgres else "SELECT false"
+        if not self._postgres:
+            return "SELECT false"
+        return f"SELECT bool_or(row_security_active(oid)) FROM pg_class WHERE oid IN ({self._relations()})"
+
+    def _relations(self) -> str:
+        """The table and, if it is a view, the tables behind it."""
+        return (
+            f"WITH RECURSIVE used (id) AS (SELECT CAST(to_regclass('{self._table}') AS oid) UNION SELECT refobjid "
+            "FROM used JOIN pg_rewrite AS rule ON ev_class = id JOIN pg_depend ON objid = rule.oid) SELECT id FROM used"
+        )
 
     def hazards(self) -> str:
         """The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view."""
@@ -117,9 +127,8 @@ class Statements:
         return (
             "SELECT 'is on a server with fsync=off' WHERE current_setting('fsync') = 'off' "
             "UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p' "
-            f"AND oid IN (SELECT to_regclass('{self._table}') UNION SELECT to_regclass('{self._identity}') "
-            f"UNION SELECT relid FROM pg_partition_tree('{self._table}') UNION SELECT refobjid FROM pg_depend "
-            f"JOIN pg_rewrite AS rule ON rule.oid = objid WHERE ev_class = to_regclass('{self._table}'))"
+            f"AND oid IN (SELECT to_regclass('{self._identity}') "
+            f"UNION SELECT relid FROM pg_partition_tree('{self._table}') UNION ({self._relations()}))"
         )
 
     def queues(self) -> str:

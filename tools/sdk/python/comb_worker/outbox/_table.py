@@ -24,6 +24,7 @@ STATEMENT_SECONDS = 60
 POLICY_CHECK_SECONDS = 10
 # Each keeps a thread until its driver gives up.
 MAX_ABANDONED = 16
+MAX_HELD_DELAYS = 100_000
 INSUFFICIENT_PRIVILEGE = "42501"
 
 
@@ -76,6 +77,11 @@ class Row(NamedTuple):
         except (ValueError, TypeError, RecursionError):  # it was edited by hand, and will be rejected
             partition = ""
         return None if partition is None and not self.payload else str(partition or "Default")
+
+    @property
+    def message(self) -> tuple[str, str | None, str]:
+        """Like `identity`, but equal for a delayed and an ordinary row."""
+        return self.queue, self.target, self.transaction_id
 
     @property
     def pause_key(self) -> str:
@@ -143,6 +149,8 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
+        self._held_delays: dict[tuple[str, str | None, str], int] = {}
+        """The delayed rows that this relay has marked as rejected, by their queue, partition and transaction id."""
         self.is_new = False
         """No relay had used this outbox before this one."""
         self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
@@ -242,6 +250,19 @@ class Table:
         after = await self._execute(lambda sql: sql.remaining(list(before)), tokens)
         if any(rejections == before[number] for number, rejections in after):
             raise _no_effect("UPDATE", self.name)
+        if len(self._held_delays) >= MAX_HELD_DELAYS:
+            self._held_delays.clear()  # each is rejected again at its next retry
+        self._held_delays.update((row.message, row.id) for row in rows if row.is_timer and row.payload)
+
+    def note_published(self, rows: Sequence[Row]) -> None:
+        """Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace."""
+        for row in rows if self._held_delays else ():
+            if (held := self._held_delays.pop(row.message, None)) is not None and not row.is_timer:
+                log.warning(
+                    "row %d of %s has passed the rejected delayed row %d with its transaction id %r, so both may be "
+                    "delivered; if only one is wanted, call outbox.cancel",
+                    *(row.id, self.name, held, row.transaction_id),
+                )
 
     async def delete(self, keys: Sequence[tuple[int, str]]) -> None:
         """Raises if a row remains, because it would be published again after the next receipt."""

@@ -220,6 +220,13 @@ export async function createTable(clientOrPool: Queryable, options: TableOptions
 
 /** Measures the backlog, for a health check or a metric. */
 export async function status(clientOrPool: Queryable, options: TableOptions = {}): Promise<Status> {
-  const [row] = await run<Json>(clientOrPool, statementsFor(options).status);
+  const sql = statementsFor(options);
+  const [row] = await run<Json>(clientOrPool, sql.status);
+  if (row?.filtered) {
+    warnOnce(
+      `row-level security applies to ${sql.name}, so status() counts only the rows that this role sees; ` +
+        "use a role with a policy for all rows",
+    );
+  }
   return { pending: Number(row?.pending), rejected: Number(row?.rejected), oldestSeconds: Number(row?.age) };
 }

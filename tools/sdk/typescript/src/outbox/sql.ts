@@ -53,6 +53,10 @@ export function statements(name = DEFAULT_TABLE) {
     `${index("cancels")} (partition_key) WHERE payload = ''`,
     `CREATE TABLE IF NOT EXISTS ${identity} (id integer PRIMARY KEY CHECK (id = 1), name text NOT NULL)`,
   ];
+  // The table and, if it is a view, the tables behind it.
+  const relations = `WITH RECURSIVE used (id) AS (SELECT to_regclass('${table}')::oid UNION SELECT refobjid
+    FROM used JOIN pg_rewrite AS rule ON ev_class = id JOIN pg_depend ON objid = rule.oid) SELECT id FROM used`;
+  const hidesRows = `SELECT 1 FROM pg_class WHERE oid IN (${relations}) AND row_security_active(oid)`;
   return {
     name,
     schema,
@@ -64,15 +68,15 @@ export function statements(name = DEFAULT_TABLE) {
       (token, queue, partition_key, transaction_id, payload, headers, trace_context, created_at)
       SELECT $1, $2, $3, $4, $5, $6, $7, ${NOW} WHERE current_setting('comb.outbox', true) = 'entered' RETURNING 1`,
     status: `SELECT count(*) AS pending, count(error) AS rejected,
-      greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age FROM ${table}`,
+      greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age,
+      (${hidesRows} LIMIT 1) AS filtered FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
-    hidesRows: `SELECT 1 WHERE row_security_active('${table}')`,
+    hidesRows,
     /** The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view. */
     hazards: `SELECT 'is on a server with fsync=off' AS hazard WHERE current_setting('fsync') = 'off'
       UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p'
-      AND oid IN (SELECT to_regclass('${table}') UNION SELECT to_regclass('${identity}')
-        UNION SELECT relid FROM pg_partition_tree('${table}') UNION SELECT refobjid FROM pg_depend
-        JOIN pg_rewrite AS rule ON rule.oid = objid WHERE ev_class = to_regclass('${table}'))`,
+      AND oid IN (SELECT to_regclass('${identity}')
+        UNION SELECT relid FROM pg_partition_tree('${table}') UNION (${relations}))`,
     queues: `SELECT DISTINCT queue FROM ${table}`,
     remaining: `SELECT id, rejections FROM ${table} WHERE ${CHOSEN}`,
     /** Counts the rows, and makes them durable unless the count is 0. */

@@ -45,6 +45,11 @@ export interface Row {
 
 export const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
 
+/** Like `identity`, but equal for a delayed and an ordinary row. */
+const messageOf = (row: Row) => JSON.stringify([row.queue, partitionOf(row), row.txn]);
+
+const MAX_HELD_DELAYS = 100_000;
+
 /** Whether its id selects its shard, so that no other row need wait for it. */
 export const isUnordered = (map: KnownMap, { isTimer, queue, key, txn }: Row) =>
   !isTimer && isRoutedById(map, { queue, partition: key, transactionId: txn });
@@ -104,6 +109,8 @@ export class Table {
   isNew = false;
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
+  /** The delayed rows that this relay has marked as rejected, by `messageOf`. */
+  #heldDelays = new Map<string, bigint>();
   #hidesRows = false;
   #hazards: string[] = [];
   #checkAt = -Infinity;
@@ -203,6 +210,22 @@ export class Table {
     const before = new Map(rows.map((row) => [row.id, row.rejections]));
     const after = await this.#rows(this.sql.remaining, ...chosen(rows));
     if (after.some((row) => row.rejections === before.get(row.id))) throw noEffect("UPDATE", this.sql.name);
+    // Each is rejected again at its next retry.
+    if (this.#heldDelays.size >= MAX_HELD_DELAYS) this.#heldDelays.clear();
+    for (const row of rows) if (row.isTimer && row.payload) this.#heldDelays.set(messageOf(row), row.id);
+  }
+
+  /** Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace. */
+  notePublished(rows: Row[]): void {
+    for (const row of this.#heldDelays.size ? rows : []) {
+      const held = this.#heldDelays.get(messageOf(row));
+      this.#heldDelays.delete(messageOf(row));
+      if (held === undefined || row.isTimer) continue;
+      this.log.warn(
+        `row ${row.id} of ${this.sql.name} has passed the rejected delayed row ${held} with its transaction id ` +
+          `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, call outbox.cancel`,
+      );
+    }
   }
 
   /** Makes the rows with these errors ready again. */
