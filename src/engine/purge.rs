@@ -27,6 +27,9 @@ const POLL_US: u64 = 50_000;
 /// The delay before another attempt if an obsolete file is still there, in microseconds.
 const RETRY_US: u64 = 500_000;
 
+/// Ends the name of a quarantined file with commits that a leader has replaced. Only the operator deletes such a file.
+pub(crate) const SAVED_COMMITS_SUFFIX: &str = ".commits";
+
 pub(crate) fn marker_path(layout: &Layout) -> PathBuf {
     layout.root().join("ERASED")
 }
@@ -142,7 +145,11 @@ impl<R: Ring> Engine<R> {
             PurgeStep::Files(boundary, reply) => match reply.try_recv() {
                 Err(_) => PurgeStep::Files(boundary, reply),
                 Ok(Err(error)) => {
-                    self.waits_for(&error.to_string());
+                    let obstacle = error.to_string();
+                    if self.meters.erasure.obstacle.lock().as_ref() != Some(&obstacle) {
+                        tracing::info!("erasure waits: {obstacle}");
+                    }
+                    self.waits_for(&obstacle);
                     pause_us = RETRY_US;
                     PurgeStep::RaftLog(boundary)
                 }
@@ -193,7 +200,14 @@ impl<F: Fs> Maintenance<F> {
             }
         }
         fs.create_dir(&layout.quarantine_dir())?;
-        for entry in fs.list(&layout.quarantine_dir())? {
+        let quarantined = fs.list(&layout.quarantine_dir())?;
+        if let Some(saved) = quarantined.iter().find(|entry| entry.name.ends_with(SAVED_COMMITS_SUFFIX)) {
+            return Err(io::Error::other(format!(
+                "quarantine/{} may have the only copy of confirmed writes; read it with `combctl salvage`, and delete it",
+                saved.name
+            )));
+        }
+        for entry in quarantined {
             let failed = |error: io::Error| {
                 io::Error::other(format!("cannot delete quarantine/{}: {}", entry.name, error.kind()))
             };

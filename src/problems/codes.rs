@@ -121,6 +121,10 @@ codes! {
     Corrupt "corrupt" Critical "corruption"
         "a data file is corrupt or missing"
         "check the disk, and run `combctl verify`";
+    /// It is listed only by a daemon that has a contract.
+    PowerCut "power_cut" Warning "corruption"
+        "in the last hour, the daemon has started after a power cut, which can hide damage to the last commit"
+        "if the disk has reported errors, repeat the last pushes and decisions, and run `combctl contracts declare-restore`";
     PartitionTableDegraded "partition_table_degraded" Warning "a-partition-table-is-damaged"
         "one copy of a partition table is corrupt or missing"
         "check the disk; the daemon rewrites the table by itself";

@@ -71,6 +71,7 @@ async fn a_member_that_does_not_return_is_named_and_open_work_is_looked_up() {
     damaged.daemon.expect_log(&format!("silent=\"{}\"", absent.address));
     let leader = cluster.leader().await;
     assert_eq!(Desk { lane: through(leader, &desk.lane) }.looks_up_first().await, [true]);
+    testkit::problems::expect(&leader.api(), "power_cut").await;
     let is_listed = async || leader.api().get("/api/v1/problems").await.text.contains("may have lost power");
     testkit::wait::until(is_listed).await;
     launch(absent, 400);

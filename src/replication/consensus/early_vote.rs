@@ -33,7 +33,8 @@ impl EarlyVote {
 pub(super) fn problem(file: &str) -> String {
     format!(
         "has saved writes from just before a power cut that the cluster may lack. They were never confirmed, unless another \
-         member's disk has lost them; list them there with `combctl --data {file} salvage saved`, and then delete that file"
+         member's disk has lost them; list them there with `combctl --data {file} salvage saved`, and then delete that file, \
+         for which erasure waits"
     )
 }
 

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use super::{LogError, RaftLog};
 use crate::engine::Layout;
+use crate::engine::purge::SAVED_COMMITS_SUFFIX as SUFFIX;
 use crate::engine::replicated::Commit;
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile as _, OpenMode, remove_if_there};
 use crate::replication::membership::Base;
 use crate::replication::wire::{Entry, Payload, Wire as _, fields};
-
-const SUFFIX: &str = ".commits";
 
 const VERSION: u8 = 1;
 

@@ -1,9 +1,8 @@
 //! Has workers look up the operations that were open at a power cut (`docs/adr/0109`).
 //!
 //! A disk that has lost its last writes in a power cut leaves no trace of them. Every attempt is in two commits, so this matters
-//! only if it has lost both. A worker asks
-//! for an attempt only after the delivery of its operation is durable. Operations that the ledger receives later are therefore
-//! not in doubt, and neither held nor delayed.
+//! only if it has lost both. A worker asks for an attempt only after the delivery of its operation is durable. Operations that
+//! the ledger receives later are therefore not in doubt, and neither held nor delayed.
 
 use super::period::seconds_since_restore;
 use crate::broker::evidence::stage::ledger_room;
@@ -17,6 +16,7 @@ use crate::format::attribute::Owner;
 use crate::format::attribute::lost_interval::{PowerCut, SINCE_FORMAT};
 use crate::format::contract::Boundary;
 use crate::format::ledger::Operation;
+use crate::problems::Code;
 
 /// The states from which one commit can lead to a new attempt.
 const OPEN: [Standing; 4] =
@@ -46,6 +46,7 @@ fn record(cx: &mut Staging<'_>) -> Result<(), Interrupt> {
         cx.set_attribute(Owner::Log, PowerCut { since: cx.state.last_stamp, resumed: cx.now });
     }
     if operations > 0 || !cx.state.ledger.contracts.is_empty() {
+        cx.meters.all.problems.note_harm(Code::PowerCut.generic());
         tracing::warn!(
             "a power cut may have hidden damage to the last commit, so workers with a lookup first check the operations that were \
              open; if the disk has reported errors or does not honour flushes, run `combctl contracts declare-restore` before you \

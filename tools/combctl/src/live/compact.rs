@@ -134,7 +134,9 @@ impl Compact {
                     }
                     _ if left > 0 => format!("{left} of {all} segments remain"),
                     Some(cause) => format!("the erasure has not finished: {cause}"),
-                    None => format!("{name} has not finished"),
+                    None => {
+                        format!("{name} has not finished; `combctl status` and its log may have the cause")
+                    }
                 });
             }
             if self.erase && erasure["holds"].is_null() {

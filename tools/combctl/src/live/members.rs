@@ -202,6 +202,16 @@ fn remove(session: &Session, name: &str, confirm: Confirm) -> Result<bool, Failu
     let member = require(&view, name)?;
     let address = text(&member["address"]);
     let remaining = tolerance(voters(&view).filter(|voter| *voter != member).count());
+    let awaits_it = |problem: &Value| {
+        let message = text(&problem["message"]);
+        problem["member"] != address && message.contains("only intact copy") && message.contains(address)
+    };
+    if rows(&view["problems"]).iter().any(awaits_it) {
+        warn(&format!(
+            "after a power cut, {address} may have the only intact copy of the last confirmed write, which its removal gives \
+             up; if its disk has survived, start it first"
+        ));
+    }
     let plan = Plan {
         action: format!("remove {address}, after which the cluster has {remaining}"),
         details: String::new(),

@@ -1,6 +1,7 @@
 //! The commits that a member saves when it returns after the others have voted without it.
 
 use std::fs;
+use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -91,6 +92,23 @@ async fn a_late_member_saves_its_last_write_although_the_early_voter_is_gone() {
     assert!(!salvage(&cluster, late).await.to_string().contains("too far behind"));
     damaged.daemon.launch();
     wait::until(async || cluster.nodes.iter().all(|it| !it.daemon.data().join("EARLY-VOTE").exists())).await;
+}
+
+#[tokio::test]
+async fn erasure_waits_until_the_operator_has_deleted_the_saved_writes() {
+    let cluster = cluster(3, &[]).await;
+    let [late, _] = vote_early(&cluster, "orders").await;
+    let url = cluster.leader().await.daemon.url();
+    let remove = ["--url", &url, "cluster", "remove", &late.address, "--dry-run"];
+    let preview = || Command::new(env!("CARGO_BIN_EXE_combctl")).args(remove).output().unwrap().stderr;
+    wait::until(async || String::from_utf8_lossy(&preview()).contains("which its removal gives up")).await;
+    launch(late);
+    wait::until(async || is_listed(&cluster).await).await;
+    let api = cluster.leader().await.api();
+    api.post("/api/v1/compaction?erase=true", &json!({})).await;
+    late.daemon.expect_log("may have the only copy of confirmed writes");
+    salvage(&cluster, late).await;
+    late.daemon.expect_log("finished a round of erasure");
 }
 
 #[tokio::test]
