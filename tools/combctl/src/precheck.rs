@@ -196,11 +196,15 @@ impl Precheck {
         Ok(())
     }
 
+    /// Whether the target had the queue, and is no earlier state of the source.
+    pub(crate) fn may_hold_copies(&self, queue: &str) -> bool {
+        let known = self.queues.get(queue).and_then(Option::as_ref);
+        known.is_some_and(|it| it.queue.exists && !it.originals.has_some) && !self.is_restored
+    }
+
     /// Whether an earlier run has copied the part of the queue that lies before the `--since` of this one.
     pub(crate) fn continues_copy(&mut self, selection: &Selection, source: &mut Directory) -> bool {
-        let known = self.queues.get(&selection.queue).and_then(Option::as_ref);
-        known.is_some_and(|it| it.queue.exists && !it.originals.has_some)
-            && !self.is_restored
+        self.may_hold_copies(&selection.queue)
             && has_earlier_copy(&mut self.view, selection, source).unwrap_or_else(|failure| {
                 self.note_failure(&failure);
                 false

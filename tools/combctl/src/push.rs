@@ -8,6 +8,7 @@
 //!
 //! Must not: know how a message is stored.
 
+mod order;
 mod timers;
 
 use std::cmp::Ordering;
@@ -25,6 +26,7 @@ use comb::types::DEFAULT_PARTITION;
 use comb::unstable::tables::load_named;
 use serde_json::json;
 
+use self::order::OrderCheck;
 use crate::conflicts::Conflicts;
 use crate::copied_timers::CopiedTimers;
 use crate::copy_effects::CopyEffects;
@@ -119,6 +121,7 @@ struct Pusher<'a> {
     stored: u64,
     duplicates: u64,
     conflicts: Conflicts,
+    order: OrderCheck,
     guard: ImportGuard,
     precheck: Precheck,
     /// The source has `autoPartitions`, so its messages in the default partition are older than that option, and ordered.
@@ -184,6 +187,7 @@ impl<'a> Pusher<'a> {
             stored: 0,
             duplicates: 0,
             conflicts: Conflicts::default(),
+            order: OrderCheck::default(),
             precheck,
             keeps_default_order: false,
             cursors: Cursors::None,
@@ -308,7 +312,11 @@ impl<'a> Pusher<'a> {
         }
         match self.precheck.decide(&item, self.items.is_empty()) {
             Decision::Send => {}
-            Decision::AlreadyCopied => return self.skip(item.resume, true),
+            Decision::AlreadyCopied => {
+                self.send()?;
+                self.order.note_copied(&item);
+                return self.skip(item.resume, true);
+            }
             Decision::Unclear => {
                 self.conflicts.note_unclear(self.unit, &item);
                 return self.skip(item.resume, false);
@@ -378,6 +386,12 @@ impl<'a> Pusher<'a> {
                 }
             };
             self.conflicts.note((&self.destination, shard), &mut self.precheck.view, items, &verdicts);
+            for (item, verdict) in items.iter().zip(&verdicts) {
+                // With `autoPartitions`, such messages go to different partitions, and have no order.
+                if item.partition != DEFAULT_PARTITION || !self.precheck.load(&item.queue)? {
+                    self.order.note(item, verdict);
+                }
+            }
             self.stored += count as u64;
             self.duplicates +=
                 verdicts.iter().filter(|verdict| verdict.status == Status::Duplicate).count() as u64;
@@ -459,6 +473,7 @@ impl<'a> Pusher<'a> {
     /// Reports an interrupted run. `resume` names the option with which to continue after a place.
     fn interrupted(&self, error: Failure, resume: impl Fn(Option<&str>) -> Option<String>) -> Failure {
         self.conflicts.report(self.unit);
+        self.order.report();
         let options: Vec<_> =
             resume(self.stored_place.as_deref()).into_iter().chain(self.ahead.option()).collect();
         if options.is_empty() {
@@ -472,6 +487,7 @@ impl<'a> Pusher<'a> {
     fn end(self, output: &Output) -> Result<bool, Failure> {
         self.guard.finish();
         self.precheck.report();
+        self.order.report();
         let conflicts = self.conflicts.report(self.unit);
         let (new, known) = (self.stored - self.duplicates, self.duplicates - conflicts);
         self.conflicts.report_unchecked();
@@ -655,6 +671,9 @@ pub(crate) fn replay(
         } else {
             Ordering::Equal
         };
+        if pusher.precheck.may_hold_copies(&selection.queue) {
+            groups.note_other_messages(&pusher.destination, pusher.stored);
+        }
         groups.has_loss = lost > 0;
         let has_groups = groups.finish(
             directory,
@@ -688,5 +707,8 @@ pub(crate) fn replay(
                 || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
         },
     );
+    let is_move =
+        selection.is_whole_queue() && *into == selection.queue && pusher.precheck.may_hold_copies(into);
+    let is_whole = is_whole && (pusher.order.is_kept() || !is_move);
     Ok(pusher.end(output)? && is_whole && !repeats_work && !has_cancelled_timers)
 }

@@ -49,6 +49,31 @@ pub(crate) struct TargetTimer {
     pub(crate) message_id: Option<String>,
 }
 
+/// A daemon's timers whose key begins with `prefix`.
+pub(crate) fn running_timers(
+    client: &Client,
+    queue: &str,
+    prefix: &str,
+) -> Result<Vec<TargetTimer>, Failure> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Page {
+        rows: Vec<TargetTimer>,
+        next_after: Option<String>,
+    }
+    let prefix = Some(prefix).filter(|it| !it.is_empty());
+    let route = Route::api(&["timers", queue]).with("limit", 1000).optional("prefix", &prefix);
+    let (mut timers, mut after) = (Vec::new(), None);
+    loop {
+        let page: Page = client.get(&route.optional("after", &after))?;
+        timers.extend(page.rows);
+        after = page.next_after;
+        if after.is_none() {
+            return Ok(timers);
+        }
+    }
+}
+
 /// Whether a stored payload is that of an item. An encrypted one cannot be compared, and passes.
 fn is_payload_of(item: &Item, stored: &[u8]) -> bool {
     keys::encrypted_field(stored).is_some()
@@ -139,25 +164,9 @@ impl TargetView {
     }
 
     pub(crate) fn timers(&self, queue: &str) -> Result<Vec<TargetTimer>, Failure> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Page {
-            rows: Vec<TargetTimer>,
-            next_after: Option<String>,
-        }
         let mut timers = Vec::new();
         match self {
-            TargetView::Running(client) => {
-                let (route, mut after) = (Route::api(&["timers", queue]).with("limit", 1000), None);
-                loop {
-                    let page: Page = client.get(&route.optional("after", &after))?;
-                    timers.extend(page.rows);
-                    after = page.next_after;
-                    if after.is_none() {
-                        break;
-                    }
-                }
-            }
+            TargetView::Running(client) => return running_timers(client, queue, ""),
             TargetView::Offline(view) => {
                 for row in view.0.state.rows(Space::Timers).scan(&timer_prefix(queue), None) {
                     let timer = Timer::decode(row.key(), row.value())?;

@@ -142,7 +142,7 @@ impl Selection {
             crate::output::warn(&format!(
                 "messages before the resume position that no run has copied: at least {missing}. They were unreadable or not \
                  selected, or were added to finished partitions; to get them, start again without --after, \
-                 and with a new --output or --progress-file"
+                 and with a new --output or --progress-file. A target must then start empty, or it stores them out of order"
             ));
         }
         missing

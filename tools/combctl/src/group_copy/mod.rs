@@ -294,6 +294,19 @@ impl<'a> GroupCopy<'a> {
         Ok(())
     }
 
+    /// Takes a replay with `--since` for the continuation of a move if the target has more than the `selected` messages. The
+    /// earlier run may have been interrupted, and the source may have removed what it copied.
+    pub(crate) fn note_other_messages(&mut self, target: &Destination, selected: u64) {
+        let Selection { queue, since, before, partition, after, .. } = self.selection;
+        // A resumed run does not know how many messages of its selection lie before its position.
+        let retained = self.groups.iter().map(|it| it.finished + it.unfinished).max();
+        let selected = retained.filter(|_| after.is_some()).unwrap_or(selected);
+        let is_rest = since.is_some() && before.is_none() && partition.is_none() && queue == self.queue;
+        let client = target.client().filter(|_| is_rest && !self.is_spread && !self.groups.is_empty());
+        self.continues_move |=
+            client.is_some_and(|it| stored_messages(it, queue).is_ok_and(|all| all > selected));
+    }
+
     /// Which groups will get the source's progress. Call it after `begin`.
     pub(crate) fn cursors(&self) -> Cursors {
         let gets_progress = |group: &Group| {
@@ -342,7 +355,11 @@ impl<'a> GroupCopy<'a> {
                 }
             }
         }
-        Ok(self.groups.iter().filter(|group| !group.report(self.queue, self.has_cursors())).count() == 0)
+        // Only a move compares the target with the source, which may have removed what an earlier run has copied.
+        let has_unchecked_copies = had_copies && !self.is_move;
+        let is_acceptable =
+            |group: &&Group| group.report(self.queue, self.has_cursors(), has_unchecked_copies);
+        Ok(self.groups.iter().filter(is_acceptable).count() == self.groups.len())
     }
 
     /// Whether a group that this move has set up would handle work again that it has done in the source.

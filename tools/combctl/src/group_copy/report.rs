@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use serde::Deserialize;
 
-use super::{Group, GroupCopy, Outcome, cursor, is_waiting, pause, shards};
+use super::{Group, GroupCopy, Outcome, cursor, is_incomplete, is_waiting, pause, shards};
 use crate::copy_effects::pending_messages;
 use crate::directory::Directory;
 use crate::failure::Failure;
@@ -58,8 +58,16 @@ impl GroupCopy<'_> {
                     }
                 };
                 format!("would handle finished messages again, so it is paused in the target. {remedy}")
+            } else if !self.is_move
+                && shards(client, self.queue)
+                    .is_ok_and(|all| all.iter().any(|it| is_incomplete(&client.shard(*it), self.queue, name)))
+            {
+                "is still paused in the target by an unfinished move; repeat that replay without a selection, or run `combctl \
+                 groups resume` to accept repeats"
+                    .to_owned()
             } else if is_second_pass
-                && matches!(group.outcome, Outcome::Existed)
+                && (matches!(group.outcome, Outcome::Existed)
+                    || (self.continues_move && matches!(group.outcome, Outcome::Created)))
                 && !(*has_contract && self.is_held)
                 && let Ok(pending) = pending_messages(client, self.queue, name)
                 && !(*unfinished..=unfinished + due).contains(&pending)
@@ -146,7 +154,7 @@ impl GroupCopy<'_> {
 
 impl Group {
     /// Says what became of it, and returns whether that is acceptable.
-    pub(super) fn report(&self, queue: &str, has_cursors: bool) -> bool {
+    pub(super) fn report(&self, queue: &str, has_cursors: bool, has_unchecked_copies: bool) -> bool {
         if self.retrying > 0 && matches!(self.outcome, Outcome::Created | Outcome::Existed) {
             warn(&format!(
                 "group {:?} loses its retry counts and waits in {} partition(s), so those messages are delivered at once",
@@ -165,8 +173,13 @@ impl Group {
                     "keeps its cursors, so it can get messages that it had finished in the source (up to {repeated})"
                 )
             }
+            Outcome::Created if has_unchecked_copies => {
+                "was created, and gets every copy, including those of an earlier run that it has finished in the source \
+                 since; to move a queue without repeats, replay all of it under its own name"
+                    .into()
+            }
             Outcome::Created if repeated == 0 => {
-                "was created, and gets the messages that it had not finished".into()
+                "was created, and gets the copied messages that it had not finished".into()
             }
             Outcome::Created => {
                 format!("was created, and also gets messages that it had finished (up to {repeated})")

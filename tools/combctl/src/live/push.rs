@@ -23,8 +23,9 @@ use crate::export::with_raw;
 use crate::failure::Failure;
 use crate::headers::HeaderArgs;
 use crate::output::warn;
-use crate::pending_timers;
+use crate::pending_timers::{self, PUSH_PREFIX};
 use crate::progress::Progress;
+use crate::target_view::{self, TargetTimer, TargetView};
 
 /// Maximum size of a request with more than one message, until the daemon rejects one as too large.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -59,7 +60,7 @@ pub(crate) struct Push {
     #[arg(long, alias = "id", value_name = "ID", value_parser = name)]
     transaction_id: Option<String>,
     /// Take each transaction id from this payload field: a name or a JSON pointer. The exit status is 1 if the queue
-    /// has one of the ids with another payload.
+    /// has one of the ids with another payload, also in a delayed message.
     #[arg(long, value_name = "FIELD", conflicts_with_all = ["transaction_id", "text"], value_parser = name)]
     id_field: Option<String>,
     #[command(flatten)]
@@ -123,6 +124,18 @@ impl Push {
             warn(
                 "all messages go to one partition, which one worker consumes at a time; --partition-field spreads them, and so does the queue option autoPartitions",
             );
+        }
+        if let Some(id) = self.replaced_delay(client, messages.get(self.skip..).unwrap_or_default()) {
+            let cause = format!("the id {id:?} is that of a delayed message with other contents");
+            if self.id_field.is_some() {
+                warn(&format!(
+                    "{cause}, so nothing was pushed; choose a unique --id-field, or cancel it with `combctl timers cancel`"
+                ));
+                return Ok(false);
+            }
+            warn(&format!(
+                "{cause}, which this replaces unless the queue has a contract; if both are wanted, delay it again with a new id"
+            ));
         }
         let (progress, total) = (Progress::new("pushing"), messages.len());
         let (mut tally, mut skip) = (Tally::default(), self.skip);
@@ -189,6 +202,29 @@ impl Push {
             ));
         }
         Ok(conflicts == 0)
+    }
+
+    /// The id of a delayed push with other contents that one of the messages would remove.
+    fn replaced_delay(&self, client: &Client, messages: &[Message]) -> Option<String> {
+        if self.is_delayed() || (self.id_field.is_none() && self.transaction_id.is_none()) {
+            return None;
+        }
+        let escaped = |id: &String| format!("{}:", id.replace('%', "%25").replace(':', "%3A"));
+        let prefix =
+            format!("{PUSH_PREFIX}{}", self.transaction_id.as_ref().map(escaped).unwrap_or_default());
+        // A token that can only write reads no timers. The daemon still lists the replacement as a problem.
+        let timers =
+            target_view::running_timers(client, &self.queue, &prefix).ok().filter(|it| !it.is_empty())?;
+        let queue = TargetView::Running(Box::new(client.clone())).queue(&self.queue).ok()??;
+        // Of several messages with one id, the first is stored.
+        let payloads: HashMap<_, _> =
+            messages.iter().rev().map(|it| ((&*it.id, &*it.partition), &it.payload)).collect();
+        let is_replaced = |timer: &&TargetTimer| {
+            let payload =
+                payloads.get(&(&*timer.txn, &*timer.partition)).filter(|_| queue.window_seconds > 0);
+            payload.is_some_and(|it| pending_timers::differs(client, &self.queue, &timer.timer_key, it))
+        };
+        timers.iter().find(is_replaced).map(|timer| timer.txn.clone())
     }
 
     /// The duplicates of a response whose id is known to have another payload.

@@ -353,6 +353,37 @@ fn a_push_of_a_file_fails_if_the_queue_has_an_id_with_other_contents() {
 }
 
 #[test]
+fn a_push_does_not_silently_replace_a_delayed_message_with_other_contents() {
+    let (_lane, cli) = fresh();
+    let push = "push q --csv --id-field id";
+    cli.feed(&format!("{push} --delay 1h"), "id,total\n7,1\na:b,1\n", 0);
+    assert!(cli.feed(push, "id,total\n9,1\n7,2\n", 1).error.contains("nothing was pushed"));
+    assert_eq!(cli.feed(push, "id,total\n9,1\n7,1\n", 0).error, "");
+    cli.fails("push q 2 --id a:b", 0, "a delayed message with other contents");
+}
+
+#[test]
+fn a_move_fails_if_it_stores_earlier_messages_behind_later_ones() {
+    let ((source, from), (_lane, cli)) = (fresh(), fresh());
+    from.feed("push q -p a", "1\n2\n3\n", 0);
+    replay(&source, &cli, " --offsets 2-2", 0);
+    assert!(replay(&source, &cli, "", 1).error.contains("order differs"));
+}
+
+#[test]
+fn an_import_says_that_it_has_stored_earlier_messages_behind_later_ones() {
+    let (_lane, cli) = fresh();
+    cli.feed("push q -p a", "1\n2\n3\n", 0);
+    let whole = cli.text("export q");
+    let lines: Vec<_> = whole.split_inclusive('\n').collect();
+    for (queue, part, is_warned) in [("resumed", lines[0], false), ("reordered", lines[2], true)] {
+        let import = format!("import - --into {queue}");
+        cli.feed(&import, part, 0);
+        assert_eq!(cli.feed(&import, &whole, 0).error.contains("order differs"), is_warned, "{queue}");
+    }
+}
+
+#[test]
 fn messages_from_before_auto_partitions_keep_their_order() {
     let ((source, from), (_lane, cli)) = (fresh(), fresh());
     from.feed("push q", "1\n2\n3\n", 0);
@@ -654,6 +685,24 @@ async fn a_second_pass_fails_if_differences_in_two_partitions_cancel_out() {
     // After a pop, the target's workers may have done it.
     assert!(moved.partition("b").group("billing").pop(1).await.messages.is_empty());
     assert!(replay(&source, &cli, "", 0).error.contains("would skip work"));
+}
+
+#[tokio::test]
+async fn a_second_pass_with_an_early_since_fails_if_the_source_has_removed_copied_work() {
+    let ((source, from), (moved, cli)) = (fresh(), fresh());
+    for partition in ["a", "b"] {
+        source.partition(partition).push(&["1"]).await;
+    }
+    source.api.get("/api/v1/pop/queue/q/partition/none?consumerGroup=g&subscriptionMode=all").await;
+    replay(&source, &cli, "", 0);
+    replay(&source, &cli, " --since 1h", 0);
+    from.text("queues delete-partition q a --yes");
+    assert!(replay(&source, &cli, " --since 1h", 1).error.contains("would repeat or skip work"));
+
+    let reason =
+        json!({"reason": "combctl replay has not given it the progress of its source; repeat that command"});
+    moved.api.post("/api/v1/consumer-groups/g/queues/q/pause", &reason).await;
+    assert!(replay(&source, &cli, " --since 1h", 1).error.contains("still paused"));
 }
 
 #[tokio::test]
