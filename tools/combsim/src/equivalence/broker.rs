@@ -124,15 +124,16 @@ impl Broker {
     /// There is none.
     pub fn receive(&mut self, pending: &Pending) -> Result<(u16, Value), Failure> {
         let mut idle_steps = 0_u64;
-        for _ in 0..STEPS_MAX {
+        for steps in 0..STEPS_MAX {
             idle_steps = if self.step(1) { 0 } else { idle_steps + 1 };
             self.server.run_tasks();
             if let Some(response) = pending.get() {
                 return Ok(response.clone());
             }
-            // Listings and message reads run on real threads.
+            // Listings and message reads run on real threads. The broker can seem busy while it waits for one, because its
+            // clock stands still, and the steps would then be used up within a tenth of a second.
             match idle_steps {
-                0 => {}
+                0 if steps < STEPS_MAX / 10 => {}
                 1..20 => std::thread::yield_now(),
                 _ => std::thread::sleep(Duration::from_millis(1)),
             }
