@@ -66,6 +66,8 @@ async fn check_and_continue(fixture: &Path) {
     // The upgraded node continues the same archive, and offloads the segments that the release compressed.
     eventually(async || (!copy_of(&archive, 6).is_empty()).then_some(())).await;
     archived(&lane).await;
-    let verified = archive.ctl(&["verify"]);
+    // The fixture's objects grow older, so the daemon may be deleting expired ones.
+    let verify = async || Some(archive.ctl(&["verify"])).filter(|it| !it.error.contains("run it again"));
+    let verified = eventually(verify).await;
     assert_eq!(verified.status, 0, "{verified:?}");
 }
