@@ -177,10 +177,12 @@ async def test_an_ordinary_row_that_passes_a_rejected_delayed_one_is_reported(
     with Daemon("--timers-memory-bytes=1MiB") as comb:
         for name in "abcdef":
             db.add("x" * 200_000, transaction_id=name, delay=3600)
-        async with running(relay(comb.url)):
-            await until(lambda: db.counts() == (1, 1))
-            db.add("now", transaction_id="f")
-            await until(lambda: "has passed the rejected delayed row" in caplog.text)
+        await relay(comb.url).drain()
+        assert db.counts() == (1, 1)
+        db.sql("UPDATE comb_outbox SET retry_at = '2100-01-01'")
+        db.add("now", transaction_id="f")
+        await relay(comb.url).drain()
+        assert "has passed the rejected delayed row" in caplog.text
 
 
 @each_language

@@ -111,7 +111,15 @@ class Statements:
     def hides_rows(self) -> str:
         if not self._postgres:
             return "SELECT false"
-        return f"SELECT bool_or(row_security_active(oid)) FROM pg_class WHERE oid IN ({self._relations()})"
+        # Behind a view, the policies for its owner can apply.
+        is_filtered = f"row_security_active(oid) OR (relrowsecurity AND oid <> to_regclass('{self._table}'))"
+        return f"SELECT bool_or({is_filtered}) FROM pg_class WHERE oid IN ({self._relations()})"
+
+    def held_delays(self, limit: int) -> str:
+        return (
+            f"SELECT id, queue, transaction_id, headers FROM {self._table} "
+            f"WHERE error IS NOT NULL AND substr(headers, 1, 1) = '[' AND payload <> '' LIMIT {limit}"
+        )
 
     def _relations(self) -> str:
         """The table and, if it is a view, the tables behind it."""

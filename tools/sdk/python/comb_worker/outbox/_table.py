@@ -24,7 +24,7 @@ STATEMENT_SECONDS = 60
 POLICY_CHECK_SECONDS = 10
 # Each keeps a thread until its driver gives up.
 MAX_ABANDONED = 16
-MAX_HELD_DELAYS = 100_000
+MAX_HELD_DELAYS = 10_000
 INSUFFICIENT_PRIVILEGE = "42501"
 
 
@@ -77,11 +77,6 @@ class Row(NamedTuple):
         except (ValueError, TypeError, RecursionError):  # it was edited by hand, and will be rejected
             partition = ""
         return None if partition is None and not self.payload else str(partition or "Default")
-
-    @property
-    def message(self) -> tuple[str, str | None, str]:
-        """Like `identity`, but equal for a delayed and an ordinary row."""
-        return self.queue, self.target, self.transaction_id
 
     @property
     def pause_key(self) -> str:
@@ -149,8 +144,8 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
-        self._held_delays: dict[tuple[str, str | None, str], int] = {}
-        """The delayed rows that this relay has marked as rejected, by their queue, partition and transaction id."""
+        self._held_delays: dict[tuple[str, str], tuple[int, str | None]] = {}
+        """The id and the partition of rejected delayed rows, by their queue and transaction id."""
         self.is_new = False
         """No relay had used this outbox before this one."""
         self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
@@ -170,6 +165,7 @@ class Table:
         if time.monotonic() < self._check_at:
             return
         hid_rows, self._hides_rows = self._hides_rows, bool((await self._execute(Statements.hides_rows, {}))[0][0])
+        await self._read_held_delays()
         self._check_at = time.monotonic() + POLICY_CHECK_SECONDS
         if self._hides_rows and not hid_rows:
             log.warning(
@@ -250,14 +246,25 @@ class Table:
         after = await self._execute(lambda sql: sql.remaining(list(before)), tokens)
         if any(rejections == before[number] for number, rejections in after):
             raise _no_effect("UPDATE", self.name)
-        if len(self._held_delays) >= MAX_HELD_DELAYS:
-            self._held_delays.clear()  # each is rejected again at its next retry
-        self._held_delays.update((row.message, row.id) for row in rows if row.is_timer and row.payload)
+        self._hold(row for row in rows if row.is_timer and row.payload)
+
+    def _hold(self, rows: Iterable[Row]) -> None:
+        self._held_delays.update(((row.queue, row.transaction_id), (row.id, row.target)) for row in rows)
+
+    async def _read_held_delays(self) -> None:
+        """An earlier process or another relay may have rejected them."""
+        found = await self._execute(lambda sql: sql.held_delays(MAX_HELD_DELAYS), {})
+        self._held_delays.clear()
+        self._hold(Row(id_, "", queue, "", name, "null", headers, None, 0, None, 0) for id_, queue, name, headers in found)
 
     def note_published(self, rows: Sequence[Row]) -> None:
         """Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace."""
         for row in rows if self._held_delays else ():
-            if (held := self._held_delays.pop(row.message, None)) is not None and not row.is_timer:
+            key = row.queue, row.transaction_id
+            held, partition = self._held_delays.get(key, (0, ""))
+            if row.target not in (partition, None) or not self._held_delays.pop(key, None):
+                continue
+            if not row.is_timer:
                 log.warning(
                     "row %d of %s has passed the rejected delayed row %d with its transaction id %r, so both may be "
                     "delivered; if only one is wanted, call outbox.cancel",

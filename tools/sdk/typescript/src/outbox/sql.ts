@@ -56,7 +56,9 @@ export function statements(name = DEFAULT_TABLE) {
   // The table and, if it is a view, the tables behind it.
   const relations = `WITH RECURSIVE used (id) AS (SELECT to_regclass('${table}')::oid UNION SELECT refobjid
     FROM used JOIN pg_rewrite AS rule ON ev_class = id JOIN pg_depend ON objid = rule.oid) SELECT id FROM used`;
-  const hidesRows = `SELECT 1 FROM pg_class WHERE oid IN (${relations}) AND row_security_active(oid)`;
+  // Behind a view, the policies for its owner can apply.
+  const hidesRows = `SELECT 1 FROM pg_class WHERE oid IN (${relations})
+    AND (row_security_active(oid) OR (relrowsecurity AND oid <> to_regclass('${table}')))`;
   return {
     name,
     schema,
@@ -72,6 +74,9 @@ export function statements(name = DEFAULT_TABLE) {
       (${hidesRows} LIMIT 1) AS filtered FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
     hidesRows,
+    /** The rejected delayed rows, without their payloads. */
+    heldDelays: `SELECT id, queue, transaction_id AS txn, headers, 'null' AS payload FROM ${table}
+      WHERE error IS NOT NULL AND substr(headers, 1, 1) = '[' AND payload <> '' LIMIT 10000`,
     /** The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view. */
     hazards: `SELECT 'is on a server with fsync=off' AS hazard WHERE current_setting('fsync') = 'off'
       UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p'

@@ -45,10 +45,8 @@ export interface Row {
 
 export const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
 
-/** Like `identity`, but equal for a delayed and an ordinary row. */
-const messageOf = (row: Row) => JSON.stringify([row.queue, partitionOf(row), row.txn]);
-
-const MAX_HELD_DELAYS = 100_000;
+/** Equal for a delayed row, its cancellation, and an ordinary row with its transaction id. */
+const messageOf = (row: Row) => JSON.stringify([row.queue, row.txn]);
 
 /** Whether its id selects its shard, so that no other row need wait for it. */
 export const isUnordered = (map: KnownMap, { isTimer, queue, key, txn }: Row) =>
@@ -109,8 +107,8 @@ export class Table {
   isNew = false;
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
-  /** The delayed rows that this relay has marked as rejected, by `messageOf`. */
-  #heldDelays = new Map<string, bigint>();
+  /** The id and the partition of rejected delayed rows, by `messageOf`. */
+  #heldDelays = new Map<string, [bigint, string | undefined]>();
   #hidesRows = false;
   #hazards: string[] = [];
   #checkAt = -Infinity;
@@ -139,6 +137,10 @@ export class Table {
     const { database, sql } = this;
     const hidRows = this.#hidesRows;
     this.#hidesRows = (await database.execute(sql.hidesRows)).length > 0;
+    // An earlier process or another relay may have rejected them.
+    const held = await this.#rows(sql.heldDelays);
+    this.#heldDelays.clear();
+    this.#hold(held);
     this.#checkAt = performance.now() + POLICY_CHECK_MS;
     if (this.#hidesRows && !hidRows) {
       this.log.warn(
@@ -210,17 +212,21 @@ export class Table {
     const before = new Map(rows.map((row) => [row.id, row.rejections]));
     const after = await this.#rows(this.sql.remaining, ...chosen(rows));
     if (after.some((row) => row.rejections === before.get(row.id))) throw noEffect("UPDATE", this.sql.name);
-    // Each is rejected again at its next retry.
-    if (this.#heldDelays.size >= MAX_HELD_DELAYS) this.#heldDelays.clear();
-    for (const row of rows) if (row.isTimer && row.payload) this.#heldDelays.set(messageOf(row), row.id);
+    this.#hold(rows);
+  }
+
+  #hold(rows: Row[]): void {
+    for (const row of rows)
+      if (row.isTimer && row.payload) this.#heldDelays.set(messageOf(row), [row.id, partitionOf(row)]);
   }
 
   /** Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace. */
   notePublished(rows: Row[]): void {
     for (const row of this.#heldDelays.size ? rows : []) {
-      const held = this.#heldDelays.get(messageOf(row));
+      const [held, partition] = this.#heldDelays.get(messageOf(row)) ?? [];
+      if (held === undefined || (partitionOf(row) ?? partition) !== partition) continue;
       this.#heldDelays.delete(messageOf(row));
-      if (held === undefined || row.isTimer) continue;
+      if (row.isTimer) continue;
       this.log.warn(
         `row ${row.id} of ${this.sql.name} has passed the rejected delayed row ${held} with its transaction id ` +
           `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, call outbox.cancel`,
