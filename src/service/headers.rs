@@ -30,6 +30,16 @@ const BYTES_MAX: usize = 8192;
 /// Longer JSON is not parsed. An escape takes at most six times the size of its character.
 const SENT_BYTES_MAX: usize = 8 * BYTES_MAX;
 
+/// The headers by which other services recognize a repeated message.
+const DEDUPLICATING: [&str; 6] = [
+    "nats-msg-id",
+    "idempotency-key",
+    "idempotency_key",
+    "x-idempotency-key",
+    "x-deduplication-header",
+    "messagededuplicationid",
+];
+
 /// The header of a message that may repeat one from a lost interval.
 const IN_DOUBT: &str = "comb-in-doubt";
 
@@ -67,7 +77,7 @@ pub(crate) fn foreign<'a>(json: &'a str, transaction_id: &str) -> Option<(&'a st
         if is("x-delay") || is("delay") || is("amq_scheduled_delay") {
             return Some((text, "is only a header and delays nothing; use POST /api/v1/timers"));
         }
-        ((is("nats-msg-id") || is("idempotency-key") || is("x-deduplication-header")) && !has_id())
+        (DEDUPLICATING.into_iter().any(is) && !has_id())
             .then_some((text, "is only a header and prevents no duplicate; send it as \"transactionId\""))
     })
 }

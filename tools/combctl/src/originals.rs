@@ -10,13 +10,14 @@ use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use comb::broker::state::State;
-use comb::types::{Offset, PartitionId, WallTime};
+use comb::types::{DEFAULT_PARTITION, Offset, PartitionId, WallTime};
 
 use crate::destination::patiently;
 use crate::directory::Directory;
 use crate::export::{Selection, parse_time};
 use crate::failure::Failure;
 use crate::import_line::Line;
+use crate::live::{Client, fetch};
 use crate::messages::Messages;
 use crate::ndjson::Lines;
 use crate::target_view::TargetView;
@@ -120,8 +121,18 @@ fn original_at(
     id: PartitionId,
     offset: Offset,
 ) -> Option<Original> {
-    let partition =
-        state.partitions.get(&id).filter(|it| (it.start..it.next).contains(&offset) && !it.name.is_empty());
+    state.partitions.get(&id).filter(|it| !it.name.is_empty())?;
+    message_at(messages, state, id, offset)
+}
+
+/// The same for any partition. That of a single job has no name.
+fn message_at(
+    messages: &mut Messages,
+    state: &mut State,
+    id: PartitionId,
+    offset: Offset,
+) -> Option<Original> {
+    let partition = state.partitions.get(&id).filter(|it| (it.start..it.next).contains(&offset));
     let (name, mut found) = (partition?.name.to_string(), None);
     let run = messages.run(state, id, offset).ok()??;
     messages.read(id, &run, (offset, offset), |_, it| found = Some(it.transaction_id.to_string())).ok()?;
@@ -154,6 +165,31 @@ pub(crate) fn has_earlier_copy(
         }
     }
     Ok(false)
+}
+
+/// The transaction id of the newest message before the `--since` of a replay, if the target lacks that message. A gap between
+/// two runs ends with it.
+pub(crate) fn gap_before(
+    target: &Client,
+    selection: &Selection,
+    source: &mut Directory,
+) -> Result<Option<String>, Failure> {
+    let Some(since) = selection.since else { return Ok(None) };
+    let (mut messages, state) = (source.messages(), &mut source.state);
+    let (mut walk, mut newest) = (selection.walk(state)?, None::<Original>);
+    while let Some(id) = walk.next(state)? {
+        let Some(partition) = state.partitions.get(&id) else { continue };
+        let last = messages.first_since(state, partition, since)?.start.0.checked_sub(1);
+        let found = last.and_then(|last| message_at(&mut messages, state, id, Offset(last)));
+        newest = newest.into_iter().chain(found).max_by_key(|(_, (_, created))| *created);
+    }
+    let Some((name, (id, _))) = newest else { return Ok(None) };
+    let partition = Some(&*name).filter(|name| !name.is_empty());
+    let shard = target
+        .map()
+        .map_or(0, |map| map.owner_of_message(&selection.queue, partition.unwrap_or(DEFAULT_PARTITION), &id));
+    let copies = patiently(|| fetch::with_id(&target.shard(shard), &selection.queue, partition, &id))?;
+    Ok(copies.is_empty().then_some(id))
 }
 
 fn unnamed_file() -> io::Result<File> {

@@ -45,7 +45,7 @@ use crate::letter_replays::{self, Cursors, Repeated};
 use crate::live::deployment::spread::{Counts, Stored};
 use crate::live::{Client, Connection, has_group, lost_interval};
 use crate::ndjson::Lines;
-use crate::originals::read_ahead;
+use crate::originals::{gap_before, read_ahead};
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
 use crate::pending_timers;
@@ -672,7 +672,7 @@ pub(crate) fn replay(
             Ordering::Equal
         };
         if pusher.precheck.may_hold_copies(&selection.queue) {
-            groups.note_other_messages(&pusher.destination, pusher.stored);
+            groups.note_earlier_copies(&pusher.destination, pusher.stored, had_copies);
         }
         groups.has_loss = lost > 0;
         let has_groups = groups.finish(
@@ -707,8 +707,17 @@ pub(crate) fn replay(
                 || (has_other_timers && may_be_repeat && groups.is_target_unused(client))
         },
     );
+    let filled =
+        pusher.destination.client().filter(|it| groups.continues_move && groups.is_target_unused(it));
+    let gap = filled.map(|client| gap_before(client, &selection, directory)).transpose()?.flatten();
+    if let Some(id) = &gap {
+        warn(&format!(
+            "the target lacks messages from before --since, such as {id:?}; to move the queue, delete it \
+             there and repeat this without --since"
+        ));
+    }
     let is_move =
         selection.is_whole_queue() && *into == selection.queue && pusher.precheck.may_hold_copies(into);
-    let is_whole = is_whole && (pusher.order.is_kept() || !is_move);
+    let is_whole = is_whole && gap.is_none() && (pusher.order.is_kept() || !is_move);
     Ok(pusher.end(output)? && is_whole && !repeats_work && !has_cancelled_timers)
 }

@@ -294,9 +294,9 @@ impl<'a> GroupCopy<'a> {
         Ok(())
     }
 
-    /// Takes a replay with `--since` for the continuation of a move if the target has more than the `selected` messages. The
-    /// earlier run may have been interrupted, and the source may have removed what it copied.
-    pub(crate) fn note_other_messages(&mut self, target: &Destination, selected: u64) {
+    /// Takes a replay with `--since` for the continuation of a move if the target has more than the `selected` messages, or
+    /// if it selects all and `had_copies`. The earlier run may have been interrupted, and the source may have removed what it copied.
+    pub(crate) fn note_earlier_copies(&mut self, target: &Destination, selected: u64, had_copies: bool) {
         let Selection { queue, since, before, partition, after, .. } = self.selection;
         // A resumed run does not know how many messages of its selection lie before its position.
         let retained = self.groups.iter().map(|it| it.finished + it.unfinished).max();
@@ -305,6 +305,8 @@ impl<'a> GroupCopy<'a> {
         let client = target.client().filter(|_| is_rest && !self.is_spread && !self.groups.is_empty());
         self.continues_move |=
             client.is_some_and(|it| stored_messages(it, queue).is_ok_and(|all| all > selected));
+        self.continues_move |=
+            client.is_some() && had_copies && after.is_none() && Some(selected) >= retained;
     }
 
     /// Which groups will get the source's progress. Call it after `begin`.

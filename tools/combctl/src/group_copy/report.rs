@@ -45,6 +45,11 @@ impl GroupCopy<'_> {
         // Otherwise a replay is meant to deliver its messages again to the groups that the target has.
         let is_repeated = self.continues_move || (self.is_move && (self.had_copies || self.has_more));
         let is_second_pass = is_repeated && self.is_target_unused(client);
+        if self.continues_move && !is_second_pass && !self.groups.is_empty() {
+            warn(
+                "the target's workers have begun, so their progress is not compared; they repeat the copies that the source has finished since",
+            );
+        }
         let mut repeats = false;
         for group in &self.groups {
             let Group { name, has_contract, unfinished, .. } = group;
@@ -87,7 +92,7 @@ impl GroupCopy<'_> {
                 };
                 format!(
                     "has {pending} message(s) to handle in the target, but {unfinished} in the source, so it would repeat or skip \
-                     work. {remedy}"
+                     work, unless producers have pushed the difference there. {remedy}"
                 )
             } else if is_repeated
                 && matches!(group.outcome, Outcome::Existed)

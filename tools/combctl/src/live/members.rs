@@ -212,6 +212,10 @@ fn remove(session: &Session, name: &str, confirm: Confirm) -> Result<bool, Failu
              up; if its disk has survived, start it first"
         ));
     }
+    let is_saved = |it: &&Value| it["member"] == address && text(&it["message"]).contains("has saved writes");
+    for problem in rows(&view["problems"]).iter().filter(is_saved) {
+        warn(&format!("{}. The removal ends this report, so do that first", text(&problem["message"])));
+    }
     let plan = Plan {
         action: format!("remove {address}, after which the cluster has {remaining}"),
         details: String::new(),

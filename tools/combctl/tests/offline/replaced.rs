@@ -104,6 +104,7 @@ async fn erasure_waits_until_the_operator_has_deleted_the_saved_writes() {
     wait::until(async || String::from_utf8_lossy(&preview()).contains("which its removal gives up")).await;
     launch(late);
     wait::until(async || is_listed(&cluster).await).await;
+    wait::until(async || String::from_utf8_lossy(&preview()).contains("The removal ends this report")).await;
     let api = cluster.leader().await.api();
     api.post("/api/v1/compaction?erase=true", &json!({})).await;
     late.daemon.expect_log("may have the only copy of confirmed writes");

@@ -706,6 +706,21 @@ async fn a_second_pass_with_an_early_since_fails_if_the_source_has_removed_copie
 }
 
 #[tokio::test]
+async fn a_second_pass_with_since_fails_although_the_counts_of_messages_are_equal() {
+    let ((source, _), (_moved, cli)) = (fresh(), fresh());
+    let reader = source.partition("a").group("billing");
+    reader.push(&["a0", "a1", "a2"]).await;
+    reader.complete(&reader.pop(1).await).await;
+    replay(&source, &cli, "", 0);
+    reader.complete(&reader.pop(1).await).await;
+    assert!(replay(&source, &cli, " --since 1h", 1).error.contains("would repeat or skip work"));
+    reader.push(&["skipped"]).await;
+    let since = format!(" --since {}", jiff::Timestamp::now());
+    reader.push(&["a4"]).await;
+    assert!(replay(&source, &cli, &since, 1).error.contains("lacks messages from before --since"));
+}
+
+#[tokio::test]
 async fn a_second_pass_with_since_fails_if_the_source_has_finished_earlier_work() {
     let ((source, _), (_moved, cli)) = (fresh(), fresh());
     let reader = source.partition("a").group("billing");
