@@ -158,6 +158,8 @@ class Table:
             if not (found := await self._execute(Statements.identity, {})):
                 raise _no_effect("INSERT and SELECT", f"{self.name}_identity")
         await self._check_policies()
+        # This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
+        await self._read_held_delays()
         return str(found[0][0])
 
     async def _check_policies(self) -> None:

@@ -128,7 +128,16 @@ export class Table {
     const name = known ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
     if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
     await this.#checkPolicies();
+    // This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
+    await this.#readHeldDelays();
     return name;
+  }
+
+  /** An earlier process or another relay may have rejected them. */
+  async #readHeldDelays(): Promise<void> {
+    const held = await this.#rows(this.sql.heldDelays);
+    this.#heldDelays.clear();
+    this.#hold(held);
   }
 
   /** Warns when row-level security begins to apply or durability ends. A migration can do that at any time. */
@@ -137,10 +146,7 @@ export class Table {
     const { database, sql } = this;
     const hidRows = this.#hidesRows;
     this.#hidesRows = (await database.execute(sql.hidesRows)).length > 0;
-    // An earlier process or another relay may have rejected them.
-    const held = await this.#rows(sql.heldDelays);
-    this.#heldDelays.clear();
-    this.#hold(held);
+    await this.#readHeldDelays();
     this.#checkAt = performance.now() + POLICY_CHECK_MS;
     if (this.#hidesRows && !hidRows) {
       this.log.warn(
