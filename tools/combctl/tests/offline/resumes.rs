@@ -25,7 +25,7 @@ async fn an_unfinished_export_is_not_finished_by_a_narrower_one() {
     for options in ["1h --partition b", "1h --offsets 1-", "1h --seq 1-2", "1h --before 2100-01-01", "1m"] {
         cli.fails(&export(&daemon.data(), options), 2, "the unfinished run selected --since 20");
     }
-    // The same age would mean a later time by now.
+    // The resumed run keeps the start time that `--since 1h` had in the first run.
     cli.feed(&export(&daemon.data(), "1h"), "", 0);
     assert_eq!(fs::read_to_string(&path).unwrap(), whole);
 }
