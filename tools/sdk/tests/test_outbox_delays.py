@@ -182,7 +182,40 @@ async def test_an_ordinary_row_that_passes_a_rejected_delayed_one_is_reported(
         db.sql("UPDATE comb_outbox SET retry_at = '2100-01-01'")
         db.add("now", transaction_id="f")
         await relay(comb.url).drain()
-        assert "has passed the rejected delayed row" in caplog.text
+        assert "has passed the waiting row" in caplog.text
+
+
+def reject_all(db: Database) -> None:
+    db.sql("UPDATE comb_outbox SET error = 'full', rejections = 1, retry_at = '2100-01-01'")
+
+
+@each_relay
+async def test_a_row_that_passes_the_last_of_many_waiting_rows_is_reported(
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    db.add(*range(10_050), delay=3600)
+    db.add("later", transaction_id="last", delay=3600)
+    reject_all(db)
+    db.add("now", transaction_id="last")
+    await relay().drain()
+    assert "has passed the waiting row 10051 with" in caplog.text
+
+
+@each_relay
+async def test_only_a_waiting_row_for_the_same_message_is_reported(
+    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    db.add("later", transaction_id="cancelled", delay=3600)
+    db.add("later", transaction_id="elsewhere", partition="other", delay=3600)
+    db.add("now", transaction_id="ordinary", partition="blocked")
+    reject_all(db)
+    db.cancel("cancelled")
+    db.add("now", transaction_id="cancelled")
+    db.add("now", transaction_id="elsewhere")
+    db.add("later", transaction_id="ordinary", partition="blocked", delay=3600)
+    await relay().drain()
+    (warning,) = [line for line in caplog.text.splitlines() if "has passed" in line]
+    assert "the waiting row 3 with" in warning and "delete the waiting row" in warning
 
 
 @each_language

@@ -387,7 +387,7 @@ class Publisher:
                 raise Overtaken
             raise Rejected(200, response["reason"], response["error"])
         self._laggards.remove(row.pause_key for row in pushed)
-        self._table.note_published(pushed)
+        await self._table.note_published(pushed)
         self.applied.update(row.id for row in finished if row.stays)
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]

@@ -115,10 +115,15 @@ class Statements:
         is_filtered = f"row_security_active(oid) OR (relrowsecurity AND oid <> to_regclass('{self._table}'))"
         return f"SELECT bool_or({is_filtered}) FROM pg_class WHERE oid IN ({self._relations()})"
 
-    def held_delays(self, limit: int) -> str:
+    def has_rejected(self) -> str:
+        return f"SELECT 1 FROM {self._table} WHERE error IS NOT NULL LIMIT 1"
+
+    def earlier(self, before: int, names: int) -> str:
+        """The rows before an id that have one of the given transaction ids, without their payloads."""
         return (
-            f"SELECT id, queue, transaction_id, headers FROM {self._table} "
-            f"WHERE error IS NOT NULL AND substr(headers, 1, 1) = '[' AND payload <> '' LIMIT {limit}"
+            "SELECT id, token, queue, partition_key, transaction_id, substr(payload, 1, 1), headers "
+            f"FROM {self._table} WHERE id < {int(before)} AND transaction_id IN ({_parameters('name', names)}) "
+            "ORDER BY id"
         )
 
     def _relations(self) -> str:

@@ -24,7 +24,6 @@ STATEMENT_SECONDS = 60
 POLICY_CHECK_SECONDS = 10
 # Each keeps a thread until its driver gives up.
 MAX_ABANDONED = 16
-MAX_HELD_DELAYS = 10_000
 INSUFFICIENT_PRIVILEGE = "42501"
 
 
@@ -144,8 +143,8 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
-        self._held_delays: dict[tuple[str, str], tuple[int, str | None]] = {}
-        """The id and the partition of rejected delayed rows, by their queue and transaction id."""
+        self._has_rejected = False
+        """Rows may be waiting, so that later ones can pass them."""
         self.is_new = False
         """No relay had used this outbox before this one."""
         self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
@@ -159,7 +158,7 @@ class Table:
                 raise _no_effect("INSERT and SELECT", f"{self.name}_identity")
         await self._check_policies()
         # This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
-        await self._read_held_delays()
+        await self._check_rejected()
         return str(found[0][0])
 
     async def _check_policies(self) -> None:
@@ -167,7 +166,7 @@ class Table:
         if time.monotonic() < self._check_at:
             return
         hid_rows, self._hides_rows = self._hides_rows, bool((await self._execute(Statements.hides_rows, {}))[0][0])
-        await self._read_held_delays()
+        await self._check_rejected()
         self._check_at = time.monotonic() + POLICY_CHECK_SECONDS
         if self._hides_rows and not hid_rows:
             log.warning(
@@ -187,6 +186,7 @@ class Table:
     async def ready(self, limit: int, paused: Collection[str]) -> list[Row]:
         """Returns only rows that a crash of the database cannot roll back."""
         await self._check_policies()
+        self._has_rejected |= bool(paused)
         while True:
             found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
             rows = [Row(*row) for row in found]
@@ -248,29 +248,35 @@ class Table:
         after = await self._execute(lambda sql: sql.remaining(list(before)), tokens)
         if any(rejections == before[number] for number, rejections in after):
             raise _no_effect("UPDATE", self.name)
-        self._hold(row for row in rows if row.is_timer and row.payload)
+        self._has_rejected = True
 
-    def _hold(self, rows: Iterable[Row]) -> None:
-        self._held_delays.update(((row.queue, row.transaction_id), (row.id, row.target)) for row in rows)
+    async def _check_rejected(self) -> None:
+        """An earlier process or another relay may have rejected rows."""
+        self._has_rejected = bool(await self._execute(Statements.has_rejected, {}))
 
-    async def _read_held_delays(self) -> None:
-        """An earlier process or another relay may have rejected them."""
-        found = await self._execute(lambda sql: sql.held_delays(MAX_HELD_DELAYS), {})
-        self._held_delays.clear()
-        self._hold(Row(id_, "", queue, "", name, "null", headers, None, 0, None, 0) for id_, queue, name, headers in found)
-
-    def note_published(self, rows: Sequence[Row]) -> None:
-        """Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace."""
-        for row in rows if self._held_delays else ():
-            key = row.queue, row.transaction_id
-            held, partition = self._held_delays.get(key, (0, ""))
-            if row.target not in (partition, None) or not self._held_delays.pop(key, None):
-                continue
-            if not row.is_timer:
+    async def note_published(self, rows: Sequence[Row]) -> None:
+        """Warns if a row has passed a waiting one with its id. That one may arrive after the deduplication window."""
+        sent = [row for row in rows if row.payload and not row.cancelled]
+        if not (self._has_rejected and sent):
+            return
+        names, ids = {row.transaction_id for row in sent}, {row.id for row in rows}
+        found = await self._execute(lambda sql: sql.earlier(max(ids), len(names)), _numbered("name", names))
+        waiting: dict[tuple[str, str], list[Row]] = {}
+        for id_, token, queue, partition, name, payload, headers in found:
+            row = Row(id_, token, queue, partition, name, payload, headers, None, 0, None, 0)
+            same = waiting.setdefault((queue, name), [])
+            if not payload:
+                same[:] = [each for each in same if not (each.is_timer and row.target in (each.target, None))]
+            elif id_ not in ids:
+                same.append(row)
+        for row in sent:
+            same = waiting.get((row.queue, row.transaction_id), [])
+            if held := next((each for each in same if each.id < row.id and each.target == row.target), None):
                 log.warning(
-                    "row %d of %s has passed the rejected delayed row %d with its transaction id %r, so both may be "
-                    "delivered; if only one is wanted, call outbox.cancel",
-                    *(row.id, self.name, held, row.transaction_id),
+                    "row %d of %s has passed the waiting row %d with its transaction id %r, so both may be delivered; "
+                    "if only one is wanted, %s",
+                    *(row.id, self.name, held.id, row.transaction_id),
+                    "call outbox.cancel" if held.is_timer else "delete the waiting row",
                 )
 
     async def delete(self, keys: Sequence[tuple[int, str]]) -> None:

@@ -392,7 +392,7 @@ export class Publisher {
         ? new Overtaken()
         : new Rejected(200, response.reason, response.error);
     this.laggards.remove(pushed.map(pauseKey));
-    this.table.notePublished(pushed);
+    await this.table.notePublished(pushed);
     for (const row of finished) if (row.stays) this.applied.add(row.id);
     await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);

@@ -74,9 +74,10 @@ export function statements(name = DEFAULT_TABLE) {
       (${hidesRows} LIMIT 1) AS filtered FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
     hidesRows,
-    /** The rejected delayed rows, without their payloads. */
-    heldDelays: `SELECT id, queue, transaction_id AS txn, headers, 'null' AS payload FROM ${table}
-      WHERE error IS NOT NULL AND substr(headers, 1, 1) = '[' AND payload <> '' LIMIT 10000`,
+    hasRejected: `SELECT 1 FROM ${table} WHERE error IS NOT NULL LIMIT 1`,
+    /** The rows before an id that have one of the given transaction ids, without their payloads. */
+    earlier: `SELECT id, queue, partition_key AS key, transaction_id AS txn, substr(payload, 1, 1) AS payload, headers
+      FROM ${table} WHERE id < $1 AND transaction_id = ANY ($2) ORDER BY id`,
     /** The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view. */
     hazards: `SELECT 'is on a server with fsync=off' AS hazard WHERE current_setting('fsync') = 'off'
       UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p'

@@ -107,8 +107,8 @@ export class Table {
   isNew = false;
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
-  /** The id and the partition of rejected delayed rows, by `messageOf`. */
-  #heldDelays = new Map<string, [bigint, string | undefined]>();
+  /** Rows may be waiting, so that later ones can pass them. */
+  #hasRejected = false;
   #hidesRows = false;
   #hazards: string[] = [];
   #checkAt = -Infinity;
@@ -129,15 +129,13 @@ export class Table {
     if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
     await this.#checkPolicies();
     // This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
-    await this.#readHeldDelays();
+    await this.#checkRejected();
     return name;
   }
 
-  /** An earlier process or another relay may have rejected them. */
-  async #readHeldDelays(): Promise<void> {
-    const held = await this.#rows(this.sql.heldDelays);
-    this.#heldDelays.clear();
-    this.#hold(held);
+  /** An earlier process or another relay may have rejected rows. */
+  async #checkRejected(): Promise<void> {
+    this.#hasRejected = (await this.database.execute(this.sql.hasRejected)).length > 0;
   }
 
   /** Warns when row-level security begins to apply or durability ends. A migration can do that at any time. */
@@ -146,7 +144,7 @@ export class Table {
     const { database, sql } = this;
     const hidRows = this.#hidesRows;
     this.#hidesRows = (await database.execute(sql.hidesRows)).length > 0;
-    await this.#readHeldDelays();
+    await this.#checkRejected();
     this.#checkAt = performance.now() + POLICY_CHECK_MS;
     if (this.#hidesRows && !hidRows) {
       this.log.warn(
@@ -167,6 +165,7 @@ export class Table {
   /** Returns only rows that a crash of the database cannot roll back. */
   async ready(limit: number, paused: string[]): Promise<Row[]> {
     await this.#checkPolicies();
+    this.#hasRejected ||= paused.length > 0;
     for (;;) {
       const rows = await this.#rows(this.sql.ready, paused, limit);
       if (rows.every((row) => this.#durable.get(row.id) === row.token) || (await this.#flush(rows))) return rows;
@@ -218,24 +217,31 @@ export class Table {
     const before = new Map(rows.map((row) => [row.id, row.rejections]));
     const after = await this.#rows(this.sql.remaining, ...chosen(rows));
     if (after.some((row) => row.rejections === before.get(row.id))) throw noEffect("UPDATE", this.sql.name);
-    this.#hold(rows);
+    this.#hasRejected = true;
   }
 
-  #hold(rows: Row[]): void {
-    for (const row of rows)
-      if (row.isTimer && row.payload) this.#heldDelays.set(messageOf(row), [row.id, partitionOf(row)]);
-  }
-
-  /** Warns if an ordinary row has passed a rejected delayed row with its id, which the daemon cannot replace. */
-  notePublished(rows: Row[]): void {
-    for (const row of this.#heldDelays.size ? rows : []) {
-      const [held, partition] = this.#heldDelays.get(messageOf(row)) ?? [];
-      if (held === undefined || (partitionOf(row) ?? partition) !== partition) continue;
-      this.#heldDelays.delete(messageOf(row));
-      if (row.isTimer) continue;
+  /** Warns if a row has passed a waiting one with its id. That one may arrive after the deduplication window. */
+  async notePublished(rows: Row[]): Promise<void> {
+    const sent = rows.filter((row) => row.payload && !row.cancelled);
+    if (!this.#hasRejected || !sent.length) return;
+    const ids = new Set(rows.map((row) => row.id));
+    const last = [...ids].reduce((highest, id) => (id > highest ? id : highest));
+    const names = sent.map((row) => row.txn);
+    const waiting = new Map<string, Row[]>();
+    for (const row of await this.#rows(this.sql.earlier, String(last), names)) {
+      let same = waiting.get(messageOf(row)) ?? [];
+      const isCancelled = (each: Row) => each.isTimer && [partitionOf(each), undefined].includes(partitionOf(row));
+      if (!row.payload) same = same.filter((each) => !isCancelled(each));
+      else if (!ids.has(row.id)) same.push(row);
+      waiting.set(messageOf(row), same);
+    }
+    for (const row of sent) {
+      const held = waiting.get(messageOf(row))?.find((it) => it.id < row.id && partitionOf(it) === partitionOf(row));
+      if (!held) continue;
       this.log.warn(
-        `row ${row.id} of ${this.sql.name} has passed the rejected delayed row ${held} with its transaction id ` +
-          `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, call outbox.cancel`,
+        `row ${row.id} of ${this.sql.name} has passed the waiting row ${held.id} with its transaction id ` +
+          `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, ` +
+          (held.isTimer ? "call outbox.cancel" : "delete the waiting row"),
       );
     }
   }
