@@ -38,7 +38,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     let duration = seconds.or_else(|| comb::config::parse::duration(text).ok());
     duration
         .filter(|duration| !duration.is_zero())
-        .ok_or("expected a positive duration such as 500ms, 30s or 2m")
+        .ok_or("expected a positive duration such as 500ms, 1.5s or 2m, without a thousands separator")
 }
 
 /// A failure that names the file.

@@ -5,10 +5,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::file::Table;
+use super::{warn_once, warnings_about};
 use crate::failure::Failure;
 use crate::live::print::{rows, text};
 use crate::live::{Client, Route, edits};
-use crate::output::warn;
 
 const QUEUES_PER_PREVIEW: usize = 2000;
 
@@ -61,9 +61,7 @@ impl Batch {
             self.policies.keys().map(|name| ("policy", name.as_str(), &response["policies"][name]));
         let queues = rows(&response["queues"]).iter().map(|queue| ("queue", text(&queue["queue"]), queue));
         for (kind, name, result) in policies.chain(queues) {
-            rows(&result["warnings"])
-                .iter()
-                .for_each(|warning| warn(&format!("{kind} {name:?}: {}", text(warning))));
+            warnings_about(&format!("{kind} {name:?}"), result).for_each(|warning| warn_once(&warning));
         }
         Ok(())
     }

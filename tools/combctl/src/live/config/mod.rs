@@ -4,7 +4,10 @@ mod batch;
 mod file;
 mod plan;
 
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -85,7 +88,7 @@ impl Command {
             }
             Command::Diff(source) => {
                 let planned = source.planner(session)?.plan()?;
-                planned.warnings.iter().for_each(|warning| warn(warning));
+                planned.warnings.iter().for_each(|warning| warn_once(warning));
                 report(session, "Found", &planned).map(|_| planned.changes.is_empty())
             }
             Command::Apply { source, confirm } => apply(session, &source.planner(session)?, *confirm),
@@ -164,9 +167,22 @@ fn send(client: &Client, planned: &Planned, last: Phase) -> Result<(), Failure> 
     rest.try_for_each(|change| change.apply(client))
 }
 
+/// The warnings in the daemon's response about an item.
+fn warnings_about(item: &impl Display, response: &Value) -> impl Iterator<Item = String> {
+    print::rows(&response["warnings"]).iter().map(move |warning| format!("{item}: {}", print::text(warning)))
+}
+
+/// The daemon returns the same warning for a change and for its preview.
+fn warn_once(warning: &str) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.to_owned()) {
+        warn(warning);
+    }
+}
+
 fn apply(session: &Session, planner: &Planner<'_>, confirm: Confirm) -> Result<bool, Failure> {
     let planned = planner.plan()?;
-    planned.warnings.iter().for_each(|warning| warn(warning));
+    planned.warnings.iter().for_each(|warning| warn_once(warning));
     if planned.effect.is_none() && planned.changes.iter().any(|change| change.phase == Phase::Policy) {
         return apply_separately(session, planner, confirm, &planned);
     }

@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use super::batch::Batch;
 use super::file::{ByGroup, Config, Table};
+use super::{warn_once, warnings_about};
 use crate::failure::Failure;
 use crate::live::deployment::{self, differences};
 use crate::live::print::{count, number, rows, text};
 use crate::live::record::Record;
 use crate::live::schedules::{self, definition};
 use crate::live::{Client, Route, Session, contracts, edits, policies, queues};
-use crate::output::warn;
 
 /// One request that brings the daemon closer to the file.
 #[derive(Clone, Serialize)]
@@ -168,9 +168,7 @@ impl Change {
                 self.summary
             ))
         })?;
-        rows(&response["warnings"])
-            .iter()
-            .for_each(|warning| warn(&format!("{}: {}", self.item, text(warning))));
+        warnings_about(&self.item, &response).for_each(|warning| warn_once(&warning));
         Ok(())
     }
 }
@@ -283,7 +281,9 @@ impl Planner<'_> {
                     Err(Failure::Plain("the queue neither exists nor is in the file's queues".into()))
                 }
                 ("contract", Some(group)) => self.contract(&item, group, old, new, stored),
-                ("schedule", Some(name)) => self.schedule(&item, name, old, new, effect.is_some()),
+                ("schedule", Some(name)) => {
+                    self.schedule(&item, name, old, new, effect.is_some(), &mut warnings)
+                }
                 (_, Some(group)) => limits(&self.session.client, &item, group, old, new),
             };
             let mut change = change
@@ -380,6 +380,9 @@ impl Planner<'_> {
             preview.get("ownChanges").map_or(effective, rows),
             (Method::POST, Route::api(&["configure"]), body),
         );
+        if !exists || !change.values.is_empty() {
+            warnings.extend(warnings_about(item, &preview));
+        }
         if exists && queues::changes_retention(effective) {
             change.summary += &format!(" and change its retention{}", edits::expiry(&preview["expiring"]));
             change.destructive = true;
@@ -435,6 +438,7 @@ impl Planner<'_> {
         old: Option<&Table>,
         new: Option<&Table>,
         changes_policies: bool,
+        warnings: &mut Vec<String>,
     ) -> Result<Change, Failure> {
         let (route, body) = (schedules::route(&item.name, name), json!(new));
         let checked =
@@ -445,7 +449,11 @@ impl Planner<'_> {
             Some(Err(failure)) if changes_policies && failure.to_string().contains("quota_exceeded") => {
                 (Method::PUT, body.clone())
             }
-            Some(checked) => (Method::PUT, definition::of_stored(&checked?).into()),
+            Some(checked) => {
+                let checked = checked?;
+                warnings.extend(warnings_about(item, &checked));
+                (Method::PUT, definition::of_stored(&checked).into())
+            }
         };
         let values = edits::differences(&json!(old), &normalised);
         let change = item.change((old.is_some(), new.is_some()), &values, (method, route, body));

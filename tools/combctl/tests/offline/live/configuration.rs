@@ -118,6 +118,18 @@ async fn a_file_never_expires_what_it_protects() {
 }
 
 #[test]
+fn a_preview_has_the_warnings_of_the_change_and_each_is_printed_once() {
+    let cli = fresh();
+    cli.feed("push q --delay 1h", "1", 0);
+    let file = "[queues.q]\ndedupWindowSeconds = 5\n[schedules.q.s]\ncron = \"*/90 * * * *\"\npayload = 1\n";
+    for (command, status) in [("diff -", 1), ("apply - --dry-run", 0), ("apply - --yes", 0)] {
+        let error = cli.feed(&format!("config {command}"), file, status).error;
+        let counts = ["every 90 minutes", "while timers are pending"].map(|text| error.matches(text).count());
+        assert_eq!(counts, [1, 1], "{command}: {error}");
+    }
+}
+
+#[test]
 fn a_deleted_policy_gives_queues_their_own_options_back() {
     let cli = fresh();
     let options = |queue| cli.json(&format!("queues show {queue}.q"))["options"].take();
