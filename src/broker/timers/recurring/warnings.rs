@@ -31,6 +31,17 @@ fn is_about_a_week(entry: &str) -> bool {
     days().is_some_and(|days| days < 10)
 }
 
+/// Whether a range names all values of a field that has so many, without being `*`.
+fn is_whole_cycle(range: &str, length: u32) -> bool {
+    let bounds = || {
+        let (first, last) = range.split_once('-')?;
+        last.parse::<u32>().ok()?.checked_sub(first.parse().ok()?)
+    };
+    range == "1/1"
+        || ["SUN-SAT", "MON-SUN"].iter().any(|week| range.eq_ignore_ascii_case(week))
+        || bounds().is_some_and(|distance| distance >= length - 1)
+}
+
 fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effect: &str) -> String {
     format!(
         "the step {step} in the {name} field does not mean every {step} {unit}: it starts again in each {cycle}, so {effect}; \
@@ -87,6 +98,12 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
              the day of week to require both, or replace the * with a range such as 1-31 to keep either"
                 .to_owned(),
         );
+    } else if is_either && (is_whole_cycle(day, 31) || is_whole_cycle(weekday, 7)) {
+        found.push(
+            "it runs when either day field matches, so every day; write * in the field that should not matter, or in both to \
+             keep that"
+                .to_owned(),
+        );
     } else if is_either && day.split(',').any(is_about_a_week) {
         found.push(
             "it runs when either day field matches, so on every day of the range and also on that day of every week; \
@@ -108,8 +125,11 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
 pub(super) fn uneven_steps(expression: &str) -> Vec<String> {
     let uneven = fields(expression).into_iter().flatten().zip(FIELDS).filter_map(
         |(text, field @ (_, _, length, _))| {
+            // A range of days is the usual way to say that the step starts again in each month.
+            let is_open =
+                |range: &str| !range.contains('-') || (length != 31 && is_whole_cycle(range, length));
             let is_uneven = |step: u32| step < length && !length.is_multiple_of(step);
-            let (_, step) = steps(text).find(|(range, step)| !range.contains('-') && is_uneven(*step))?;
+            let (_, step) = steps(text).find(|(range, step)| is_open(range) && is_uneven(*step))?;
             Some(step_warning(step, field, "the intervals differ"))
         },
     );
