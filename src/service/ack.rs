@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::doubts::{Doubts, warn_of_doubts};
 use super::evidence::late;
 use super::names::check_names;
 use super::pop::{Claimed, PopRequest, Popped};
 use super::{Error, Service};
-use crate::broker::delivery::misdirected::{Doubt, Misdirection};
 use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::request::AnyStep;
 use crate::broker::protocol::pop::Pop;
@@ -52,23 +52,6 @@ pub(crate) struct AckAndPop<'a, A> {
     pub(crate) counts_per_message: bool,
 }
 
-pub(super) fn warn_if_misdirected(misdirection: &Misdirection) {
-    if misdirection.has(Doubt::Group) {
-        super::ignored::advise(
-            "consumerGroup",
-            "and \"leaseId\" are missing, so an ack went to the default group, although another group has received its message; \
-             send both fields of the pop, and see `combctl status`",
-        );
-    }
-    if misdirection.has(Doubt::Delivery) {
-        super::ignored::advise(
-            "leaseId",
-            "is missing, so an ack has completed messages that its group had not received or that had failed; send it and the \
-             \"consumerGroup\" of the pop, and use `combctl groups seek` if the group needs those messages",
-        );
-    }
-}
-
 impl Service {
     /// Acknowledges messages of one consumer group, and returns one verdict for each.
     pub(crate) async fn ack(&self, group: &str, acks: &[impl AckSource]) -> Result<Vec<AckVerdict>, Error> {
@@ -76,10 +59,10 @@ impl Service {
         if acks.is_empty() {
             return Ok(Vec::new());
         }
-        let misdirection = Misdirection::watch(call.items.iter());
-        let acknowledging = pin!(handle.acknowledge(call, &delays, misdirection.as_ref()));
+        let doubts = Doubts::for_acks(call.items.iter());
+        let acknowledging = pin!(handle.acknowledge(call, &delays, doubts.as_ref()));
         let verdicts = self.timed(&self.meters().requests.ack_us, acknowledging).await?;
-        misdirection.iter().for_each(warn_if_misdirected);
+        doubts.iter().for_each(warn_of_doubts);
         self.finish_ack(group, acks, &verdicts).await?;
         Ok(verdicts)
     }
@@ -142,16 +125,9 @@ impl Service {
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
         let presence = command.as_ref().map(|it| Arc::clone(&it.presence));
-        let watched = Misdirection::watch(call.items.iter());
+        let watched = Doubts::for_acks(call.items.iter());
         let (reporting, claiming) = handle.report_and_pop(
-            WorkerReport {
-                steps,
-                acks: call,
-                delays,
-                release,
-                counts_per_message,
-                misdirection: watched.clone(),
-            },
+            WorkerReport { steps, acks: call, delays, release, counts_per_message, doubts: watched.clone() },
             command,
         )?;
         let reporting = pin!(reporting);
@@ -173,7 +149,7 @@ impl Service {
             popped = &mut popping => (reporting.await?, popped),
         };
         pop.notices.store(presence.map_or(0, |it| it.notices()), Ordering::Relaxed);
-        watched.iter().for_each(warn_if_misdirected);
+        watched.iter().for_each(warn_of_doubts);
         self.finish_ack(&pop.group, acks, &reported.acks).await?;
         self.repeat_attempts(attempts).await?;
         Ok((reported, popped))

@@ -17,6 +17,7 @@ pub(crate) mod controls;
 mod corruption;
 pub(crate) mod dead_letters;
 pub(crate) mod disk_use;
+pub(crate) mod doubts;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;

@@ -5,6 +5,7 @@ use std::pin::pin;
 use tokio::time::Instant;
 
 use super::batch::{Item, Place, PushBatch};
+use super::doubts::{Doubts, warn_of_doubts};
 use super::evidence::differing::{Repeated, differing};
 use super::evidence::lookup::REPLAY_PREFIX;
 use super::names::check_names;
@@ -48,9 +49,10 @@ impl Service {
         let handle = self.handle()?;
         let chosen =
             groups.iter().any(|group| group.partition == DEFAULT_PARTITION).then(ChosenPartitions::default);
-        let verdicts = self
-            .timed(&self.meters().requests.push_us, pin!(handle.store_naming(groups, chosen.clone())))
-            .await?;
+        let doubts = Doubts::for_pushes(&groups);
+        let storing = pin!(handle.store_watched(groups, chosen.clone(), doubts.clone()));
+        let verdicts = self.timed(&self.meters().requests.push_us, storing).await?;
+        doubts.iter().for_each(warn_of_doubts);
         if verdicts.iter().flatten().all(|verdict| verdict.contracted.is_none()) {
             return Ok(Stored { verdicts, differing: Vec::new(), chosen });
         }

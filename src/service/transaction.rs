@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::ack::AckSource;
 use super::batch::{Place, PushBatch};
+use super::doubts::{Doubts, warn_of_doubts};
 use super::json::{Count, Text, envelope, from_text, given};
 use super::names::check_names;
 use super::{Error, Service};
 use crate::auth::QueueScope;
-use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::CursorPosition;
 use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::request::AnyStep;
@@ -138,8 +138,9 @@ impl<'a> TransactionBatch<'a> {
         let result_bytes = result_bytes(results, &riders);
         let (handle, mut transaction) =
             (service.handle()?.clone(), Transaction { acks, pushes, required, steps: Vec::new() });
-        let misdirection = Misdirection::watch(transaction.acks.iter().map(|ack| &ack.item));
-        let watched = misdirection.clone();
+        let doubts = Doubts::for_acks(transaction.acks.iter().map(|ack| &ack.item))
+            .or_else(|| Doubts::for_pushes(&transaction.pushes));
+        let watched = doubts.clone();
         let mut outcome: Outcome = if riders.count() == 0 && !riders.is_split {
             Box::pin(async move {
                 Ok(Ok((handle.transact(transaction, steps, &delays, watched.as_ref()).await?, None)))
@@ -158,7 +159,7 @@ impl<'a> TransactionBatch<'a> {
             }
             reply => reply?,
         };
-        misdirection.iter().for_each(super::ack::warn_if_misdirected);
+        doubts.iter().for_each(warn_of_doubts);
         if let Ok((TransactionReply::Committed { acks, .. }, _)) = &reply
             && is_unguarded
             && !acks.is_empty()

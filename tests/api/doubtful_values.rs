@@ -360,6 +360,58 @@ async fn a_timer_that_will_repeat_a_plain_push_or_be_its_duplicate_is_reported()
 }
 
 #[tokio::test]
+async fn the_response_to_a_push_says_what_its_id_does_to_a_timer() {
+    let (probe, lane) = fresh();
+    lane.configure(json!({"dedupWindowSeconds": 600})).await;
+    let keyed = |ms: u64| json!({"op": "schedule", "timerKey": "key", "delayMs": ms, "payload": "MQ=="});
+    let delayed = |data: u8| json!({"op": "push", "delayMs": 3_600_000, "data": data});
+    let cases = [
+        (delayed(1), ""),
+        (delayed(2), "this push has removed"),
+        (keyed(300_000), "store nothing"),
+        (keyed(3_600_000), "both are delivered"),
+    ];
+    for (number, (mut timer, expected)) in cases.into_iter().enumerate() {
+        for route in ["push", "transaction"] {
+            let id = format!("{route}{number}");
+            (timer["queue"], timer["txn"]) = ("q".into(), id.clone().into());
+            probe.send("post", "/api/v1/timers", &json!({"operations": [timer]})).await;
+            let items = json!([{"queue": "q", "transactionId": id, "payload": 1}]);
+            let body = match route {
+                "push" => json!({"items": items}),
+                _ => json!({"operations": [{"type": "push", "items": items}]}),
+            };
+            let warnings = probe.warnings("post", &format!("/api/v1/{route}"), &body).await.concat();
+            assert!(
+                warnings.contains(expected) && warnings.is_empty() == expected.is_empty(),
+                "{id}: {warnings}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn among_concurrent_pushes_only_those_that_replace_a_delayed_push_are_warned() {
+    let (probe, _lane) = fresh();
+    let timer =
+        |id: u32| json!({"op": "push", "queue": "q", "txn": id.to_string(), "delayMs": 3_600_000, "data": 2});
+    let timers: Vec<_> = (0..600).step_by(3).map(timer).collect();
+    probe.send("post", "/api/v1/timers", &json!({"operations": timers})).await;
+    let probe = std::sync::Arc::new(probe);
+    let producer = |first: u32, probe: std::sync::Arc<Probe>| async move {
+        for id in first * 20..(first + 1) * 20 {
+            let body = json!({"items": [{"queue": "q", "transactionId": id.to_string(), "payload": 1}]});
+            assert_eq!(
+                probe.warnings("post", "/api/v1/push", &body).await.len(),
+                usize::from(id % 3 == 0),
+                "{id}"
+            );
+        }
+    };
+    tokio::task::JoinSet::from_iter((0..30).map(|first| producer(first, probe.clone()))).join_all().await;
+}
+
+#[tokio::test]
 async fn every_way_to_name_a_start_is_warned_if_the_group_keeps_the_other_one() {
     for (first, second, expected) in [("new", "all", "later start"), ("all", "new", "does not skip")] {
         let (probe, lane) = fresh();

@@ -46,7 +46,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::misdirected::{Doubt, Misdirection, check_nameless, passes_undelivered};
+use super::misdirected::{check_nameless, passes_undelivered};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -61,6 +61,7 @@ use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rul
 use crate::broker::rules::failures::{Failure, HISTORY_BYTES};
 use crate::broker::rules::retry::{Nack, earlier_failures, stage_nack};
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::{Doubt, Doubts};
 use crate::broker::staging::messages::{Copy, Fetched};
 use crate::broker::state::Partition;
 use crate::broker::state::cursors::{CursorKey, live_lease};
@@ -94,7 +95,7 @@ pub(in crate::broker) struct AckSet {
     fails_several: bool,
     /// Whether the worker asks for a retry budget per message, whatever the queue's `retryScope`.
     counts_per_message: bool,
-    pub(super) misdirection: Option<Misdirection>,
+    pub(super) doubts: Option<Doubts>,
 }
 
 impl AckSet {
@@ -106,7 +107,7 @@ impl AckSet {
             retry_after_ms: None,
             fails_several: false,
             counts_per_message: false,
-            misdirection: None,
+            doubts: None,
         }
     }
 
@@ -240,7 +241,7 @@ pub(in crate::broker) struct AckPlan<'a> {
     /// The cursors with a pending ack that may have been waiting for these operations to change.
     held_up: Vec<CursorKey>,
     /// Whom to tell that the plan passes a message that no delivery covers, if it does.
-    undelivered: Option<Misdirection>,
+    undelivered: Option<Doubts>,
 }
 
 impl AckPlan<'_> {
@@ -543,7 +544,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     {
         match check_nameless(cx, (queue, partition), &before, (call, item.found), &mut lookups) {
             Err(refusal) => return AckOutcome::Refused(refusal),
-            Ok(true) => set.misdirection.iter().for_each(|it| it.note(Doubt::Group)),
+            Ok(true) => set.doubts.iter().for_each(|it| it.note(Doubt::Group)),
             Ok(false) => {}
         }
     }
@@ -597,7 +598,7 @@ pub(in crate::broker) fn plan_ack<'a>(
         && cx.state.ledger.contract(key.1).is_none();
     let undelivered = (set.lease == Reference::Absent
         && passes_undelivered(cx, (key, &before), decision.state.next, &items))
-    .then(|| set.misdirection.clone().unwrap_or_default());
+    .then(|| set.doubts.clone().unwrap_or_default());
     let mut plan = Box::new(AckPlan {
         key,
         queue: queue.id,

@@ -1,14 +1,12 @@
 //! Recognizes an ack without a lease that acts on something else than its worker has received: on another group, on a cursor
 //! that a seek has moved, or on a later message with the same id.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
-
 use super::ack::{AckSet, find_id};
 use super::repeats::{GROUPS_MAX, report};
-use crate::broker::protocol::{AckItem, AckRefusal, Reference};
+use crate::broker::protocol::{AckItem, AckRefusal};
 use crate::broker::rules::decide::{Found, Item, Span};
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::{Doubt, Doubts};
 use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::policies::cursor_owner;
 use crate::broker::state::{Partition, Queue};
@@ -18,35 +16,9 @@ use crate::index::Lookup;
 use crate::problems::Code;
 use crate::types::{GroupId, LogTime, Offset, QUEUE_MODE_GROUP};
 
-#[derive(Clone, Copy)]
-pub(crate) enum Doubt {
-    /// The ack went to the default group, but was probably meant for another.
-    Group = 1,
-    /// The ack has passed a message that its group has not received, or that has failed.
-    Delivery = 2,
-}
-
-/// Tells a request that one of its acks was accepted, but is doubtful. `AckVerdict` is released and cannot gain a field.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Misdirection(Arc<AtomicU8>);
-
-impl Misdirection {
-    /// Returns one if an ack names no lease.
-    #[inline]
-    pub(crate) fn watch<'a>(mut acks: impl Iterator<Item = &'a AckItem>) -> Option<Misdirection> {
-        acks.any(|item| item.lease == Reference::Absent).then(Self::default)
-    }
-
+impl Doubts {
     pub(in crate::broker) fn share(&self, sets: &mut [AckSet]) {
-        sets.iter_mut().for_each(|set| set.misdirection = Some(self.clone()));
-    }
-
-    pub(super) fn note(&self, doubt: Doubt) {
-        self.0.fetch_or(doubt as u8, Ordering::Relaxed);
-    }
-
-    pub(crate) fn has(&self, doubt: Doubt) -> bool {
-        self.0.load(Ordering::Relaxed) & doubt as u8 != 0
+        sets.iter_mut().for_each(|set| set.doubts = Some(self.clone()));
     }
 
     /// Reports an ack for which `passes_undelivered` holds. It is not rejected, because a program may commit fetched messages.

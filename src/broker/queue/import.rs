@@ -14,6 +14,7 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::create::partition_on_use;
 use crate::broker::rules::repeated_ids::message_identity;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::{Doubts, PushedIds};
 use crate::broker::staging::task::tasks;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::row::Space;
@@ -116,7 +117,8 @@ tasks! {
             // The push takes its id for a generated one, which no timer can have.
             if !duplicate && !cx.state.rows(Space::Timers).is_empty() {
                 let identity = message_identity(&task.queue, &task.partition, task.hash);
-                cx.pushed_beside_timers.push((task.queue.clone(), vec![identity]));
+                let (queue, doubts) = (task.queue.clone(), Doubts::default());
+                cx.pushed_beside_timers.push(PushedIds { queue, identities: vec![identity], doubts });
             }
             if let Some(group) = task.recipient.as_ref().filter(|_| !duplicate) {
                 let partition = partition_on_use(cx, &task.queue, &task.partition);

@@ -30,7 +30,6 @@ use crate::broker::delivery::ack::{
     self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
 };
 use crate::broker::delivery::metering::count_acked;
-use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::follow_unit;
 use crate::broker::evidence::holes::{close_holes, step_bytes};
@@ -48,6 +47,7 @@ use crate::broker::protocol::{
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::state::cursors;
 use crate::broker::state::journal::Fit;
 use crate::format::ledger::{Effect, Operation};
@@ -67,6 +67,7 @@ pub struct TransactionWork {
     malformed: Option<(usize, AckRefusal)>,
     skips_duplicates: bool,
     routes: PushRoutes,
+    doubts: Option<Doubts>,
 }
 
 impl TransactionWork {
@@ -104,6 +105,7 @@ impl TransactionWork {
             malformed,
             skips_duplicates: false,
             routes: PushRoutes::default(),
+            doubts: None,
         }
     }
 
@@ -122,13 +124,14 @@ impl TransactionWork {
     pub(in crate::broker) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
         let transaction = Transaction { acks, ..std::mem::take(&mut self.transaction) };
         let steps = std::mem::take(&mut self.steps);
-        let routes = std::mem::take(&mut self.routes);
-        *self = Self { steps, routes, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
+        let (routes, doubts) = (std::mem::take(&mut self.routes), self.doubts.take());
+        *self =
+            Self { steps, routes, doubts, skips_duplicates: self.skips_duplicates, ..Self::new(transaction) };
     }
 
-    pub(in crate::broker) fn watched(mut self, misdirection: Option<&Misdirection>) -> Self {
-        misdirection.inspect(|it| it.share(&mut self.ack_groups));
-        self
+    pub(in crate::broker) fn watched(mut self, doubts: Option<&Doubts>) -> Self {
+        doubts.inspect(|it| it.share(&mut self.ack_groups));
+        Self { doubts: doubts.cloned(), ..self }
     }
 
     /// Adds the `retryAfterMs` of each ack.
@@ -203,6 +206,7 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
         malformed,
         skips_duplicates,
         routes,
+        doubts,
     } = work;
     routes.apply(cx, &mut transaction.pushes);
     let acked = cx.state.need(groups.iter().map(|group| group.partition));
@@ -305,8 +309,8 @@ pub(in crate::broker) fn transaction_with<R: Rider>(
     // This must follow the rider, which may itself withdraw or add a delayed push with one of these ids.
     for (batch, plan) in transaction.pushes.iter().zip(&pushes) {
         let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
-        delayed::settle(cx, &batch.queue, overtaken);
-        delayed::note_ids(cx, batch, &plan.verdicts);
+        delayed::settle(cx, &batch.queue, overtaken, doubts);
+        delayed::note_ids(cx, batch, &plan.verdicts, doubts);
     }
     let pushes = routes.restore(pushes.into_iter().map(|plan| plan.verdicts).collect());
     Ok(Ok((TransactionReply::Committed { acks: ack_verdicts, pushes, steps }, Some(output))))

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::request::AnyStep;
@@ -14,6 +13,7 @@ use crate::broker::queue::transaction::rider::{Decided, Rider, RiderFootprint};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::ownership::Parts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::tasks;
@@ -76,8 +76,8 @@ impl RiderTransaction {
         }
     }
 
-    pub(crate) fn watched(self, misdirection: Option<&Misdirection>) -> RiderTransaction {
-        RiderTransaction { work: self.work.watched(misdirection), ..self }
+    pub(crate) fn watched(self, doubts: Option<&Doubts>) -> RiderTransaction {
+        RiderTransaction { work: self.work.watched(doubts), ..self }
     }
 }
 

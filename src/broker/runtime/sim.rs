@@ -70,7 +70,7 @@ pub fn ack_and_pop(
     pop: Pop,
 ) -> Result<(impl Outcome<Vec<AckVerdict>>, impl Outcome<Delivery>), BrokerError> {
     let report = WorkerReport {
-        misdirection: None,
+        doubts: None,
         steps: Vec::new(),
         acks,
         delays: Vec::new(),

@@ -9,6 +9,7 @@
 
 mod alerts;
 pub(crate) mod backlog;
+pub(crate) mod doubts;
 pub(super) mod encryption;
 pub(crate) mod feature;
 pub(super) mod inflated;
@@ -109,7 +110,7 @@ pub(super) struct Shared {
     defaults: QueueDefaults,
     backlogs: Backlogs,
     overtaken_timers: Vec<Row>,
-    pushed_beside_timers: Vec<(String, Vec<u64>)>,
+    pushed_beside_timers: Vec<doubts::PushedIds>,
     policies: Policies,
     repeated_ids: RepeatedIds,
     pub(super) inflated: InflatedRuns,
@@ -161,9 +162,8 @@ pub(crate) struct Staging<'a> {
     pub(super) backlogs: &'a mut Backlogs,
     /// Delayed pushes that plain pushes have removed or replaced in the table, but not yet in the firing order.
     pub(super) overtaken_timers: &'a mut Vec<Row>,
-    /// Each queue with timers that pushes have gone to, and the `message_identity` of their messages. `Timers` empties it
-    /// in every full step.
-    pub(super) pushed_beside_timers: &'a mut Vec<(String, Vec<u64>)>,
+    /// `Timers` empties it after every task.
+    pub(super) pushed_beside_timers: &'a mut Vec<doubts::PushedIds>,
     pub(super) policies: &'a mut Policies,
     /// Index lookups to run in the background.
     pub(super) wanted: &'a mut Vec<Lookup>,

@@ -19,6 +19,7 @@ use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
 use crate::broker::queue::transaction::{TransactionWork, transaction_with};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::rows::TableFull;
 use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::CursorKey;
@@ -205,6 +206,10 @@ impl Cycle {
             ack,
             work: TransactionWork::new(output).skipping_duplicates(),
         }
+    }
+
+    pub(crate) fn watched(self, doubts: Option<&Doubts>) -> Cycle {
+        Cycle { work: self.work.watched(doubts), ..self }
     }
 
     /// Adds evidence steps.

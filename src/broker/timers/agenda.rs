@@ -32,6 +32,10 @@ pub(super) fn memory_bytes(row: &Row) -> u64 {
     TIMER_BYTES + if is_schedule(row.key()) { SCHEDULE_BYTES } else { 0 }
 }
 
+fn is_serial(timer: &Timer<'_>) -> bool {
+    timer.recurrence.is_some_and(|it| it.rule.skips_unfinished && !it.is_paused)
+}
+
 /// Maximum timers of one queue that fire together.
 const BATCH_MAX: usize = 256;
 
@@ -179,6 +183,8 @@ pub(super) struct Agenda {
     paused: BTreeSet<ByKey>,
     /// Whether one of the three sets has changed since the last report.
     has_news: bool,
+    /// The number of active schedules with `skipIfUnfinished`.
+    serial: usize,
     /// The number of timers, without schedules.
     len: usize,
 }
@@ -186,6 +192,10 @@ pub(super) struct Agenda {
 impl Agenda {
     pub(super) fn schedules(&self) -> usize {
         self.schedules.len()
+    }
+
+    pub(super) fn has_serial(&self) -> bool {
+        self.serial > 0
     }
 
     pub(super) fn schedules_after(&self, key: &[u8]) -> impl Iterator<Item = &Row> + use<'_> {
@@ -289,6 +299,7 @@ impl Agenda {
                 self.has_news = true;
             }
         }
+        self.serial += usize::from(is_serial(&timer));
         match timer.recurrence {
             Some(_) => self.schedules.insert(Sorted(row.clone())),
             None => self.by_identity.insert((identity(&timer), timer.due_us, row.version())),
@@ -303,6 +314,7 @@ impl Agenda {
         if let Some(timer) = timer_of(row) {
             self.by_identity.remove(&(identity(&timer), timer.due_us, row.version()));
             let was_schedule = self.schedules.remove(row.key());
+            self.serial -= usize::from(was_schedule && is_serial(&timer));
             for listed in [&mut self.stalled, &mut self.ambiguous, &mut self.paused] {
                 self.has_news |= listed.remove(row.key());
             }

@@ -10,6 +10,7 @@ use crate::broker::protocol::{PushGroup, RequestError};
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity, window_seconds};
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::{Doubt, PushedIds};
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::rows::Row;
 use crate::format::delta::CursorState;
@@ -46,7 +47,7 @@ pub(super) fn identity(timer: &Timer<'_>) -> u64 {
 /// Reports the timers with a key that have the id of a plain push. One that fires after the window stores that message again, and
 /// an earlier one stores nothing.
 pub(super) fn report_pushed_ids(cx: &mut Staging<'_>, agenda: &Agenda) {
-    for (queue, identities) in &std::mem::take(cx.pushed_beside_timers) {
+    for PushedIds { queue, identities, doubts } in &std::mem::take(cx.pushed_beside_timers) {
         let window_us = window_seconds(cx, queue) * 1_000_000;
         let end_us = cx.stamps.steady.timer_us().saturating_add(window_us);
         let first_after = |time_us| {
@@ -69,12 +70,14 @@ pub(super) fn report_pushed_ids(cx: &mut Staging<'_>, agenda: &Agenda) {
         if let Some(timer) = first_after(end_us).next() {
             let effect = "fires after the deduplication window and so delivers it again; if only one is wanted, cancel the timer, \
                           and otherwise give each its own txn";
+            doubts.note(Doubt::RepeatingTimer);
             report(Code::MessagesRepeated, timer, effect);
         }
         if let Some(timer) =
             first_after(0).find(|it| it.due_us < end_us && !it.key.starts_with(DELAYED_PREFIX))
         {
             let effect = "will be a duplicate and store nothing; if both are wanted, schedule the timer again with its own txn";
+            doubts.note(Doubt::DroppedTimer);
             report(Code::MessagesSkipped, timer, effect);
         }
     }

@@ -35,9 +35,6 @@ const UNIT_BYTES: usize = 1024;
 /// The cost of computing the times of a schedule.
 const SCHEDULE_UNITS: usize = 16;
 
-/// If a schedule's turn comes later than this, the daemon has stood still, and has missed what became due meanwhile.
-const STALL_US: u64 = 1_000_000;
-
 /// One step of firing. It is a task because deduplication may have to wait for an index file.
 pub(super) struct Fire {
     _alive: Arc<()>,
@@ -85,16 +82,13 @@ impl Task for Fire {
     ) -> Result<(), Interrupt> {
         let now_us = cx.stamps.steady.timer_us();
         timers.suspended = None;
+        timers.watch_pauses(cx);
         timers.forget_overtaken(cx);
         while self.units < STEP_UNITS
-            && let Some((ready_us, name)) =
-                timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
+            && let Some((_, name)) = timers.agenda.next_ready().filter(|(ready_us, _)| *ready_us <= now_us)
             && let Some(queue) = timers.agenda.queue(name)
         {
             let name = Arc::clone(name);
-            if queue.next_schedule().is_some() && now_us - ready_us > STALL_US {
-                timers.resumed_us = now_us;
-            }
             if queue.must_start_again(now_us) {
                 timers.agenda.start_again(&name);
                 self.units += 1;
@@ -110,8 +104,13 @@ impl Task for Fire {
             let appended = match queue.next_schedule() {
                 Some(row) => {
                     self.units += SCHEDULE_UNITS;
-                    take_turn(cx, (keeper, retention, &mut batch), row, (timers.opened_us, timers.resumed_us))
-                        .map(|turn| turn.map(Some))
+                    take_turn(
+                        cx,
+                        (keeper, retention, &mut batch),
+                        row,
+                        (timers.opened_us, timers.pauses.resumed_us()),
+                    )
+                    .map(|turn| turn.map(Some))
                 }
                 None if batch.timers == 0 => {
                     timers.agenda.pass_over(&name, now_us, None, None);

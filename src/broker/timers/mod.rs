@@ -9,6 +9,7 @@
 mod agenda;
 pub(crate) mod duplicates;
 mod fire;
+mod pauses;
 pub(crate) mod query;
 pub(crate) mod recurring;
 pub(super) mod removal;
@@ -20,6 +21,7 @@ use std::sync::{Arc, Weak};
 
 use self::agenda::{Agenda, QueueTimers};
 use self::fire::{Attempt, Fire};
+use self::pauses::PauseWatch;
 use self::query::{Failure, Pending};
 use self::recurring::{ClockFollower, Recurring};
 use crate::broker::protocol::step::NoRoom;
@@ -46,8 +48,7 @@ pub(crate) struct Timers {
     published: Option<recurring::problems::Published>,
     /// The timer clock at the start of this daemon or leader.
     opened_us: u64,
-    /// The timer clock at that start, or when a schedule last had its turn late, for example because the machine was suspended.
-    resumed_us: u64,
+    pauses: PauseWatch,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -93,6 +94,21 @@ impl Timers {
         }
     }
 
+    /// Compares the ids of the latest pushes with those of the timers. It follows each task, so that the response can warn.
+    #[inline]
+    pub(super) fn review_pushes(&mut self, cx: &mut Staging<'_>) {
+        if !cx.pushed_beside_timers.is_empty() {
+            self.forget_overtaken(cx);
+            duplicates::report_pushed_ids(cx, &self.agenda);
+        }
+    }
+
+    fn watch_pauses(&mut self, cx: &Staging<'_>) {
+        let next_us =
+            self.agenda.next_ready().filter(|_| self.agenda.has_serial()).map(|(ready_us, _)| ready_us);
+        self.pauses.observe(cx.stamps.steady.timer_us(), next_us);
+    }
+
     /// A row, and why it has not fired although it is due, or why it skips occurrences.
     fn pending(&self, cx: &Staging<'_>, row: &Row) -> Pending {
         let due = timer_of(row).filter(|timer| timer.due_us <= cx.stamps.steady.timer_us());
@@ -135,7 +151,7 @@ impl Feature for Timers {
             next_report,
             published: None,
             opened_us,
-            resumed_us: opened_us,
+            pauses: PauseWatch::new(opened_us),
         };
         timers.log_ambiguous();
         timers
@@ -146,15 +162,15 @@ impl Feature for Timers {
             return Some(cx.now);
         }
         let now_us = cx.stamps.steady.timer_us();
-        let firing = self.next_ready_us().map(|ready_us| cx.now.plus_us(ready_us.saturating_sub(now_us)));
+        let next_us = self.next_ready_us().into_iter().chain(self.pauses.wake_us()).min();
+        let firing = next_us.map(|next_us| cx.now.plus_us(next_us.saturating_sub(now_us)));
         firing.into_iter().chain(self.agenda.needs_report().then_some(self.next_report)).min()
     }
 
     fn maintain(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<(), NoRoom> {
+        self.watch_pauses(cx);
         self.forget_overtaken(cx);
-        if !cx.pushed_beside_timers.is_empty() {
-            duplicates::report_pushed_ids(cx, &self.agenda);
-        }
+        self.review_pushes(cx);
         self.report_schedules(cx);
         self.follow_clock(cx)?;
         let meters = &cx.meters.all.timers;

@@ -18,6 +18,7 @@ use crate::format::entry::TransactionId;
 use crate::http::codec::message::{RESULT_BYTES, put_result, scan_single_push};
 use crate::service::Error;
 use crate::service::batch::PushBatch;
+use crate::service::doubts::{Doubts, warn_of_doubts};
 use crate::service::headers;
 use crate::service::inflight::account::charge;
 use crate::sync::Mutex;
@@ -39,8 +40,8 @@ const FULL_ROUND: usize = SOCKETS_PER_POLL * 3 / 2;
 
 static QUEUE_KEY: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(br#""queue""#));
 
-/// The response body, or `None` if nothing was stored and the ordinary handler must take over.
-type Outcome = Result<Option<Bytes>, Error>;
+/// The response body and the doubts about the push, or `None` if nothing was stored and the ordinary handler must take over.
+type Outcome = Result<Option<(Bytes, Option<Doubts>)>, Error>;
 
 /// The pushes that have arrived in this round of the runtime's ready tasks.
 #[derive(Default)]
@@ -83,7 +84,7 @@ struct Waiting {
 }
 
 /// Stores a JSON push together with others, if it is small and has one message.
-pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
+pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Result<Option<Bytes>, Error> {
     if body.len() > BODY_BYTES_MAX
         || !app.handle()?.combines_pushes()
         || QUEUE_KEY.find_iter(body).nth(1).is_some()
@@ -94,9 +95,12 @@ pub(crate) async fn try_push(app: &Arc<App>, body: &Bytes) -> Outcome {
     charge(2 * body.len() + RESULT_BYTES)?;
     let (outcome, receiver) = oneshot::channel();
     enqueue(app, Waiting { app: Arc::clone(app), body: body.clone(), outcome });
-    receiver
-        .await
-        .unwrap_or_else(|_| Err(BrokerError::OutcomeUnknown("the daemon is stopping".to_owned()).into()))
+    let stopping = |_| BrokerError::OutcomeUnknown("the daemon is stopping".to_owned());
+    let stored = receiver.await.map_err(stopping)??;
+    Ok(stored.map(|(body, doubts)| {
+        doubts.iter().for_each(warn_of_doubts);
+        body
+    }))
 }
 
 fn enqueue(app: &Arc<App>, push: Waiting) {
@@ -191,8 +195,10 @@ fn respond(stored: CombinedPush, callers: Vec<(TransactionId<'_>, Option<oneshot
     let mut ranges = rendered.collect::<Vec<_>>().into_iter();
     let bodies = Bytes::from(out);
     let mut results = stored.results.into_iter();
-    for (_, outcome) in callers {
-        let body = ranges.next().flatten().map(|range| bodies.slice(range));
+    let mut doubts = stored.doubts.into_iter().peekable();
+    for (index, (_, outcome)) in callers.into_iter().enumerate() {
+        let own = doubts.next_if(|(at, _)| *at == index).map(|(_, own)| own);
+        let body = ranges.next().flatten().map(|range| (bodies.slice(range), own));
         let result = results.next().transpose().map(|_| body).map_err(Error::from);
         if let Some(outcome) = outcome {
             drop(outcome.send(result));

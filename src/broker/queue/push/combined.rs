@@ -16,6 +16,7 @@ use crate::broker::queue::append::probe::probe;
 use crate::broker::queue::metering::count_push;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::task::{Notice, Task};
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
@@ -24,13 +25,15 @@ pub(crate) struct CombinedPush {
     pub(crate) pushes: Vec<PushGroup>,
     /// `Ok(None)` if the push was left untouched.
     pub(crate) results: Vec<Result<Option<PushVerdict>, RequestError>>,
+    /// By the index of the push. Only a push to a queue with timers can have an entry.
+    pub(crate) doubts: Vec<(usize, Doubts)>,
     /// Receives the indexes of the untouched pushes, if there are any, before the other pushes are durable.
     pub(crate) untouched: Option<Notice<Vec<usize>>>,
 }
 
 impl CombinedPush {
     pub(crate) fn new(pushes: Vec<PushGroup>) -> CombinedPush {
-        CombinedPush { results: Vec::with_capacity(pushes.len()), pushes, untouched: None }
+        CombinedPush { results: Vec::with_capacity(pushes.len()), pushes, ..CombinedPush::default() }
     }
 }
 
@@ -52,7 +55,7 @@ impl Task for CombinedPush {
         cx: &mut Staging<'_>,
         (keeper, retention): Self::Uses<'_>,
     ) -> Result<CombinedPush, Interrupt> {
-        let CombinedPush { pushes, results, untouched } = self;
+        let CombinedPush { pushes, results, doubts, untouched } = self;
         pushes.iter_mut().skip(results.len()).for_each(|push| routing::route_single(cx, push));
         let checks = AppendAdmission::for_each_of(cx, pushes.get(results.len()..).unwrap_or_default());
         let mut probes = Vec::new().into_iter();
@@ -78,7 +81,11 @@ impl Task for CombinedPush {
                 {
                     return Ok(None);
                 }
-                store_batch(cx, (&prepared, &admitted), push, &plan)?;
+                let mut own = None;
+                store_batch(cx, (&prepared, &admitted), push, &plan, &mut own)?;
+                if let Some(own) = own {
+                    doubts.push((results.len(), own));
+                }
                 count_push(cx, batches, slice::from_ref(&plan.verdicts));
                 Ok(plan.verdicts.first().copied())
             });

@@ -13,6 +13,7 @@ use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity};
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::{Doubt, Doubts, PushedIds};
 use crate::broker::state::rows::{Row, record_bytes};
 use crate::format::entry::peek_transaction_text;
 use crate::format::row::Space;
@@ -88,7 +89,12 @@ pub(in crate::broker::queue) fn settlement_bytes(found: &[Overtaken]) -> u64 {
 /// Removes or replaces the rows that `overtaken` found, if the queue deduplicates. Call it after the batch has been
 /// staged, because that may create the queue.
 #[inline]
-pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found: Vec<Overtaken>) {
+pub(in crate::broker::queue) fn settle(
+    cx: &mut Staging<'_>,
+    queue: &str,
+    found: Vec<Overtaken>,
+    doubts: &mut Option<Doubts>,
+) {
     if found.is_empty()
         || cx.state.queue_named(queue).is_none_or(|queue| queue.options.dedup_window_seconds == 0)
     {
@@ -96,6 +102,7 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
     }
     for overtaken in found {
         if let Overtaken::Replaced(row) = &overtaken {
+            doubts.get_or_insert_default().note(Doubt::ReplacedDelay);
             report_replaced(cx, queue, row);
         }
         let row = match overtaken {
@@ -104,6 +111,7 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
                 row
             }
             Overtaken::Conflict(row) => {
+                doubts.get_or_insert_default().note(Doubt::ConflictingDelay);
                 cx.put_row(Space::Timers, row.clone());
                 row
             }
@@ -114,13 +122,23 @@ pub(in crate::broker::queue) fn settle(cx: &mut Staging<'_>, queue: &str, found:
 
 /// Passes the ids of a batch's new messages to `Timers`, if its queue has timers.
 #[inline]
-pub(in crate::broker::queue) fn note_ids(cx: &mut Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) {
+pub(in crate::broker::queue) fn note_ids(
+    cx: &mut Staging<'_>,
+    batch: &PushGroup,
+    verdicts: &[PushVerdict],
+    doubts: &mut Option<Doubts>,
+) {
     if !cx.state.rows(Space::Timers).is_empty() {
-        collect_ids(cx, batch, verdicts);
+        collect_ids(cx, batch, verdicts, doubts);
     }
 }
 
-fn collect_ids(cx: &mut Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]) {
+fn collect_ids(
+    cx: &mut Staging<'_>,
+    batch: &PushGroup,
+    verdicts: &[PushVerdict],
+    doubts: &mut Option<Doubts>,
+) {
     let new = batch.items.iter().zip(verdicts).filter(|(item, verdict)| !item.minted && !verdict.duplicate);
     if new.clone().next().is_none()
         || cx.state.rows(Space::Timers).scan(&row_key(&batch.queue, ""), None).next().is_none()
@@ -135,10 +153,8 @@ fn collect_ids(cx: &mut Staging<'_>, batch: &PushGroup, verdicts: &[PushVerdict]
         [Some(batch.partition.as_str()), is_routed.then_some(DEFAULT_PARTITION)].into_iter().flatten();
     let identities = names
         .flat_map(|name| new.clone().map(move |(item, _)| message_identity(&batch.queue, name, item.hash)));
-    match cx.pushed_beside_timers.last_mut().filter(|(queue, _)| *queue == batch.queue) {
-        Some((_, earlier)) => earlier.extend(identities),
-        None => cx.pushed_beside_timers.push((batch.queue.clone(), identities.collect())),
-    }
+    let (queue, doubts) = (batch.queue.clone(), doubts.get_or_insert_default().clone());
+    cx.pushed_beside_timers.push(PushedIds { queue, identities: identities.collect(), doubts });
 }
 
 #[cold]

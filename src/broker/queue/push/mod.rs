@@ -24,6 +24,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::memory::Promise;
 
 /// The maximum number of partitions that a push appends to before it lets other requests run.
@@ -39,6 +40,7 @@ pub struct PushWork {
     pub(super) is_quick: bool,
     /// Receives the partitions that `autoPartitions` chose.
     chosen: Option<ChosenPartitions>,
+    doubts: Option<Doubts>,
     /// Set once the whole request has passed admission.
     admitted: Option<AdmittedRequest>,
     /// Holds the admitted memory of a push that is too large for one step.
@@ -57,6 +59,7 @@ impl PushWork {
             routes: Some(PushRoutes::default()),
             is_quick: false,
             chosen: None,
+            doubts: None,
             admitted: None,
             memory: None,
         }
@@ -66,9 +69,10 @@ impl PushWork {
     pub(in crate::broker) fn independent(
         batches: Vec<PushGroup>,
         chosen: Option<ChosenPartitions>,
+        doubts: Option<Doubts>,
     ) -> PushWork {
         let is_quick = matches!(batches.as_slice(), [batch] if batch.items.len() == 1);
-        PushWork { is_quick, chosen, ..PushWork::new(batches) }
+        PushWork { is_quick, chosen, doubts, ..PushWork::new(batches) }
     }
 }
 
@@ -123,7 +127,7 @@ pub(in crate::broker) fn push(
             }
             return Err(Wait::Index(plan.lookups).into());
         }
-        match store_batch(cx, (&prepared, admitted), batch, &plan) {
+        match store_batch(cx, (&prepared, admitted), batch, &plan, &mut work.doubts) {
             Ok(()) => {
                 if let Some(routes) = work.routes.as_mut().filter(|_| !plan.elsewhere.is_empty()) {
                     routes.note_elsewhere(work.verdicts.len(), plan.elsewhere);
@@ -153,12 +157,13 @@ fn store_batch(
     proofs: (&PreparedBatches, &AdmittedRequest),
     batch: &PushGroup,
     plan: &AppendPlan,
+    doubts: &mut Option<Doubts>,
 ) -> Result<(), Interrupt> {
     let overtaken = delayed::overtaken(cx, batch, &plan.verdicts);
     let records = (0, delayed::settlement_bytes(&overtaken));
     let append = AdmittedAppend::new(cx, proofs, slice::from_ref(batch), slice::from_ref(plan), records)?;
     stage_append(cx, append);
-    delayed::settle(cx, &batch.queue, overtaken);
-    delayed::note_ids(cx, batch, &plan.verdicts);
+    delayed::settle(cx, &batch.queue, overtaken, doubts);
+    delayed::note_ids(cx, batch, &plan.verdicts, doubts);
     Ok(())
 }

@@ -24,7 +24,6 @@ use super::task_queue::{QueuedTask, TaskSenders, enqueue, no_storage};
 use crate::auth::{Identity, QueueScope};
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
-use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::evidence::request::{AnyStep, Outcome};
@@ -39,6 +38,7 @@ use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::combined::CombinedPush;
 use crate::broker::queue::push::routing::ChosenPartitions;
 use crate::broker::queue::transaction::TransactionWork;
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::task::{AnyOutput, AnyResult, Call, Prepared, Task, typed};
 use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
 use crate::io::{IdSource, Waker};
@@ -230,16 +230,17 @@ impl Handle {
 
     /// Runs a push. The caller must have checked the client's permissions.
     pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
-        self.store_naming(groups, None)
+        self.store_watched(groups, None, None)
     }
 
     /// Like `store`, and records in `chosen` which partitions were chosen automatically.
-    pub(crate) fn store_naming(
+    pub(crate) fn store_watched(
         &self,
         groups: Vec<PushGroup>,
         chosen: Option<ChosenPartitions>,
+        doubts: Option<Doubts>,
     ) -> impl TaskFuture<Vec<Vec<PushVerdict>>> {
-        self.run_as(None, PushWork::independent(groups, chosen))
+        self.run_as(None, PushWork::independent(groups, chosen, doubts))
     }
 
     /// Whether recent requests have overlapped, so that others are likely to be waiting.
@@ -271,11 +272,11 @@ impl Handle {
         &self,
         mut call: AckCall,
         delays: &[Option<u32>],
-        misdirection: Option<&Misdirection>,
+        doubts: Option<&Doubts>,
     ) -> Result<Vec<AckVerdict>, RequestError> {
         let leases = self.deliveries().locate_leases(call.items.iter_mut());
         let mut work = AckWork::new(call).with_delays(delays);
-        misdirection.inspect(|it| it.share(&mut work.sets));
+        doubts.inspect(|it| it.share(&mut work.sets));
         let verdicts = self.run(work).await?;
         if verdicts.iter().any(|verdict| verdict.lease_released) {
             self.deliveries().forget_leases(&leases);
@@ -288,12 +289,11 @@ impl Handle {
         mut transaction: Transaction,
         steps: Vec<AnyStep>,
         delays: &[Option<u32>],
-        misdirection: Option<&Misdirection>,
+        doubts: Option<&Doubts>,
     ) -> impl TaskFuture<TransactionReply> {
         self.deliveries().locate_leases(transaction.acks.iter_mut().map(|ack| &mut ack.item));
         let attempts = RepeatAttempts::among(&steps, &transaction.steps);
-        let work =
-            TransactionWork::new(transaction).with_steps(steps).with_delays(delays).watched(misdirection);
+        let work = TransactionWork::new(transaction).with_steps(steps).with_delays(delays).watched(doubts);
         self.run_with_attempts(work, attempts)
     }
 

@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use super::{Handle, TaskFuture};
 use crate::auth::Identity;
 use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::misdirected::Misdirection;
 use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
@@ -25,6 +24,7 @@ use crate::broker::protocol::{AckCall, AckVerdict, BrokerError, RequestError};
 use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::runtime::task_queue::{QueuedTask, no_storage};
+use crate::broker::staging::doubts::Doubts;
 use crate::broker::staging::task::{Prepared, Release, Task, Wakeup, tasks, typed};
 use crate::types::{LeaseId, PartitionId};
 
@@ -78,7 +78,7 @@ pub(crate) struct WorkerReport {
     pub(crate) release: Option<ReleaseLease>,
     /// Whether retries are counted for each message separately.
     pub(crate) counts_per_message: bool,
-    pub(crate) misdirection: Option<Misdirection>,
+    pub(crate) doubts: Option<Doubts>,
 }
 
 /// The durable results of a [`WorkerReport`].
@@ -112,14 +112,13 @@ impl<'a> TaskSequence<'a> {
     }
 
     fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {
-        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message, misdirection } =
-            report;
+        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message, doubts } = report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate_leases(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
         let acks = (!call.items.is_empty()).then(|| {
             let mut work = AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message);
-            misdirection.inspect(|it| it.share(&mut work.sets));
+            doubts.inspect(|it| it.share(&mut work.sets));
             self.task(work)
         });
         let release = release.map(|release| self.task(release));

@@ -198,6 +198,9 @@ impl<'a> Recurring<'a> {
     /// a run takes longer than the period, because the schedule would then never catch up. While a run from before the
     /// start is stuck, newer occurrences displace the missed ones, and wait in their place. `punctual_us` is the time
     /// since that start, or since the daemon last stood still.
+    ///
+    /// A run cannot finish while the daemon is down. Its time therefore starts again afterwards, if the occurrence was
+    /// missed or all occurrences are wanted.
     fn wait_us(
         &self,
         calendar: &Calendar,
@@ -219,7 +222,8 @@ impl<'a> Recurring<'a> {
             // The run is a manual one, or has already used up its time.
             return None;
         };
-        let running_us = now.wall.0.saturating_sub(run.at.0);
+        let age_us = now.wall.0.saturating_sub(run.at.0);
+        let running_us = if runs_all || was_down(time) { age_us.min(punctual_us) } else { age_us };
         // Checks become more frequent towards the end, so that a run that nearly fills its period still gains time.
         (running_us < allowed_us)
             .then(|| (running_us / 4).min((allowed_us - running_us) / 2).clamp(POLL_MIN_US, POLL_MAX_US))
@@ -282,7 +286,9 @@ impl<'a> Recurring<'a> {
         if let Some(partition) = id.and_then(|id| cx.state.loaded(id)) {
             let (partition, offset) = running.unwrap_or((partition.id, Offset(partition.next.0 - 1)));
             stored.recurrence.last_run = Some(LastRun { at: now.wall, transaction_id, partition, offset });
-            stored.recurrence.skipped = 0;
+            if running.is_none() {
+                stored.recurrence.skipped = 0;
+            }
         }
         Ok(Ok(stored.row_for(cx, next, now)))
     }

@@ -58,8 +58,34 @@ fn control(bench: &mut Bench, action: Action) {
     bench.run_task(ControlSchedule { queue: "q".to_owned(), name: "s".to_owned(), action }).unwrap().unwrap();
 }
 
-/// Advances the time, and runs steps until they store nothing more.
-fn pass(bench: &mut Bench, mut us: u64) {
+/// Advances the time, with a step at every wake-up that a schedule with `skipIfUnfinished` asks for.
+fn pass(bench: &mut Bench, us: u64) {
+    let mut left_us = us;
+    loop {
+        let step_us = bench.run_task(NextWake).map_or(left_us, |wake_us| wake_us.min(left_us));
+        freeze(bench, step_us);
+        left_us -= step_us;
+        if left_us == 0 {
+            return;
+        }
+    }
+}
+
+/// Returns the time until the next wake-up that looks for pauses.
+struct NextWake;
+
+impl Task for NextWake {
+    type Output = Option<u64>;
+    type Uses<'a> = &'a mut Timers;
+
+    fn step(&mut self, cx: &mut Staging<'_>, timers: &mut Timers) -> Result<Option<u64>, Interrupt> {
+        timers.watch_pauses(cx);
+        Ok(timers.pauses.wake_us().map(|wake_us| wake_us - cx.stamps.steady.timer_us()))
+    }
+}
+
+/// Advances the time at once, and runs steps until they store nothing more.
+fn freeze(bench: &mut Bench, mut us: u64) {
     loop {
         let before = bench.core.journal.inner.log.len();
         bench.pass_us(std::mem::take(&mut us));
@@ -189,8 +215,9 @@ fn an_occurrence_is_skipped_until_the_previous_one_is_acknowledged() {
         .offset;
     control(&mut bench, Action::Run);
     let row = bench.core.state.rows(Space::Timers).scan(&[], None).next().unwrap();
-    let run = Recurring::of(row).unwrap().recurrence.last_run.unwrap();
-    assert!(run.offset == before && run.transaction_id.ends_with("-manual"));
+    let recurrence = Recurring::of(row).unwrap().recurrence;
+    let run = recurrence.last_run.unwrap();
+    assert!(run.offset == before && run.transaction_id.ends_with("-manual") && recurrence.skipped == 1);
 }
 
 fn finish_runs(bench: &mut Bench) -> usize {
@@ -222,15 +249,49 @@ fn missed_occurrences_wait_for_each_other_and_hold_nothing_back() {
 
 #[test]
 fn occurrences_wait_for_a_run_during_which_the_daemon_stood_still() {
-    let mut bench = bench();
-    declare_serial(&mut bench);
-    pass(&mut bench, MINUTE);
-    pass(&mut bench, 4 * MINUTE + 10 * SECOND);
-    for _ in 0..40 {
-        finish_runs(&mut bench);
-        pass(&mut bench, SECOND);
+    // The pause ends long after an occurrence, just after one, or just before one. The last two are short.
+    let pauses = [(0, 250_000), (0, 240_100), (0, 60_001), (0, 59_900), (59_600, 500), (58_000, 1_900)];
+    for (start_ms, length_ms) in pauses {
+        let mut bench = bench();
+        declare_serial(&mut bench);
+        pass(&mut bench, MINUTE + start_ms * 1000);
+        freeze(&mut bench, length_ms * 1000);
+        pass(&mut bench, 3 * SECOND);
+        while wall(&bench) < START + 6 * MINUTE {
+            finish_runs(&mut bench);
+            pass(&mut bench, SECOND);
+        }
+        assert_ran(&bench, MINUTE, 1..=6);
     }
-    assert_ran(&bench, MINUTE, 1..=5);
+}
+
+#[test]
+fn a_restart_during_a_run_skips_no_occurrence_that_is_wanted() {
+    for (catch_up, downtime_ms, minutes) in [
+        (CatchUp::All, 59_900, vec![1, 2, 3]),
+        (CatchUp::One, 130_000, vec![1, 3]),
+        // This occurrence is not missed.
+        (CatchUp::One, 59_900, vec![1, 3]),
+    ] {
+        for restarts in [false, true] {
+            let mut bench = bench();
+            declare(&mut bench, "s", "* * * * *", |task| {
+                (task.catch_up, task.skips_unfinished) = (catch_up, true)
+            });
+            pass(&mut bench, MINUTE);
+            if restarts {
+                bench = crash(bench, downtime_ms * 1000);
+            } else {
+                freeze(&mut bench, downtime_ms * 1000);
+            }
+            pass(&mut bench, 3 * SECOND);
+            while wall(&bench) < START + 3 * MINUTE + 30 * SECOND {
+                finish_runs(&mut bench);
+                pass(&mut bench, SECOND);
+            }
+            assert_ran(&bench, MINUTE, minutes.clone());
+        }
+    }
 }
 
 #[test]
@@ -242,6 +303,8 @@ fn the_last_hundred_occurrences_wait_for_a_stuck_run() {
         let mut bench = crash(bench, downtime * MINUTE + SECOND);
         pass(&mut bench, 0);
         run_for(&mut bench, stuck, MINUTE);
+        // A waiting schedule notices the latest occurrence at its next check.
+        pass(&mut bench, super::POLL_MAX_US);
         assert_ran(&bench, MINUTE, [first]);
         let row = bench.core.state.rows(Space::Timers).scan(&[], None).next().unwrap();
         assert_eq!(Recurring::of(row).unwrap().recurrence.skipped, skipped);

@@ -126,16 +126,11 @@ impl Push {
             );
         }
         if let Some(id) = self.replaced_delay(client, messages.get(self.skip..).unwrap_or_default()) {
-            let cause = format!("the id {id:?} is that of a delayed message with other contents");
-            if self.id_field.is_some() {
-                warn(&format!(
-                    "{cause}, so nothing was pushed; choose a unique --id-field, or cancel it with `combctl timers cancel`"
-                ));
-                return Ok(false);
-            }
             warn(&format!(
-                "{cause}, which this replaces unless the queue has a contract; if both are wanted, delay it again with a new id"
+                "the id {id:?} is that of a delayed message with other contents, so nothing was pushed; choose a unique \
+                 --id-field, or cancel it with `combctl timers cancel`"
             ));
+            return Ok(false);
         }
         let (progress, total) = (Progress::new("pushing"), messages.len());
         let (mut tally, mut skip) = (Tally::default(), self.skip);
@@ -196,25 +191,28 @@ impl Push {
             &[text],
         )?;
         if let Some(id) = first_conflict {
-            warn(&format!(
-                "skipped messages whose id the queue has with other contents: {conflicts}, the first of them {id:?}; to store \
-                 them, choose a unique --id-field"
-            ));
+            warn(&match self.id_field {
+                Some(_) => format!(
+                    "skipped messages whose id the queue has with other contents: {conflicts}, the first of them {id:?}; to \
+                     store them, choose a unique --id-field"
+                ),
+                None => format!(
+                    "the queue has the id {id:?} with other contents; to store this message, use a new id"
+                ),
+            });
         }
-        Ok(conflicts == 0)
+        // Released scripts push a fixed --id with changing contents, and expect success.
+        Ok(conflicts == 0 || self.id_field.is_none())
     }
 
-    /// The id of a delayed push with other contents that one of the messages would remove.
+    /// The id of a delayed push with other contents that a message with an id from `--id-field` would remove.
     fn replaced_delay(&self, client: &Client, messages: &[Message]) -> Option<String> {
-        if self.is_delayed() || (self.id_field.is_none() && self.transaction_id.is_none()) {
+        if self.is_delayed() || self.id_field.is_none() {
             return None;
         }
-        let escaped = |id: &String| format!("{}:", id.replace('%', "%25").replace(':', "%3A"));
-        let prefix =
-            format!("{PUSH_PREFIX}{}", self.transaction_id.as_ref().map(escaped).unwrap_or_default());
-        // A token that can only write reads no timers. The daemon still lists the replacement as a problem.
+        // A token that can only write reads no timers. The daemon still warns of the replacement.
         let timers =
-            target_view::running_timers(client, &self.queue, &prefix).ok().filter(|it| !it.is_empty())?;
+            target_view::running_timers(client, &self.queue, PUSH_PREFIX).ok().filter(|it| !it.is_empty())?;
         let queue = TargetView::Running(Box::new(client.clone())).queue(&self.queue).ok()??;
         // Of several messages with one id, the first is stored.
         let payloads: HashMap<_, _> =
@@ -321,7 +319,7 @@ impl Push {
                     .insert(result["partition"].as_str().unwrap_or(&message.partition).to_owned());
                 result["warning"].as_str().into_iter().for_each(warn);
             }
-            if self.id_field.is_some() {
+            if self.id_field.is_some() || self.transaction_id.is_some() {
                 for message in self.conflicts(&client.shard(shard), rows(&response), messages) {
                     tally.conflicts += 1;
                     tally.first_conflict.get_or_insert_with(|| message.id.clone());

@@ -103,8 +103,12 @@ pub(crate) fn finish(command: &mut Command, status: i32) -> Said {
     let [out, error] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     assert_eq!(output.status.code(), Some(status), "{command:?}: {out}{error}");
     assert!(!format!("{out}{error}").contains(['\x1b', '\r', '\u{9b}', '\u{202e}']), "{out:?} {error:?}");
-    // A new group that repeats messages, and a queue without deduplication, are the caller's choice.
-    let choices = ["receives finished messages again", "is stored again, even with a transactionId"];
+    // A new group that repeats messages, a queue without deduplication and a reused id are the caller's choice.
+    let choices = [
+        "receives finished messages again",
+        "is stored again, even with a transactionId",
+        "this push has removed",
+    ];
     let is_mistake =
         |line: &str| line.contains("the daemon warns") && !choices.iter().any(|it| line.contains(it));
     assert!(!error.lines().any(is_mistake), "{command:?} sends a name that is ignored: {error}");

@@ -359,7 +359,10 @@ fn a_push_does_not_silently_replace_a_delayed_message_with_other_contents() {
     cli.feed(&format!("{push} --delay 1h"), "id,total\n7,1\na:b,1\n", 0);
     assert!(cli.feed(push, "id,total\n9,1\n7,2\n", 1).error.contains("nothing was pushed"));
     assert_eq!(cli.feed(push, "id,total\n9,1\n7,1\n", 0).error, "");
-    cli.fails("push q 2 --id a:b", 0, "a delayed message with other contents");
+    cli.fails("push q 2 --id a:b", 0, "a delayed push with other data");
+    cli.fails("push q 3 --id a:b", 0, "with other contents");
+    cli.feed("push q --id c --delay 1h", "1", 0);
+    cli.fails("push q 2 --id c --delay 1h", 0, "with other contents");
 }
 
 #[test]
