@@ -182,7 +182,7 @@ async def test_an_ordinary_row_that_passes_a_rejected_delayed_one_is_reported(
         db.sql("UPDATE comb_outbox SET retry_at = '2100-01-01'")
         db.add("now", transaction_id="f")
         await relay(comb.url).drain()
-        assert "has passed the waiting row" in caplog.text
+        assert "passes the waiting row" in caplog.text
 
 
 def reject_all(db: Database) -> None:
@@ -198,7 +198,7 @@ async def test_a_row_that_passes_the_last_of_many_waiting_rows_is_reported(
     reject_all(db)
     db.add("now", transaction_id="last")
     await relay().drain()
-    assert "has passed the waiting row 10051 with" in caplog.text
+    assert "passes the waiting row 10051 with" in caplog.text
 
 
 @each_relay
@@ -214,7 +214,7 @@ async def test_only_a_waiting_row_for_the_same_message_is_reported(
     db.add("now", transaction_id="elsewhere")
     db.add("later", transaction_id="ordinary", partition="blocked", delay=3600)
     await relay().drain()
-    (warning,) = [line for line in caplog.text.splitlines() if "has passed" in line]
+    (warning,) = [line for line in caplog.text.splitlines() if "passes" in line]
     assert "the waiting row 3 with" in warning and "delete the waiting row" in warning
 
 

@@ -381,13 +381,14 @@ class Publisher:
             "timers": timers,
             **({"shardLocal": True} if self._plan.version else {}),
         }
+        # Before the request, because its response can be lost.
+        await self._table.warn_of_passed(pushed)
         response = await self._request("POST", "transaction", body, pushed)
         if not response["success"]:
             if response["reason"] == "kv_precondition":
                 raise Overtaken
             raise Rejected(200, response["reason"], response["error"])
         self._laggards.remove(row.pause_key for row in pushed)
-        await self._table.note_published(pushed)
         self.applied.update(row.id for row in finished if row.stays)
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]

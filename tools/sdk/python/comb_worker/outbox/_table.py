@@ -254,8 +254,8 @@ class Table:
         """An earlier process or another relay may have rejected rows."""
         self._has_rejected = bool(await self._execute(Statements.has_rejected, {}))
 
-    async def note_published(self, rows: Sequence[Row]) -> None:
-        """Warns if a row has passed a waiting one with its id. That one may arrive after the deduplication window."""
+    async def warn_of_passed(self, rows: Sequence[Row]) -> None:
+        """Warns if a row passes a waiting one with its id. That one may arrive after the deduplication window."""
         sent = [row for row in rows if row.payload and not row.cancelled]
         if not (self._has_rejected and sent):
             return
@@ -273,7 +273,7 @@ class Table:
             same = waiting.get((row.queue, row.transaction_id), [])
             if held := next((each for each in same if each.id < row.id and each.target == row.target), None):
                 log.warning(
-                    "row %d of %s has passed the waiting row %d with its transaction id %r, so both may be delivered; "
+                    "row %d of %s passes the waiting row %d with its transaction id %r, so both may be delivered; "
                     "if only one is wanted, %s",
                     *(row.id, self.name, held.id, row.transaction_id),
                     "call outbox.cancel" if held.is_timer else "delete the waiting row",

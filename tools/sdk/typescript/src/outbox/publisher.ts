@@ -386,13 +386,14 @@ export class Publisher {
     const kv = stringify({ ...receipt, expect: this.version, required: true });
     const local = this.map ? '"shardLocal":true,' : "";
     const body = `{${local}"operations":[${operations}],"kv":[${kv}],"timers":[${timers.map(encode).join()}]}`;
+    // Before the request, because its response can be lost.
+    await this.table.warnOfPassed(pushed);
     const response = await this.#send<Committed>("transaction", body, pushed);
     if (!response.success)
       throw response.reason === "kv_precondition"
         ? new Overtaken()
         : new Rejected(200, response.reason, response.error);
     this.laggards.remove(pushed.map(pauseKey));
-    await this.table.notePublished(pushed);
     for (const row of finished) if (row.stays) this.applied.add(row.id);
     await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);

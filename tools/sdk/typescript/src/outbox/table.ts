@@ -220,8 +220,8 @@ export class Table {
     this.#hasRejected = true;
   }
 
-  /** Warns if a row has passed a waiting one with its id. That one may arrive after the deduplication window. */
-  async notePublished(rows: Row[]): Promise<void> {
+  /** Warns if a row passes a waiting one with its id. That one may arrive after the deduplication window. */
+  async warnOfPassed(rows: Row[]): Promise<void> {
     const sent = rows.filter((row) => row.payload && !row.cancelled);
     if (!this.#hasRejected || !sent.length) return;
     const ids = new Set(rows.map((row) => row.id));
@@ -239,7 +239,7 @@ export class Table {
       const held = waiting.get(messageOf(row))?.find((it) => it.id < row.id && partitionOf(it) === partitionOf(row));
       if (!held) continue;
       this.log.warn(
-        `row ${row.id} of ${this.sql.name} has passed the waiting row ${held.id} with its transaction id ` +
+        `row ${row.id} of ${this.sql.name} passes the waiting row ${held.id} with its transaction id ` +
           `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, ` +
           (held.isTimer ? "call outbox.cancel" : "delete the waiting row"),
       );
