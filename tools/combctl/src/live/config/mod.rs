@@ -167,9 +167,12 @@ fn send(client: &Client, planned: &Planned, last: Phase) -> Result<(), Failure> 
     rest.try_for_each(|change| change.apply(client))
 }
 
-/// The warnings in the daemon's response about an item.
+/// The warnings in the daemon's response about an item. The plan itself names the options that a policy overrides.
 fn warnings_about(item: &impl Display, response: &Value) -> impl Iterator<Item = String> {
-    print::rows(&response["warnings"]).iter().map(move |warning| format!("{item}: {}", print::text(warning)))
+    let warnings = print::rows(&response["warnings"]).iter().map(print::text);
+    warnings
+        .filter(|it| !it.contains("so the requested value is ignored"))
+        .map(move |it| format!("{item}: {it}"))
 }
 
 /// The daemon returns the same warning for a change and for its preview.

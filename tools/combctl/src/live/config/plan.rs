@@ -275,7 +275,7 @@ impl Planner<'_> {
             }
             let has_queue = [stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
             let change = match (item.kind, item.group.as_deref().or(item.schedule.as_deref())) {
-                ("policy", _) => self.policy(&item, old, new, effect.as_ref()),
+                ("policy", _) => self.policy(&item, old, new, effect.as_ref(), &mut warnings),
                 (_, None) => self.queue(&item, json!(bodies.get(&item.name)), effect.as_ref(), &mut warnings),
                 _ if !has_queue => {
                     Err(Failure::Plain("the queue neither exists nor is in the file's queues".into()))
@@ -320,6 +320,7 @@ impl Planner<'_> {
         old: Option<&Table>,
         new: Option<&Table>,
         effect: Option<&Value>,
+        warnings: &mut Vec<String>,
     ) -> Result<Change, Failure> {
         let (method, route) =
             (if new.is_some() { Method::PUT } else { Method::DELETE }, policies::route(&item.name));
@@ -332,6 +333,7 @@ impl Planner<'_> {
             rows(&preview["changes"]),
             (method, route, json!(new)),
         );
+        warnings.extend(warnings_about(item, &preview));
         change.summary += &policies::consequence(&preview);
         change.destructive |= effect.unwrap_or(&preview)["retentionChanged"] != 0;
         let mut forced =
@@ -380,7 +382,8 @@ impl Planner<'_> {
             preview.get("ownChanges").map_or(effective, rows),
             (Method::POST, Route::api(&["configure"]), body),
         );
-        if !exists || !change.values.is_empty() {
+        // A policy can change the options of a queue whose own values stay.
+        if !exists || !change.values.is_empty() || !effective.is_empty() {
             warnings.extend(warnings_about(item, &preview));
         }
         if exists && queues::changes_retention(effective) {

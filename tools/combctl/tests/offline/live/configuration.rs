@@ -130,6 +130,18 @@ fn a_preview_has_the_warnings_of_the_change_and_each_is_printed_once() {
 }
 
 #[test]
+fn a_policy_that_defeats_an_option_of_an_unchanged_queue_is_warned_about() {
+    let cli = fresh();
+    let queue = "[queues.q]\ndelayedProcessing = 4\n";
+    cli.feed("config apply -", queue, 0);
+    let file = format!("{queue}[policies.p]\nqueues = [\"q\", \"a,b\"]\noptions.maxWaitTimeSeconds = 2\n");
+    for (command, status) in [("diff -", 1), ("apply - --yes", 0)] {
+        let error = cli.feed(&format!("config {command}"), &file, status).error;
+        assert!(error.contains("before delayedProcessing") && error.contains("stands for itself"), "{error}");
+    }
+}
+
+#[test]
 fn a_deleted_policy_gives_queues_their_own_options_back() {
     let cli = fresh();
     let options = |queue| cli.json(&format!("queues show {queue}.q"))["options"].take();
