@@ -221,6 +221,7 @@ fn an_expression_that_may_be_misread_gets_a_warning_and_an_ordinary_one_gets_non
         ("*/45 * * * *", "UTC", "the intervals differ"),
         ("0 0 */7 * *", "UTC", "the intervals differ"),
         ("0-59/45 * * * *", "UTC", "the intervals differ"),
+        ("0 9 * * 1-5 *", "UTC", "if it is a year"),
         ("0 0 1/1 * MON", "UTC", "so every day"),
         ("0 0 15 * 0-6", "UTC", "so every day"),
         ("0 15 10 ? * 6#3", "UTC", "6 is Saturday here, as in cron, but Friday in Quartz"),

@@ -52,7 +52,9 @@ fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effe
 /// The parts of an expression that are probably mistakes. Each text has the form `cause; remedy`, and each remedy
 /// includes a spelling that keeps the present meaning.
 pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
-    let Some(all @ [second, minute, hour, day, _, weekday]) = fields(expression) else { return Vec::new() };
+    let Some(all @ [second, minute, hour, day, month, weekday]) = fields(expression) else {
+        return Vec::new();
+    };
     let mut found = Vec::new();
     for (text, field @ (_, _, length, _)) in all.into_iter().zip(FIELDS) {
         if let Some((_, step)) = steps(text).find(|(_, step)| *step > length) {
@@ -75,6 +77,13 @@ pub(in crate::broker::timers) fn ambiguities(expression: &str) -> Vec<String> {
             .filter_map(|day| day.trim_end_matches(['L', 'l']).parse::<u8>().ok())
     };
     let has_seconds = expression.split_whitespace().count() == FIELDS.len();
+    if has_seconds && [hour, day, weekday] == ["*"; 3] && month != "*" {
+        found.push(
+            "the first of six fields is the second, so it runs in every hour of certain months; remove the last field if it is a \
+             year, or write 0-23 as the hour to keep that"
+                .to_owned(),
+        );
+    }
     let is_quartz = day == "?" || (has_seconds && weekday.contains(['#', 'L', 'l']));
     if is_quartz
         && numbers().all(|number| number > 0)
