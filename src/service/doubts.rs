@@ -9,7 +9,7 @@ const PUSH_WARNINGS: [(Doubt, &str); 4] = [
     (
         Doubt::ReplacedDelay,
         "is that of a delayed push with other data, which this push has removed; if both are wanted, delay that message again \
-         with a new id",
+         with a new id. The daemon's log names the queue and the id",
     ),
     (
         Doubt::ConflictingDelay,
@@ -18,8 +18,8 @@ const PUSH_WARNINGS: [(Doubt, &str); 4] = [
     ),
     (
         Doubt::RepeatingTimer,
-        "is the txn of a timer that fires after the deduplication window, so both are delivered; if only one is wanted, cancel \
-         the timer",
+        "is the txn of a timer that fires after the deduplication window, so both are delivered unless downtime extends \
+         it; if only one is wanted, cancel the timer, and otherwise schedule it again with its own txn",
     ),
     (
         Doubt::DroppedTimer,

@@ -347,7 +347,11 @@ async fn a_timer_that_will_repeat_a_plain_push_or_be_its_duplicate_is_reported()
         assert!(schedule("first", 3600).await.contains("both are delivered"));
         // After a delivery, the timer is the next occurrence.
         pop(&probe, "batch=9&partitions=9").await;
-        assert_eq!(schedule("first", 3600).await, "");
+        assert!(schedule("first", 3600).await.contains("is then dropped"));
+        let twin = json!({"op": "schedule", "queue": "q", "partition": partition, "timerKey": "twin", "txn": "z",
+            "delayMs": 7_200_000, "payload": "MQ=="});
+        assert!(probe.warnings("post", "/api/v1/timers", &json!({"operations": [twin]})).await.is_empty());
+        assert!(schedule("z", 3600).await.contains("is then dropped"));
         let delay = async |id: &str| {
             let push = json!({"op": "push", "queue": "q", "partition": partition, "txn": id, "delayMs": 60_000, "data": 1});
             probe.warnings("post", "/api/v1/timers", &json!({"operations": [push]})).await.concat()

@@ -85,8 +85,6 @@ pub(super) struct QueueTimers {
     /// Why the whole queue waits, and why it has passed over its first timer.
     failure: Option<Failure>,
     passed_failure: Option<Failure>,
-    /// The time of the last failed attempt.
-    blocked_us: u64,
     /// How many of the rows are schedules.
     schedules: usize,
 }
@@ -99,11 +97,6 @@ impl QueueTimers {
 
     pub(super) fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref().or(self.passed_failure.as_ref())
-    }
-
-    /// Whether a timer had to wait after its due time, for itself or for an earlier one.
-    pub(super) fn was_blocked(&self, timer: &Timer<'_>) -> bool {
-        timer.due_us <= self.blocked_us.saturating_add(RETRY_MAX_US) && self.blocked_us > 0
     }
 
     pub(super) fn is_postponed(&self, row: &Row) -> bool {
@@ -283,7 +276,6 @@ impl Agenda {
                 passed: None,
                 failure: None,
                 passed_failure: None,
-                blocked_us: 0,
                 schedules: 0,
             };
             self.queues.insert(Arc::clone(&queue.name), queue);
@@ -356,7 +348,6 @@ impl Agenda {
     /// Delays all timers of a queue, so that they keep their order.
     pub(super) fn failed(&mut self, name: &str, now_us: u64, error: Arc<str>) {
         self.update(name, |queue| {
-            queue.blocked_us = now_us;
             queue.not_before_us = now_us.saturating_add(count_failure(&mut queue.failure, name, error));
         });
     }
@@ -376,7 +367,7 @@ impl Agenda {
                 let delay_us = error.map_or(0, |error| count_failure(&mut queue.passed_failure, name, error));
                 Passed { retry_us: now_us.saturating_add(delay_us), ..Passed::default() }
             });
-            (passed.last, queue.blocked_us) = (position, now_us);
+            passed.last = position;
             passed.partitions.extend(partition.map(|name| xxh3_64(name.as_bytes())));
             passed.retry_us += PASSED_US;
             (queue.not_before_us, queue.failure) = (now_us, None);

@@ -19,7 +19,7 @@ use crate::format::row::Space;
 use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
 use crate::index::{IdHit, Lookup};
 use crate::problems::Code;
-use crate::types::{IdHash, Offset, PartitionId};
+use crate::types::{IdHash, LogTime, Offset, PartitionId};
 
 /// Maximum number of timers with one id that a check examines.
 const TWINS_MAX: usize = 8;
@@ -32,6 +32,9 @@ pub(crate) enum Collision {
     /// A message that no group has received yet, or a delayed push beside a timer with a key. The two are further apart than
     /// the window, so both are delivered.
     Outlasted,
+    /// A received message or another timer that is further away than the window. Both are delivered, unless downtime or a
+    /// late firing brings them within it.
+    Reused,
     /// It has replaced a timer with another partition and transaction id, which therefore had another purpose.
     Key,
 }
@@ -93,7 +96,7 @@ pub(super) fn was_duplicate(
 ) -> bool {
     let Some(queue) = cx.state.queue_named(timer.queue).filter(|_| !timer.repeats_id) else { return false };
     let (window, due) =
-        (u64::from(queue.options.dedup_window_seconds), cx.now.minus_seconds(late_us / 1_000_000));
+        (u64::from(queue.options.dedup_window_seconds), LogTime(cx.now.0.saturating_sub(late_us)));
     let mut is_stored = |since| cx.find_named((queue, partition), id_of(timer), since, asked).is_some();
     window > 0 && is_stored(due.minus_seconds(window)) && !is_stored(due.plus_seconds(window))
 }
@@ -190,7 +193,8 @@ pub(super) fn collision(
         return Some(Collision::Message);
     }
     // If the message has been received, the timer is probably meant as its next occurrence.
-    if let Some((partition, hit)) = stored_copy(cx, message, 0, &mut Vec::new())
+    let stored = stored_copy(cx, message, 0, &mut Vec::new());
+    if let Some((partition, hit)) = stored
         && !is_leased(cx, timer.queue, partition, hit.offset)
         && cursors(cx, timer.queue, partition).all(|cursor| cursor.next <= hit.offset)
     {
@@ -204,5 +208,8 @@ pub(super) fn collision(
     }
     let is_delayed = |timer: &Timer<'_>| timer.key.starts_with(DELAYED_PREFIX);
     let mut twins = agenda.due_after(timer.queue, identity(&timer), 0).take(TWINS_MAX).filter_map(timer_of);
-    twins.any(|it| !it.repeats_id && is_delayed(&it) != is_delayed(&timer)).then_some(Collision::Outlasted)
+    if twins.any(|it| !it.repeats_id && is_delayed(&it) != is_delayed(&timer)) {
+        return Some(Collision::Outlasted);
+    }
+    (stored.is_some() || agenda.has_twin(&timer, u64::MAX)).then_some(Collision::Reused)
 }

@@ -35,6 +35,9 @@ const UNIT_BYTES: usize = 1024;
 /// The cost of computing the times of a schedule.
 const SCHEDULE_UNITS: usize = 16;
 
+/// A timer that is less late than this is deduplicated like any push.
+const LATE_US: u64 = 100_000;
+
 /// One step of firing. It is a task because deduplication may have to wait for an index file.
 pub(super) struct Fire {
     _alive: Arc<()>,
@@ -104,13 +107,8 @@ impl Task for Fire {
             let appended = match queue.next_schedule() {
                 Some(row) => {
                     self.units += SCHEDULE_UNITS;
-                    take_turn(
-                        cx,
-                        (keeper, retention, &mut batch),
-                        row,
-                        (timers.opened_us, timers.pauses.resumed_us()),
-                    )
-                    .map(|turn| turn.map(Some))
+                    take_turn(cx, (keeper, retention, &mut batch), row, &timers.pauses)
+                        .map(|turn| turn.map(Some))
                 }
                 None if batch.timers == 0 => {
                     timers.agenda.pass_over(&name, now_us, None, None);
@@ -119,13 +117,10 @@ impl Task for Fire {
                 }
                 None => {
                     cx.note_firing(&name, queue.next_batch(now_us, count).take(batch.timers))?;
-                    let late = queue.next_batch(now_us, count).take(batch.timers).filter_map(timer_of);
+                    let due = queue.next_batch(now_us, count).take(batch.timers).filter_map(timer_of);
+                    let late = due.map(|timer| (timer, timers.late_us(cx.view(), &timer)));
                     batch
-                        .drop_earlier_duplicates(
-                            cx,
-                            late.filter(|timer| queue.was_blocked(timer)),
-                            (count, timers.opened_us),
-                        )
+                        .drop_earlier_duplicates(cx, late, count)
                         .and_then(|()| batch.append(cx, keeper, retention))
                         .map(|done| done.map(|()| None))
                         .map_err(Into::into)
@@ -238,32 +233,29 @@ impl Batch {
         batch
     }
 
-    /// Leaves out the messages of these timers that were duplicates at their due time. Waiting must not make them arrive twice.
+    /// Leaves out the messages that were duplicates at their due time. Being late must not make them arrive twice. Each
+    /// timer comes with its lateness in log time.
     fn drop_earlier_duplicates<'a>(
         &mut self,
         cx: &Staging<'_>,
-        blocked: impl Iterator<Item = Timer<'a>>,
-        (auto_partitions, opened_us): (u32, u64),
+        due: impl Iterator<Item = (Timer<'a>, u64)>,
+        auto_partitions: u32,
     ) -> Result<(), Wait> {
         // A push removes a delayed push with its id at once.
-        let mut keyed = blocked.filter(|timer| !timer.key.starts_with(DELAYED_PREFIX)).peekable();
+        let mut keyed = due
+            .filter(|(timer, late_us)| *late_us >= LATE_US && !timer.key.starts_with(DELAYED_PREFIX))
+            .peekable();
         if keyed.peek().is_none() {
             return Ok(());
         }
         need_partitions(cx, &self.partitions)?;
         let mut asked = Vec::new();
-        let is_duplicate = |timer: &Timer<'_>| {
-            // The window does not pass while the daemon is down.
-            let late_us = cx.stamps.steady.timer_us().saturating_sub(timer.due_us.max(opened_us));
-            was_duplicate(
-                cx,
-                (timer, &destination(timer.partition, timer.entry, auto_partitions)),
-                late_us,
-                &mut asked,
-            )
+        let is_duplicate = |(timer, late_us): &(Timer<'_>, u64)| {
+            let partition = destination(timer.partition, timer.entry, auto_partitions);
+            was_duplicate(cx, (timer, &partition), *late_us, &mut asked)
         };
         let dropped: HashSet<_> =
-            keyed.filter(is_duplicate).filter_map(|it| Some(entry::peek(it.entry).ok()?.1)).collect();
+            keyed.filter(is_duplicate).filter_map(|(it, _)| Some(entry::peek(it.entry).ok()?.1)).collect();
         if !asked.is_empty() {
             return Err(Wait::Index(asked));
         }

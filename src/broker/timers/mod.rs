@@ -31,7 +31,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::timer::Timer;
-use crate::types::LogTime;
+use crate::types::{LogTime, WallTime};
 
 /// Decides when timers fire.
 pub(crate) struct Timers {
@@ -46,9 +46,9 @@ pub(crate) struct Timers {
     /// When the problems of schedules may be published again.
     next_report: LogTime,
     published: Option<recurring::problems::Published>,
-    /// The timer clock at the start of this daemon or leader.
-    opened_us: u64,
     pauses: PauseWatch,
+    /// The last timestamp before the start of this daemon or leader.
+    stopped_at: WallTime,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -103,6 +103,16 @@ impl Timers {
         }
     }
 
+    /// How late a due timer is in log time, which does not pass while the daemon is down.
+    fn late_us(&self, cx: View<'_>, timer: &Timer<'_>) -> u64 {
+        let (now_us, opened_us) = (cx.stamps.steady.timer_us(), self.pauses.opened_us());
+        let late_us = now_us.saturating_sub(timer.due_us);
+        if timer.due_us >= opened_us {
+            return late_us;
+        }
+        now_us.saturating_sub(opened_us) + late_us.saturating_sub(cx.age_us(self.stopped_at))
+    }
+
     fn watch_pauses(&mut self, cx: &Staging<'_>) {
         let next_us =
             self.agenda.next_ready().filter(|_| self.agenda.has_serial()).map(|(ready_us, _)| ready_us);
@@ -150,8 +160,8 @@ impl Feature for Timers {
             follower,
             next_report,
             published: None,
-            opened_us,
             pauses: PauseWatch::new(opened_us),
+            stopped_at: cx.state.last_stamp,
         };
         timers.log_ambiguous();
         timers

@@ -128,6 +128,27 @@ fn a_timer_that_had_to_wait_is_deduplicated_as_at_its_due_time() {
 }
 
 #[test]
+fn a_pause_or_a_restart_does_not_change_whether_a_timer_was_a_duplicate() {
+    for (pushed_before, stored) in [(0, 1), (10, 2)] {
+        for (paused, down) in [(30, None), (0, Some(30)), (30, Some(30))] {
+            let mut bench = Bench::new();
+            bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+            bench.push_named("q", "p", &["t"]);
+            bench.pass_us(pushed_before * SECOND);
+            schedule(&mut bench, "q", "k", "t", SECOND);
+            bench.pass_us(paused * SECOND);
+            if let Some(down) = down {
+                bench.push_named("other", "p", &["last write"]);
+                bench.hands.advance_us(down * SECOND);
+                bench = bench.recover();
+            }
+            let result = (pending_after(&mut bench, 0), messages(&bench, "q"));
+            assert_eq!(result, (0, stored), "{pushed_before} {paused} {down:?}");
+        }
+    }
+}
+
+#[test]
 fn a_full_disk_delays_timers_and_allows_only_cancels() {
     let mut bench = Bench::new();
     ["a", "b"].into_iter().for_each(|key| schedule(&mut bench, "q", key, key, 1));

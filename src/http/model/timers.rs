@@ -60,7 +60,7 @@ fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
         return None;
     };
     Some(match (*collision)? {
-        Collision::Outlasted | Collision::Key => return None,
+        Collision::Outlasted | Collision::Reused | Collision::Key => return None,
         Collision::Message => {
             "the partition already has a message with this txn, so the timer will store nothing; schedule it again \
              with a new txn"
@@ -82,8 +82,17 @@ impl<'a> TimerResult<'a> {
         {
             crate::service::ignored::advise(
                 "txn",
-                "is the id of a waiting message or timer, but the deduplication window does not span the two, so both are delivered; \
+                "is the id of a waiting message or timer, but the deduplication window does not span the two, so both are delivered unless downtime extends it; \
                  if only one is wanted, cancel the timer, and otherwise give each its own txn",
+            );
+        }
+        if let TimerOutcome::Scheduled(_, Some(Collision::Reused))
+        | TimerOutcome::Rescheduled(_, Some(Collision::Reused)) = outcome
+        {
+            crate::service::ignored::advise(
+                "txn",
+                "is the id of a recent message or of another timer, so downtime or a late firing can bring the two within one \
+                 deduplication window, and the later one is then dropped; give each its own txn",
             );
         }
         if let TimerOutcome::Rescheduled(_, Some(Collision::Key)) = outcome {

@@ -302,6 +302,9 @@ async fn a_plain_push_that_replaces_other_data_is_reported() {
     problems::expect_none(&lane.api, "delayed_push_replaced").await;
     lane.api.push_items(item("other")).await;
     problems::expect(&lane.api, "delayed_push_replaced").await;
+    send(&lane, &[delayed(&lane, "next", HOUR)]).await;
+    lane.api.push_items(item("next")).await;
+    lane.api.daemon.expect_log("(2 so far), last \"next\"");
 }
 
 #[tokio::test]

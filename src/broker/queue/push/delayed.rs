@@ -21,6 +21,9 @@ use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key};
 use crate::problems::Code;
 use crate::types::DEFAULT_PARTITION;
 
+/// So many replacements in a queue are logged while its problem is listed, and then one in so many.
+const LOGGED_MAX: u64 = 1000;
+
 /// What becomes of a delayed push.
 pub(in crate::broker::queue) enum Overtaken {
     Duplicate(Row),
@@ -161,13 +164,15 @@ fn collect_ids(
 fn report_replaced(cx: &Staging<'_>, queue: &str, row: &Row) {
     let id = Timer::decode(row.key(), row.value()).ok().and_then(|timer| peek_transaction_text(timer.entry));
     let id = id.as_deref().unwrap_or_default();
-    let cause = format!(
-        "in queue {queue:?}, a push with other data has removed the delayed push with its id, last {id:?}"
-    );
-    let problem = Code::DelayedPushReplaced.because(cause).queue(queue);
-    let message = problem.message();
-    // The list has one row for each queue, which also limits how often this is logged.
-    if cx.meters.all.problems.note_harm(problem) {
-        tracing::warn!(code = Code::DelayedPushReplaced.name(), "{message}");
-    }
+    let code = Code::DelayedPushReplaced;
+    cx.meters.all.problems.note_loss(code.because("").queue(queue), 1, |total| {
+        let cause = format!(
+            "in queue {queue:?}, a push with other data has removed the delayed push with its id ({total} so far), last {id:?}"
+        );
+        // The user needs the ids to delay those messages again.
+        if total <= LOGGED_MAX || total.is_multiple_of(LOGGED_MAX) {
+            tracing::warn!(code = code.name(), "{}", code.because(cause.clone()).message());
+        }
+        cause
+    });
 }

@@ -19,6 +19,7 @@ pub(super) mod warnings;
 
 use self::calendar::{CATCH_UP_MAX, Calendar};
 use super::fire::Batch;
+use super::pauses::PauseWatch;
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::lost_interval::waiting::queue_lost_since;
@@ -196,34 +197,32 @@ impl<'a> Recurring<'a> {
     ///
     /// With `catchUp: "all"`, missed occurrences run one after another. Those that become due meanwhile wait too, unless
     /// a run takes longer than the period, because the schedule would then never catch up. While a run from before the
-    /// start is stuck, newer occurrences displace the missed ones, and wait in their place. `punctual_us` is the time
-    /// since that start, or since the daemon last stood still.
+    /// start is stuck, newer occurrences displace the missed ones, and wait in their place.
     ///
-    /// A run cannot finish while the daemon is down. Its time therefore starts again afterwards, if the occurrence was
-    /// missed or all occurrences are wanted.
+    /// A run cannot finish while the daemon is down or stands still, so that time does not count.
     fn wait_us(
         &self,
         calendar: &Calendar,
         (time, next): (WallTime, Option<WallTime>),
         now: Now,
-        punctual_us: u64,
+        pauses: &PauseWatch,
     ) -> Option<u64> {
         let Recurrence { rule, handled, skipped, last_run, .. } = self.recurrence;
         let (run, runs_all) = (last_run?, rule.catch_up == CatchUp::All);
-        let was_down = |time: WallTime| now.wall.0.saturating_sub(time.0) > punctual_us;
+        let age_us = |time: WallTime| now.wall.0.saturating_sub(time.0);
+        let was_down = |time| age_us(time) > now.timer_us.saturating_sub(pauses.resumed_us());
         let is_backlog_full = || calendar.count(time, now.wall) == CATCH_UP_MAX;
         let allowed_us = if runs_all && (was_down(time) || (was_down(handled) && is_backlog_full())) {
             u64::MAX
         } else if runs_all && time < run.at {
             next.map_or(u64::MAX, |next| next.0 - time.0)
         } else if skipped == 0 && run.transaction_id == occurrence_id(self.timer.key, handled) {
-            time.0.saturating_sub(handled.0)
+            calendar.after(handled).next().map_or(time, |first| first.min(time)).0.saturating_sub(handled.0)
         } else {
             // The run is a manual one, or has already used up its time.
             return None;
         };
-        let age_us = now.wall.0.saturating_sub(run.at.0);
-        let running_us = if runs_all || was_down(time) { age_us.min(punctual_us) } else { age_us };
+        let running_us = pauses.awake_us(age_us(run.at), now.timer_us);
         // Checks become more frequent towards the end, so that a run that nearly fills its period still gains time.
         (running_us < allowed_us)
             .then(|| (running_us / 4).min((allowed_us - running_us) / 2).clamp(POLL_MIN_US, POLL_MAX_US))
@@ -313,7 +312,7 @@ pub(super) fn take_turn(
     cx: &mut Staging<'_>,
     uses: (&mut EvidenceKeeper, &mut Retention, &mut Batch),
     row: &Row,
-    (opened_us, resumed_us): (u64, u64),
+    pauses: &PauseWatch,
 ) -> Result<Result<Turn, String>, Interrupt> {
     let (mut schedule, now) = (Recurring::of(row).expect("the caller has checked the key"), Now::read(cx));
     let rule = schedule.recurrence.rule;
@@ -335,15 +334,14 @@ pub(super) fn take_turn(
         schedule.skip(cx, dropped, &why_dropped());
         return Ok(Ok(Turn::Advanced(schedule.row_for(cx, Some(time), now))));
     }
-    let uptime_us = now.timer_us.saturating_sub(opened_us);
+    let uptime_us = now.timer_us.saturating_sub(pauses.opened_us());
     let is_missed = now.wall.0 - time.0 > LATE_US.min(uptime_us);
     let next = schedule.first_after(&calendar, time);
     // A skipped occurrence is not marked, so it runs if the clock was wrong and comes to its time again.
     let reason = if is_missed && rule.catch_up == CatchUp::None {
         why_dropped()
     } else if let Some(reason) = schedule.unfinished(cx)? {
-        let punctual_us = now.timer_us.saturating_sub(resumed_us);
-        if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, punctual_us) {
+        if let Some(wait_us) = schedule.wait_us(&calendar, (time, next), now, pauses) {
             return Ok(Ok(Turn::Postponed(wait_us)));
         }
         reason

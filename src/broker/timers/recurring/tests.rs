@@ -256,7 +256,7 @@ fn occurrences_wait_for_a_run_during_which_the_daemon_stood_still() {
         declare_serial(&mut bench);
         pass(&mut bench, MINUTE + start_ms * 1000);
         freeze(&mut bench, length_ms * 1000);
-        pass(&mut bench, 3 * SECOND);
+        pass(&mut bench, SECOND / 2);
         while wall(&bench) < START + 6 * MINUTE {
             finish_runs(&mut bench);
             pass(&mut bench, SECOND);
@@ -270,8 +270,9 @@ fn a_restart_during_a_run_skips_no_occurrence_that_is_wanted() {
     for (catch_up, downtime_ms, minutes) in [
         (CatchUp::All, 59_900, vec![1, 2, 3]),
         (CatchUp::One, 130_000, vec![1, 3]),
-        // This occurrence is not missed.
-        (CatchUp::One, 59_900, vec![1, 3]),
+        (CatchUp::One, 119_900, vec![1, 3]),
+        (CatchUp::One, 59_900, vec![1, 2, 3]),
+        (CatchUp::None, 59_900, vec![1, 2, 3]),
     ] {
         for restarts in [false, true] {
             let mut bench = bench();
@@ -291,6 +292,26 @@ fn a_restart_during_a_run_skips_no_occurrence_that_is_wanted() {
             }
             assert_ran(&bench, MINUTE, minutes.clone());
         }
+    }
+}
+
+#[test]
+fn a_pause_gives_a_slow_run_only_the_time_that_it_has_taken() {
+    for (catch_up, pause_us, minutes) in [
+        (CatchUp::All, SECOND * 2, [1, 3]),
+        (CatchUp::One, SECOND * 2, [1, 3]),
+        (CatchUp::One, 5 * MINUTE, [1, 8]),
+    ] {
+        let mut bench = bench();
+        declare(&mut bench, "s", "* * * * *", |task| {
+            (task.catch_up, task.skips_unfinished) = (catch_up, true)
+        });
+        pass(&mut bench, MINUTE + 30 * SECOND);
+        freeze(&mut bench, pause_us);
+        pass(&mut bench, 35 * SECOND);
+        assert_eq!(finish_runs(&mut bench), 1);
+        pass(&mut bench, MINUTE);
+        assert_ran(&bench, MINUTE, minutes);
     }
 }
 
