@@ -7,7 +7,8 @@ use super::schedule::{Schedule, TimerOp};
 use super::timer_of;
 use crate::broker::delivery::repeats::GROUPS_MAX;
 use crate::broker::protocol::{PushGroup, RequestError};
-use crate::broker::rules::auto_partitions::Siblings;
+use crate::broker::queue::push::routing::auto_partitions;
+use crate::broker::rules::auto_partitions::{Siblings, destination};
 use crate::broker::rules::repeated_ids::{data_differs, has_contract, message_identity, window_seconds};
 use crate::broker::staging::Staging;
 use crate::broker::staging::doubts::{Doubt, PushedIds};
@@ -19,7 +20,7 @@ use crate::format::row::Space;
 use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
 use crate::index::{IdHit, Lookup};
 use crate::problems::Code;
-use crate::types::{IdHash, LogTime, Offset, PartitionId};
+use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, Offset, PartitionId};
 
 /// Maximum number of timers with one id that a check examines.
 const TWINS_MAX: usize = 8;
@@ -180,6 +181,17 @@ pub(super) fn check_payloads(cx: &Staging<'_>, ops: &[TimerOp]) -> Result<(), Re
     Ok(())
 }
 
+/// The nearest timer with the same id and destination, if one of the two names `Default` and the other its automatic partition.
+fn routed_twin<'a>(cx: &Staging<'_>, agenda: &'a Agenda, timer: &Timer<'_>) -> Option<Timer<'a>> {
+    let routed = destination(DEFAULT_PARTITION, timer.entry, auto_partitions(cx, timer.queue));
+    let names = [DEFAULT_PARTITION, routed.as_str()];
+    let other =
+        names.into_iter().find(|name| *name != timer.partition && names.contains(&timer.partition))?;
+    let twins = agenda.due_after(timer.queue, message_identity(timer.queue, other, id_of(timer)), 0);
+    let twins = twins.take(TWINS_MAX).filter_map(timer_of).filter(|it| !it.repeats_id);
+    twins.min_by_key(|it| it.due_us.abs_diff(timer.due_us))
+}
+
 /// The collision of a timer that was just staged. `repeats_id` has made the lookups in this step.
 pub(super) fn collision(
     cx: &Staging<'_>,
@@ -205,6 +217,10 @@ pub(super) fn collision(
         return None;
     } else if agenda.has_twin(&timer, window_us) {
         return Some(Collision::Timer);
+    }
+    if let Some(other) = routed_twin(cx, agenda, &timer) {
+        let is_near = other.due_us.abs_diff(timer.due_us) <= window_us;
+        return Some(if is_near { Collision::Timer } else { Collision::Outlasted });
     }
     let is_delayed = |timer: &Timer<'_>| timer.key.starts_with(DELAYED_PREFIX);
     let mut twins = agenda.due_after(timer.queue, identity(&timer), 0).take(TWINS_MAX).filter_map(timer_of);

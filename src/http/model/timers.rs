@@ -12,7 +12,7 @@ use crate::broker::timers::schedule::TimerOutcome;
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
 use crate::format::headers::split_headers;
-use crate::format::timer::Timer;
+use crate::format::timer::{DELAYED_PREFIX, Timer};
 use crate::service::Error;
 #[cfg(test)]
 use crate::service::headers::Headers;
@@ -93,6 +93,16 @@ impl<'a> TimerResult<'a> {
                 "txn",
                 "is the id of a recent message or of another timer, so downtime or a late firing can bring the two within one \
                  deduplication window, and the later one is then dropped; give each its own txn",
+            );
+        }
+        // The status of such a delayed push is `scheduled`, and the libraries read only that and the headers.
+        if let TimerOutcome::Scheduled(row, Some(Collision::Timer)) = outcome
+            && decode(row)?.0.key.starts_with(DELAYED_PREFIX)
+        {
+            crate::service::ignored::advise(
+                "txn",
+                "of a delayed push is also that of a pending timer, so only the first to fire will store its message; if both \
+                 are wanted, withdraw the push and send it again with a new txn",
             );
         }
         if let TimerOutcome::Rescheduled(_, Some(Collision::Key)) = outcome {

@@ -308,6 +308,27 @@ async fn a_plain_push_that_replaces_other_data_is_reported() {
 }
 
 #[tokio::test]
+async fn a_delayed_push_that_collides_with_another_timer_gets_a_warning_header() {
+    let (probe, lane) = crate::doubtful_values::fresh();
+    lane.configure(json!({"autoPartitions": 1})).await;
+    let warnings = async |operation: Value| {
+        let body = json!({"operations": [with(json!({"queue": lane.queue, "delayMs": HOUR}), operation)]});
+        probe.warnings("post", "/api/v1/timers", &body).await.concat()
+    };
+    let push =
+        |id: &str, partition: &str| json!({"op": "push", "txn": id, "partition": partition, "data": 1});
+    for (first, second) in [
+        (json!({"op": "schedule", "timerKey": "k", "txn": "a", "payload": "MQ=="}), push("a", "Default")),
+        (push("b", "Default"), push("b", "Default-0")),
+        (push("c", "Default-0"), push("c", "Default")),
+    ] {
+        assert_eq!(warnings(first).await, "");
+        assert!(warnings(second).await.contains("only the first to fire"));
+    }
+    assert_eq!(warnings(push("c", "other")).await, "");
+}
+
+#[tokio::test]
 async fn under_a_contract_a_delayed_push_survives_a_plain_push_with_other_data() {
     let desk = testkit::desk::Desk::new("delays", json!({})).await;
     let lane = &desk.lane;

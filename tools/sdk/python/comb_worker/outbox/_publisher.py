@@ -396,7 +396,7 @@ class Publisher:
         outcomes = list(zip(timers, results, strict=True))
         repeats = [timer for timer, result in outcomes if result["status"] == "duplicate" or result.get("duplicate")]
         if names := [(timer["queue"], timer["txn"]) for timer in repeats]:
-            message = "deleted delayed rows of %s whose transaction ids are already pending or stored: %r"
+            message = "delayed rows of %s repeat pending or stored transaction ids, and each id is delivered once: %r"
             log.warning(message, self._table.name, names)
         for timer, result in outcomes:
             is_missed = timer["op"] == "withdraw" and "partition" in timer and result["status"] != "cancelled"

@@ -402,7 +402,8 @@ export class Publisher {
     const duplicates = timers.filter((_, index) => isRepeat[index]);
     if (duplicates.length) {
       this.transport.log.warn(
-        `deleted delayed rows of ${this.table.sql.name} whose transaction ids are already pending or stored: ` +
+        `delayed rows of ${this.table.sql.name} repeat pending or stored transaction ids, and each id is delivered ` +
+          "once: " +
           names(duplicates),
       );
     }
