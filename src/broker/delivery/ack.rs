@@ -46,7 +46,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::metering::count_acks;
-use super::misdirected::{check_nameless, passes_undelivered};
+use super::misdirected::{check_nameless, passes_undelivered, report_passed};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
@@ -413,7 +413,7 @@ impl Dispatcher {
             if let Some(failure) = plan.failure {
                 failure.stage(cx, plan.key);
             }
-            plan.undelivered.iter().for_each(|it| it.report_passed(cx, group));
+            plan.undelivered.iter().for_each(|it| report_passed(cx, it, group));
             // Messages that expired during the lease were counted as expired, and do not count as processed.
             let kept = cx.state.loaded(partition).map_or(Offset(0), |partition| partition.start);
             let passed = plan.decision.state.next.0.saturating_sub(plan.before.next.max(kept).0);

@@ -16,18 +16,19 @@ use crate::index::Lookup;
 use crate::problems::Code;
 use crate::types::{GroupId, LogTime, Offset, QUEUE_MODE_GROUP};
 
-impl Doubts {
-    pub(in crate::broker) fn share(&self, sets: &mut [AckSet]) {
-        sets.iter_mut().for_each(|set| set.doubts = Some(self.clone()));
+impl AckSet {
+    pub(in crate::broker) fn share_doubts(sets: &mut [AckSet], doubts: Option<&Doubts>) {
+        sets.iter_mut().for_each(|set| set.doubts = doubts.cloned());
     }
+}
 
-    /// Reports an ack for which `passes_undelivered` holds. It is not rejected, because a program may commit fetched messages.
-    #[cold]
-    pub(super) fn report_passed(&self, cx: &Staging<'_>, group: GroupId) {
-        self.note(Doubt::Delivery);
-        let what = "has passed messages that it had not received or that had failed, because an ack named no leaseId";
-        cx.state.groups.get(&group).into_iter().for_each(|it| report(cx, Code::MessagesSkipped, it, what));
-    }
+/// Reports an ack for which `passes_undelivered` holds. It is not rejected, because a program may commit fetched messages.
+#[cold]
+pub(super) fn report_passed(cx: &Staging<'_>, doubts: &Doubts, group: GroupId) {
+    doubts.note(Doubt::Delivery);
+    let what =
+        "has passed messages that it had not received or that had failed, because an ack named no leaseId";
+    cx.state.groups.get(&group).into_iter().for_each(|it| report(cx, Code::MessagesSkipped, it, what));
 }
 
 /// Whether leaseless acks that move a cursor to `next` pass a message that no delivery covers, or one that has failed and

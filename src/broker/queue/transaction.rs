@@ -130,7 +130,7 @@ impl TransactionWork {
     }
 
     pub(in crate::broker) fn watched(mut self, doubts: Option<&Doubts>) -> Self {
-        doubts.inspect(|it| it.share(&mut self.ack_groups));
+        AckSet::share_doubts(&mut self.ack_groups, doubts);
         Self { doubts: doubts.cloned(), ..self }
     }
 

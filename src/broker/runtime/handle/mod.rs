@@ -22,7 +22,7 @@ use super::compat::custom::Forwarded;
 use super::status::{Phase, Status};
 use super::task_queue::{QueuedTask, TaskSenders, enqueue, no_storage};
 use crate::auth::{Identity, QueueScope};
-use crate::broker::delivery::ack::AckWork;
+use crate::broker::delivery::ack::{AckSet, AckWork};
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::perform::TakeSteps;
@@ -276,7 +276,7 @@ impl Handle {
     ) -> Result<Vec<AckVerdict>, RequestError> {
         let leases = self.deliveries().locate_leases(call.items.iter_mut());
         let mut work = AckWork::new(call).with_delays(delays);
-        doubts.inspect(|it| it.share(&mut work.sets));
+        AckSet::share_doubts(&mut work.sets, doubts);
         let verdicts = self.run(work).await?;
         if verdicts.iter().any(|verdict| verdict.lease_released) {
             self.deliveries().forget_leases(&leases);

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use super::{Handle, TaskFuture};
 use crate::auth::Identity;
-use crate::broker::delivery::ack::AckWork;
+use crate::broker::delivery::ack::{AckSet, AckWork};
 use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
 use crate::broker::delivery::{Dispatcher, PollResult};
 use crate::broker::evidence::EvidenceKeeper;
@@ -118,7 +118,7 @@ impl<'a> TaskSequence<'a> {
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
         let acks = (!call.items.is_empty()).then(|| {
             let mut work = AckWork::new(call).with_delays(&delays).counting_per_message(counts_per_message);
-            doubts.inspect(|it| it.share(&mut work.sets));
+            AckSet::share_doubts(&mut work.sets, doubts.as_ref());
             self.task(work)
         });
         let release = release.map(|release| self.task(release));
