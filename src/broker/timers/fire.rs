@@ -117,8 +117,9 @@ impl Task for Fire {
                 }
                 None => {
                     cx.note_firing(&name, queue.next_batch(now_us, count).take(batch.timers))?;
-                    let due = queue.next_batch(now_us, count).take(batch.timers).filter_map(timer_of);
-                    let late = due.map(|timer| (timer, timers.late_us(cx.view(), &timer)));
+                    let due = queue.next_batch(now_us, count).take(batch.timers);
+                    let late = due
+                        .filter_map(|row| timer_of(row).map(|it| (it, timers.late_us(cx.view(), row, &it))));
                     batch
                         .drop_earlier_duplicates(cx, late, count)
                         .and_then(|()| batch.append(cx, keeper, retention))

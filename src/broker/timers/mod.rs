@@ -104,13 +104,15 @@ impl Timers {
     }
 
     /// How late a due timer is in log time, which does not pass while the daemon is down.
-    fn late_us(&self, cx: View<'_>, timer: &Timer<'_>) -> u64 {
-        let (now_us, opened_us) = (cx.stamps.steady.timer_us(), self.pauses.opened_us());
-        let late_us = now_us.saturating_sub(timer.due_us);
-        if timer.due_us >= opened_us {
+    fn late_us(&self, cx: View<'_>, row: &Row, timer: &Timer<'_>) -> u64 {
+        let now_us = cx.stamps.steady.timer_us();
+        // A timer with a negative delay is late only since it was scheduled.
+        let late_us = now_us.saturating_sub(timer.due_us).min(cx.age_us(WallTime(row.version())));
+        let uptime_us = now_us.saturating_sub(self.pauses.opened_us());
+        if late_us <= uptime_us {
             return late_us;
         }
-        now_us.saturating_sub(opened_us) + late_us.saturating_sub(cx.age_us(self.stopped_at))
+        uptime_us + late_us.saturating_sub(cx.age_us(self.stopped_at))
     }
 
     fn watch_pauses(&mut self, cx: &Staging<'_>) {

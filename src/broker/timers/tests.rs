@@ -149,6 +149,16 @@ fn a_pause_or_a_restart_does_not_change_whether_a_timer_was_a_duplicate() {
 }
 
 #[test]
+fn a_negative_delay_does_not_widen_the_deduplication_window() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+    bench.push_named("q", "p", &["t"]);
+    bench.pass_us(30 * SECOND);
+    schedule(&mut bench, "q", "k", "t", (30 * SECOND).wrapping_neg());
+    assert_eq!((pending_after(&mut bench, 0), messages(&bench, "q")), (0, 2));
+}
+
+#[test]
 fn a_full_disk_delays_timers_and_allows_only_cancels() {
     let mut bench = Bench::new();
     ["a", "b"].into_iter().for_each(|key| schedule(&mut bench, "q", key, key, 1));
