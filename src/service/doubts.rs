@@ -24,7 +24,7 @@ const PUSH_WARNINGS: [(Doubt, &str); 4] = [
     (
         Doubt::DroppedTimer,
         "is the txn of a timer, which will be a duplicate and store nothing; if both are wanted, schedule the timer again with \
-         its own txn",
+         its own txn, and otherwise cancel it",
     ),
 ];
 

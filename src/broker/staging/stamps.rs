@@ -297,7 +297,7 @@ impl SteadyClock {
     }
 
     /// The record that lets the next start continue the timer clock.
-    fn timer_anchor(&self, now: LogTime) -> ClockAnchor {
+    pub(in crate::broker) fn timer_anchor(&self, now: LogTime) -> ClockAnchor {
         ClockAnchor { timer_us: self.timer_us(), wall: WallTime(self.clock.wall_us()), log: now }
     }
 

@@ -123,15 +123,27 @@ impl Staging<'_> {
         partition: Option<PartitionId>,
         asked: &mut Vec<Lookup>,
     ) -> Predecessors {
+        let since = self.now.minus_seconds(queue.options.dedup_window_seconds.into());
+        self.predecessors_since(since, (queue, name), partition, asked)
+    }
+
+    /// Like `predecessors`, for those with a push at or after `since`. Tombstones from before the window may be gone.
+    fn predecessors_since(
+        &self,
+        since: LogTime,
+        (queue, name): (&Queue, &str),
+        partition: Option<PartitionId>,
+        asked: &mut Vec<Lookup>,
+    ) -> Predecessors {
         let window = u64::from(queue.options.dedup_window_seconds);
-        let since = self.now.minus_seconds(window);
+        let is_in_window = since >= self.now.minus_seconds(window);
         let mut found = match partition {
             _ if window == 0 => return Predecessors::default(),
             Some(id) => match self.state.attributes.get::<Predecessors>(Owner::Partition(id)) {
                 Some(stored) => stored.clone(),
                 None => return Predecessors::default(),
             },
-            None if self.tombstones_since().is_none() => return Predecessors::default(),
+            None if is_in_window && self.tombstones_since().is_none() => return Predecessors::default(),
             None => {
                 let newest = IdQuery::newest(
                     Tombstone::PARTITION,
@@ -157,7 +169,7 @@ impl Staging<'_> {
         asked: &mut Vec<Lookup>,
     ) -> Option<(PartitionId, IdHit)> {
         let current = self.state.loaded_named(queue, name);
-        let removed = self.predecessors(queue, name, current, asked);
+        let removed = self.predecessors_since(since, (queue, name), current, asked);
         let is_recent =
             |id: &PartitionId| self.state.loaded(*id).is_some_and(|known| known.last_logged >= since);
         let mut partitions = current.filter(is_recent).into_iter().chain(removed.since(since));

@@ -49,11 +49,14 @@ const LOGGED_ATTEMPT: u32 = 11;
 /// Each timer that is passed over adds this to the retry delay, so that retries take a small share of the time.
 const PASSED_US: u64 = 100;
 
+/// The place of a timer in its queue: its due time and its row version, which is unique.
+pub(super) type Position = (u64, u64);
+
 /// The due timers that a queue has passed over since it last started with its first timer.
 #[derive(Default)]
 struct Passed {
     /// The position of the last one.
-    last: (u64, u64),
+    last: Position,
     /// The hashes of their partitions' names.
     partitions: HashSet<u64>,
     retry_us: u64,
@@ -73,11 +76,15 @@ fn count_failure(failure: &mut Option<Failure>, queue: &str, error: Arc<str>) ->
 /// The timers of one queue.
 pub(super) struct QueueTimers {
     name: Arc<str>,
-    /// By due time and row version, which is unique.
-    rows: BTreeMap<(u64, u64), Row>,
+    rows: BTreeMap<Position, Row>,
     /// The schedules that are listed under a later time than their due time, by row version.
     postponed: HashMap<u64, u64>,
     passed: Option<Passed>,
+    /// The last timer that was checked for duplicates while the queue had to wait.
+    checked: Position,
+    /// The timers that are due up to this time have had to wait. Only a failed attempt moves it, so checks cannot prevent the
+    /// next attempt.
+    waiting_until_us: u64,
     /// The queue's last turn, or the end of its retry delay.
     not_before_us: u64,
     /// Adapts to what the queue and a commit accept.
@@ -104,12 +111,12 @@ impl QueueTimers {
     }
 
     /// The rows that it has not passed over.
-    fn ahead(&self) -> Range<'_, (u64, u64), Row> {
+    fn ahead(&self) -> Range<'_, Position, Row> {
         let start = self.passed.as_ref().map_or(Bound::Unbounded, |passed| Bound::Excluded(passed.last));
         self.rows.range((start, Bound::Unbounded))
     }
 
-    fn next_position(&self) -> Option<(u64, u64)> {
+    fn next_position(&self) -> Option<Position> {
         self.ahead().next().map(|(position, _)| *position)
     }
 
@@ -125,6 +132,20 @@ impl QueueTimers {
             name.is_some_and(|name| passed.partitions.contains(&xxh3_64(name.as_bytes())))
         };
         self.due(now_us).take(self.batch).take_while(move |row| !is_schedule(row.key()) && !must_wait(row))
+    }
+
+    /// The last timer of the next batch of waiting timers that have not been checked for duplicates.
+    pub(super) fn last_to_check(&self, now_us: u64) -> Option<Position> {
+        let positions = self.rows.range((Bound::Excluded(self.checked), Bound::Unbounded)).map(|(at, _)| *at);
+        positions
+            .take_while(|(due_us, _)| *due_us <= self.waiting_until_us.min(now_us))
+            .take(BATCH_MAX)
+            .last()
+    }
+
+    /// That batch.
+    pub(super) fn unchecked(&self, last: Position) -> impl Iterator<Item = &Row> {
+        self.rows.range((Bound::Excluded(self.checked), Bound::Included(last))).map(|(_, row)| row)
     }
 
     /// The schedule whose turn is next, unless a timer is earlier.
@@ -274,6 +295,8 @@ impl Agenda {
                 batch: BATCH_MAX,
                 postponed: HashMap::new(),
                 passed: None,
+                checked: (0, 0),
+                waiting_until_us: 0,
                 failure: None,
                 passed_failure: None,
                 schedules: 0,
@@ -340,6 +363,13 @@ impl Agenda {
         }
     }
 
+    /// Ends a turn in which a queue has checked timers for duplicates. `last` is from `last_to_check`.
+    pub(super) fn checked(&mut self, name: &str, now_us: u64, last: Option<Position>) {
+        self.update(name, |queue| {
+            (queue.not_before_us, queue.checked) = (now_us, last.unwrap_or(queue.checked))
+        });
+    }
+
     /// Halves the batch size of a queue that rejected `count` timers at once.
     pub(super) fn shrink_batch(&mut self, name: &str, count: usize) {
         self.update(name, |queue| queue.batch = count.div_ceil(2));
@@ -349,6 +379,7 @@ impl Agenda {
     pub(super) fn failed(&mut self, name: &str, now_us: u64, error: Arc<str>) {
         self.update(name, |queue| {
             queue.not_before_us = now_us.saturating_add(count_failure(&mut queue.failure, name, error));
+            queue.waiting_until_us = queue.not_before_us;
         });
     }
 
@@ -370,7 +401,7 @@ impl Agenda {
             passed.last = position;
             passed.partitions.extend(partition.map(|name| xxh3_64(name.as_bytes())));
             passed.retry_us += PASSED_US;
-            (queue.not_before_us, queue.failure) = (now_us, None);
+            (queue.not_before_us, queue.waiting_until_us, queue.failure) = (now_us, now_us, None);
         });
     }
 

@@ -20,7 +20,7 @@ use crate::format::row::Space;
 use crate::format::timer::{DELAYED_PREFIX, Timer, row_key};
 use crate::index::{IdHit, Lookup};
 use crate::problems::Code;
-use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, Offset, PartitionId};
+use crate::types::{DEFAULT_PARTITION, IdHash, Offset, PartitionId};
 
 /// Maximum number of timers with one id that a check examines.
 const TWINS_MAX: usize = 8;
@@ -80,26 +80,12 @@ pub(super) fn report_pushed_ids(cx: &mut Staging<'_>, agenda: &Agenda) {
         if let Some(timer) =
             first_after(0).find(|it| it.due_us < end_us && !it.key.starts_with(DELAYED_PREFIX))
         {
-            let effect = "will be a duplicate and store nothing; if both are wanted, schedule the timer again with its own txn";
+            let effect = "will be a duplicate and store nothing; if both are wanted, schedule the timer again with its own txn, \
+                          and otherwise cancel it";
             doubts.note(Doubt::DroppedTimer);
             report(Code::MessagesSkipped, timer, effect);
         }
     }
-}
-
-/// Whether a timer and a stored message would have been duplicates if the timer had fired `late_us` ago. `partition` is its
-/// destination, and must be loaded. If this adds lookups to `asked`, the result is incomplete.
-pub(super) fn was_duplicate(
-    cx: &Staging<'_>,
-    (timer, partition): (&Timer<'_>, &str),
-    late_us: u64,
-    asked: &mut Vec<Lookup>,
-) -> bool {
-    let Some(queue) = cx.state.queue_named(timer.queue).filter(|_| !timer.repeats_id) else { return false };
-    let (window, due) =
-        (u64::from(queue.options.dedup_window_seconds), LogTime(cx.now.0.saturating_sub(late_us)));
-    let mut is_stored = |since| cx.find_named((queue, partition), id_of(timer), since, asked).is_some();
-    window > 0 && is_stored(due.minus_seconds(window)) && !is_stored(due.plus_seconds(window))
 }
 
 /// The newest message with this id that is still in the deduplication window after `delay_us`, and its partition.

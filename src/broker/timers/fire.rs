@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use hashbrown::{HashMap, HashSet};
 
-use super::agenda::Agenda;
-use super::duplicates::was_duplicate;
+use super::agenda::{Agenda, Position};
+use super::late::earlier_duplicates;
 use super::recurring::{Turn, take_turn};
 use super::{Timers, timer_of};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{PushGroup, PushItem, RequestError};
-use crate::broker::queue::append::{append_due_timers, need_partitions};
+use crate::broker::queue::append::append_due_timers;
 use crate::broker::queue::push::routing::auto_partitions;
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::destination;
@@ -24,9 +24,8 @@ use crate::encryption::{EncryptionError, KeyId};
 use crate::format::attribute::policy_definition::Quota;
 use crate::format::entry;
 use crate::format::row::Space;
-use crate::format::timer::{DELAYED_PREFIX, Timer};
 use crate::sorted::SortedSet;
-use crate::types::WallTime;
+use crate::types::{MessageId, WallTime};
 
 /// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
 const STEP_UNITS: usize = 256;
@@ -56,6 +55,8 @@ pub(super) struct Attempt {
     timers: usize,
     /// The partition of its first timer, if it waits for partition tables.
     loading: Option<String>,
+    /// The last of the waiting timers that it checks for duplicates, if it does that instead of firing.
+    checked: Option<Position>,
 }
 
 impl Attempt {
@@ -64,6 +65,8 @@ impl Attempt {
     pub(super) fn note_unreadable(&self, agenda: &mut Agenda, now_us: u64) {
         let queue = &self.queue;
         match &self.loading {
+            // They are checked again when they fire.
+            _ if self.checked.is_some() => agenda.checked(queue, now_us, self.checked),
             None => agenda.failed(queue, now_us, "an index file is unreadable; see the daemon's log".into()),
             Some(_) if self.timers > 1 => agenda.shrink_batch(queue, self.timers),
             Some(partition) => {
@@ -104,6 +107,25 @@ impl Task for Fire {
                 Some(schedule) => Some(schedule.partition.to_owned()),
                 None => batch.partitions.first().map(|it| it.partition.clone()),
             };
+            let checked = queue.last_to_check(now_us);
+            let mut suspend = |interrupt: &Interrupt, batch: &Batch| {
+                let is_loading = matches!(interrupt, Interrupt::Blocked(Wait::Tables(_)));
+                let (queue, loading) = (Arc::clone(&name), first_partition.clone().filter(|_| is_loading));
+                timers.suspended = Some(Attempt { queue, timers: batch.timers, loading, checked });
+            };
+            let (rows, late_us): (Vec<&Row>, _) = match checked {
+                Some(last) => (queue.unchecked(last).collect(), 0),
+                None => (queue.next_batch(now_us, count).take(batch.timers).collect(), LATE_US),
+            };
+            let duplicates = earlier_duplicates(cx, &timers.starts, (&rows, count), late_us)
+                .inspect_err(|interrupt| suspend(interrupt, &batch))?;
+            if checked.is_some() || !duplicates.is_empty() {
+                let units = rows.len();
+                timers.remove_duplicates(cx, &duplicates)?;
+                self.units += units;
+                timers.agenda.checked(&name, now_us, checked);
+                continue;
+            }
             let appended = match queue.next_schedule() {
                 Some(row) => {
                     self.units += SCHEDULE_UNITS;
@@ -116,23 +138,11 @@ impl Task for Fire {
                     continue;
                 }
                 None => {
-                    cx.note_firing(&name, queue.next_batch(now_us, count).take(batch.timers))?;
-                    let due = queue.next_batch(now_us, count).take(batch.timers);
-                    let late = due
-                        .filter_map(|row| timer_of(row).map(|it| (it, timers.late_us(cx.view(), row, &it))));
-                    batch
-                        .drop_earlier_duplicates(cx, late, count)
-                        .and_then(|()| batch.append(cx, keeper, retention))
-                        .map(|done| done.map(|()| None))
-                        .map_err(Into::into)
+                    cx.note_firing(&name, rows.into_iter())?;
+                    batch.append(cx, keeper, retention).map(|done| done.map(|()| None)).map_err(Into::into)
                 }
             };
-            let suspend = |interrupt: &Interrupt| {
-                let is_loading = matches!(interrupt, Interrupt::Blocked(Wait::Tables(_)));
-                let loading = first_partition.filter(|_| is_loading);
-                timers.suspended = Some(Attempt { queue: Arc::clone(&name), timers: batch.timers, loading });
-            };
-            match appended.inspect_err(suspend)? {
+            match appended.inspect_err(|interrupt| suspend(interrupt, &batch))? {
                 Ok(Some(Turn::Postponed(wait_us))) => {
                     timers.agenda.postpone(&name, now_us.saturating_add(wait_us));
                     timers.update_reservation(cx, &name);
@@ -162,13 +172,8 @@ impl Task for Fire {
             if batch.is_backlog_full {
                 timers.reserve_capacity(cx, &name);
             }
-            if batch.duplicates > 0 && timers.next_warning <= cx.now {
-                timers.next_warning = cx.now.plus_seconds(1);
-                tracing::warn!(
-                    queue = &*name,
-                    timers = batch.duplicates,
-                    "timers stored nothing, because their txn is in the partition's deduplication window; give each timer a new txn"
-                );
+            for (partition, entry) in batch.dropped() {
+                timers.duplicate_log.add(cx.now, &name, partition, entry);
             }
             self.units += 1 + batch.units;
         }
@@ -187,7 +192,7 @@ pub(super) struct Batch {
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
     restored: SortedSet<usize>,
     /// The results of `append`.
-    pub(super) duplicates: u64,
+    pub(super) duplicates: Vec<MessageId>,
     is_backlog_full: bool,
     /// It failed for a reason that need not apply to the other timers of its queue.
     pub(super) has_own_cause: bool,
@@ -234,44 +239,13 @@ impl Batch {
         batch
     }
 
-    /// Leaves out the messages that were duplicates at their due time. Being late must not make them arrive twice. Each
-    /// timer comes with its lateness in log time.
-    fn drop_earlier_duplicates<'a>(
-        &mut self,
-        cx: &Staging<'_>,
-        due: impl Iterator<Item = (Timer<'a>, u64)>,
-        auto_partitions: u32,
-    ) -> Result<(), Wait> {
-        // A push removes a delayed push with its id at once.
-        let mut keyed = due
-            .filter(|(timer, late_us)| *late_us >= LATE_US && !timer.key.starts_with(DELAYED_PREFIX))
-            .peekable();
-        if keyed.peek().is_none() {
-            return Ok(());
-        }
-        need_partitions(cx, &self.partitions)?;
-        let mut asked = Vec::new();
-        let is_duplicate = |(timer, late_us): &(Timer<'_>, u64)| {
-            let partition = destination(timer.partition, timer.entry, auto_partitions);
-            was_duplicate(cx, (timer, &partition), *late_us, &mut asked)
-        };
-        let dropped: HashSet<_> =
-            keyed.filter(is_duplicate).filter_map(|(it, _)| Some(entry::peek(it.entry).ok()?.1)).collect();
-        if !asked.is_empty() {
-            return Err(Wait::Index(asked));
-        }
-        for group in
-            self.partitions.iter_mut().filter(|it| it.items.iter().any(|item| dropped.contains(&item.id)))
-        {
-            let (mut entries, mut items) = (Vec::new(), Vec::new());
-            for (item, entry) in group.messages().filter(|(item, _)| !dropped.contains(&item.id)) {
-                entries.extend_from_slice(entry);
-                items.push(PushItem { end: entries.len() as u32, ..*item });
-            }
-            (group.entries, group.items) = (entries, items);
-        }
-        self.duplicates = dropped.len() as u64;
-        Ok(())
+    /// The messages that `append` has found to be duplicates, with their partitions.
+    fn dropped(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let groups = self.partitions.iter().filter(|_| !self.duplicates.is_empty());
+        groups.flat_map(|group| {
+            let dropped = group.messages().filter(|(item, _)| self.duplicates.contains(&item.id));
+            dropped.map(|(_, entry)| (group.partition.as_str(), entry))
+        })
     }
 
     /// Stages all messages, leaving capacity for the removals, or returns why the queue takes none.
@@ -290,12 +264,11 @@ impl Batch {
         let record_bytes = self.record_bytes + self.restored.len() as u64 * DELTA_BYTES;
         match append_due_timers(cx, keeper, retention, &mut self.partitions, record_bytes) {
             Ok(duplicates) => {
-                let duplicates = self.duplicates + duplicates;
                 for group in self.restored.iter().filter_map(|index| self.partitions.get(*index)) {
                     doubt_fired_timers(cx, &group.queue, &group.partition);
                 }
                 cx.meters.all.timers.fired.add(self.timers as u64);
-                cx.meters.all.timers.duplicates.add(duplicates);
+                cx.meters.all.timers.duplicates.add(duplicates.len() as u64);
                 self.duplicates = duplicates;
                 Ok(Ok(()))
             }

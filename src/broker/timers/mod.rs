@@ -9,11 +9,13 @@
 mod agenda;
 pub(crate) mod duplicates;
 mod fire;
+mod late;
 mod pauses;
 pub(crate) mod query;
 pub(crate) mod recurring;
 pub(super) mod removal;
 pub(crate) mod schedule;
+mod starts;
 #[cfg(test)]
 mod tests;
 
@@ -21,9 +23,11 @@ use std::sync::{Arc, Weak};
 
 use self::agenda::{Agenda, QueueTimers};
 use self::fire::{Attempt, Fire};
+use self::late::DuplicateLog;
 use self::pauses::PauseWatch;
 use self::query::{Failure, Pending};
 use self::recurring::{ClockFollower, Recurring};
+use self::starts::Starts;
 use crate::broker::protocol::step::NoRoom;
 use crate::broker::staging::feature::Feature;
 use crate::broker::staging::rows::TableFull;
@@ -31,7 +35,7 @@ use crate::broker::staging::{Staging, View};
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
 use crate::format::timer::Timer;
-use crate::types::{LogTime, WallTime};
+use crate::types::LogTime;
 
 /// Decides when timers fire.
 pub(crate) struct Timers {
@@ -40,15 +44,13 @@ pub(crate) struct Timers {
     firing: Weak<()>,
     /// What that task is suspended for.
     suspended: Option<Attempt>,
-    /// Limits warnings about duplicates to one per second.
-    next_warning: LogTime,
+    duplicate_log: DuplicateLog,
     follower: ClockFollower,
     /// When the problems of schedules may be published again.
     next_report: LogTime,
     published: Option<recurring::problems::Published>,
     pauses: PauseWatch,
-    /// The last timestamp before the start of this daemon or leader.
-    stopped_at: WallTime,
+    starts: Starts,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -103,18 +105,6 @@ impl Timers {
         }
     }
 
-    /// How late a due timer is in log time, which does not pass while the daemon is down.
-    fn late_us(&self, cx: View<'_>, row: &Row, timer: &Timer<'_>) -> u64 {
-        let now_us = cx.stamps.steady.timer_us();
-        // A timer with a negative delay is late only since it was scheduled.
-        let late_us = now_us.saturating_sub(timer.due_us).min(cx.age_us(WallTime(row.version())));
-        let uptime_us = now_us.saturating_sub(self.pauses.opened_us());
-        if late_us <= uptime_us {
-            return late_us;
-        }
-        uptime_us + late_us.saturating_sub(cx.age_us(self.stopped_at))
-    }
-
     fn watch_pauses(&mut self, cx: &Staging<'_>) {
         let next_us =
             self.agenda.next_ready().filter(|_| self.agenda.has_serial()).map(|(ready_us, _)| ready_us);
@@ -153,17 +143,16 @@ impl Feature for Timers {
             );
         }
         let (follower, opened_us) = (ClockFollower::default(), cx.stamps.steady.timer_us());
-        let (firing, next_warning, next_report) = (Weak::new(), cx.now, cx.now);
         let timers = Timers {
             agenda,
-            firing,
+            firing: Weak::new(),
             suspended: None,
-            next_warning,
+            duplicate_log: DuplicateLog::default(),
             follower,
-            next_report,
+            next_report: cx.now,
             published: None,
             pauses: PauseWatch::new(opened_us),
-            stopped_at: cx.state.last_stamp,
+            starts: Starts::open(cx),
         };
         timers.log_ambiguous();
         timers
@@ -185,6 +174,9 @@ impl Feature for Timers {
         self.review_pushes(cx);
         self.report_schedules(cx);
         self.follow_clock(cx)?;
+        if self.agenda.len() > 0 {
+            self.starts.save(cx)?;
+        }
         let meters = &cx.meters.all.timers;
         meters.pending.set(self.agenda.len() as u64);
         let Some(oldest_us) = self.agenda.oldest_due_us() else {

@@ -2,8 +2,11 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use super::schedule::{ChangeTimers, Schedule, TimerOp};
-use crate::broker::protocol::Patch;
-use crate::broker::tests::bench::Bench;
+use crate::broker::protocol::settings::PolicyPatch;
+use crate::broker::protocol::{Configure, Patch};
+use crate::broker::queue::tasks::ConfigureQueue;
+use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, pinned};
+use crate::format::attribute::timer_clock::ClockAnchor;
 use crate::format::row::Space;
 
 const SECOND: u64 = 1_000_000;
@@ -118,7 +121,8 @@ fn a_timer_that_had_to_wait_is_deduplicated_as_at_its_due_time() {
         bench.pass_us(pushed_after * SECOND);
         bench.push_named("q", "p", &["t"]);
         bench.core.journal.inner.full_above = Some(0);
-        assert_eq!([pending_after(&mut bench, 2 * SECOND), pending_after(&mut bench, 30 * SECOND)], [2, 2]);
+        let pending = [pending_after(&mut bench, 2 * SECOND), pending_after(&mut bench, 30 * SECOND)];
+        assert_eq!(pending.map(|count| count as u64), [stored, stored]);
         bench.core.journal.inner.full_above = None;
         for _ in 0..2 {
             pending_after(&mut bench, SECOND);
@@ -146,6 +150,92 @@ fn a_pause_or_a_restart_does_not_change_whether_a_timer_was_a_duplicate() {
             assert_eq!(result, (0, stored), "{pushed_before} {paused} {down:?}");
         }
     }
+}
+
+#[test]
+fn several_restarts_do_not_change_whether_a_waiting_timer_was_a_duplicate() {
+    // The timer is due one second after it was scheduled: before the first restart, during it, or after it.
+    let histories = [(2_000, 30_000), (500, 30_000), (200, 300)];
+    for (pushed_before, stored) in [(0, 1), (4, 2), (10, 2)] {
+        for ((first_up_ms, first_down_ms), restarts) in
+            histories.into_iter().flat_map(|it| [(it, 1), (it, 5)])
+        {
+            let mut bench = Bench::new();
+            bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+            bench.push_named("q", "p", &["t"]);
+            bench.pass_us(pushed_before * SECOND);
+            schedule(&mut bench, "q", "k", "t", SECOND);
+            let later = std::iter::repeat_n((20_000, 30_000), restarts);
+            for (number, (up_ms, down_ms)) in
+                [(first_up_ms, first_down_ms)].into_iter().chain(later).enumerate()
+            {
+                // The task that would fire the timer does not run.
+                bench.pass_us(up_ms * 1000);
+                bench.push_named("other", "p", &[&number.to_string()]);
+                bench.hands.advance_us(down_ms * 1000);
+                bench = bench.recover();
+            }
+            let result = (pending_after(&mut bench, 0), messages(&bench, "q"));
+            assert_eq!(result, (0, stored), "{pushed_before} {first_up_ms} {restarts}");
+        }
+    }
+}
+
+#[test]
+fn a_timer_is_not_dropped_after_more_restarts_than_are_recorded() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+    bench.push_named("q", "p", &["t"]);
+    bench.pass_us(4 * SECOND);
+    schedule(&mut bench, "q", "k", "t", SECOND);
+    for number in 0..100 {
+        bench.pass_us(2 * SECOND);
+        bench.push_named("other", "p", &[&number.to_string()]);
+        bench.hands.advance_us(30 * SECOND);
+        bench = bench.recover();
+    }
+    assert_eq!((pending_after(&mut bench, 0), messages(&bench, "q")), (0, 2));
+    assert_eq!(bench.core.state.attributes.count::<ClockAnchor>(), 33);
+}
+
+#[test]
+fn duplicates_behind_a_timer_that_cannot_fire_are_removed_when_they_are_due() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(60));
+    schedule(&mut bench, "q", "first", "first", 0);
+    for number in 0..600 {
+        let id = number.to_string();
+        schedule(&mut bench, "q", &id, &id, SECOND);
+        if number % 3 == 0 {
+            bench.push_named("q", "p", &[&id]);
+        }
+    }
+    bench.core.journal.inner.full_above = Some(0);
+    let pending: Vec<_> = (0..8).map(|_| pending_after(&mut bench, SECOND)).collect();
+    assert_eq!((pending.last(), messages(&bench, "q")), (Some(&401), 200));
+    bench.core.journal.inner.full_above = None;
+    let pending: Vec<_> = (0..20).map(|_| pending_after(&mut bench, SECOND)).collect();
+    assert_eq!((pending.last(), messages(&bench, "q")), (Some(&0), 601));
+}
+
+#[test]
+fn a_late_timer_is_a_duplicate_of_a_message_whose_partition_has_been_removed() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| {
+        change.options.dedup_window_seconds = Patch::Set(600);
+        change.options.retention_enabled = Patch::Set(true);
+        change.options.completed_retention_seconds = Patch::Set(1);
+    });
+    let patch = PolicyPatch { partition_idle_seconds: Patch::Set(Some(1)), ..PolicyPatch::default() };
+    bench.run_task(ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, patch));
+    bench.push_named("q", "p", &["t"]);
+    let reply = bench.pop(pinned("q", "p"));
+    bench.complete(GROUP, &reply);
+    schedule(&mut bench, "q", "k", "t", 500 * SECOND);
+    let partitions = |bench: &Bench| bench.core.state.queue_named("q").unwrap().partitions.len();
+    (0..3).for_each(|_| bench.pass_us(SWEEP_US));
+    assert_eq!(partitions(&bench), 0);
+    assert_eq!((pending_after(&mut bench, 1000 * SECOND), partitions(&bench)), (0, 0));
 }
 
 #[test]

@@ -66,8 +66,8 @@ fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
              with a new txn"
         }
         Collision::Timer => {
-            "another timer for the partition has this txn, so only the first to fire will store its message; \
-             schedule it again with a new txn"
+            "another timer for the partition has this txn, so only the first to fire will store its message, unless a wait \
+             puts them more than a deduplication window apart; cancel one, or schedule it again with a new txn"
         }
     })
 }
@@ -101,8 +101,9 @@ impl<'a> TimerResult<'a> {
         {
             crate::service::ignored::advise(
                 "txn",
-                "of a delayed push is also that of a pending timer, so only the first to fire will store its message; if both \
-                 are wanted, withdraw the push and send it again with a new txn",
+                "of a delayed push is also that of a pending timer, so only the first to fire will store its message, unless a \
+                 wait puts them more than a deduplication window apart; withdraw the push, and if both are wanted, send it again \
+                 with a new txn",
             );
         }
         if let TimerOutcome::Rescheduled(_, Some(Collision::Key)) = outcome {

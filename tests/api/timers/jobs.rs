@@ -402,3 +402,19 @@ async fn a_schedule_of_an_encrypted_queue_moves_to_the_newest_key() {
     }
     assert_eq!(Vec::from_iter(lane.pop(9).await.messages.iter().map(|message| &message.data)), [SECRET; 2]);
 }
+
+#[tokio::test]
+async fn the_log_names_the_id_of_each_timer_that_stores_nothing() {
+    let lane = own_daemon(&[]);
+    lane.push(&["one", "two"]).await;
+    let keyed = |id: &str| {
+        json!({"op": "schedule", "queue": lane.queue, "partition": lane.partition, "timerKey": format!("key-{id}"),
+            "txn": id, "delayMs": 0, "payload": "MQ=="})
+    };
+    send(&lane, &[keyed("one"), keyed("new"), keyed("two")]).await;
+    wait_for_count(&lane, 0).await;
+    for id in ["one", "two"] {
+        lane.api.daemon.expect_log(&format!("txn=\"{id}\""));
+    }
+    assert_eq!(lane.ids().await, ["one", "two", "new"]);
+}

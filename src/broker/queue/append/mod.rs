@@ -39,11 +39,11 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::auto_partitions::Siblings;
 use crate::broker::staging::Staging;
 use crate::sorted::SortedSet;
-use crate::types::DEFAULT_PARTITION;
+use crate::types::{DEFAULT_PARTITION, MessageId};
 
 /// Appends the messages of due timers or of a schedule, which were accepted earlier and have no waiting client.
 ///
-/// It stages all new messages or none, and returns the number of duplicates. The caller can then stage `record_bytes`
+/// It stages all new messages or none, and returns the ids of the duplicates. The caller can then stage `record_bytes`
 /// of its own in the same commit. The batches must name different partitions.
 pub(in crate::broker) fn append_due_timers(
     cx: &mut Staging<'_>,
@@ -51,7 +51,7 @@ pub(in crate::broker) fn append_due_timers(
     retention: &mut Retention,
     batches: &mut [PushGroup],
     record_bytes: u64,
-) -> Result<u64, Interrupt> {
+) -> Result<Vec<MessageId>, Interrupt> {
     let mut admission = AppendAdmission::new(AppendOrigin::Timer);
     admission.check_shard(cx, |parts| batches.iter().for_each(|batch| parts.queue(&batch.queue)))?;
     admission.load(cx, batches)?;
@@ -66,7 +66,14 @@ pub(in crate::broker) fn append_due_timers(
     let plans = plan_all(cx, &*batches)?;
     let append = AdmittedAppend::new(cx, (&prepared, &admitted), batches, &plans, (0, record_bytes))?;
     stage_append(cx, append);
-    Ok(batches.iter().zip(&plans).map(|(batch, plan)| count_batch(cx, batch, &plan.verdicts, None)).sum())
+    let mut duplicates = Vec::new();
+    for (batch, plan) in batches.iter().zip(&plans) {
+        if count_batch(cx, batch, &plan.verdicts, None) > 0 {
+            let items = batch.items.iter().zip(&plan.verdicts);
+            duplicates.extend(items.filter(|(_, verdict)| verdict.duplicate).map(|(item, _)| item.id));
+        }
+    }
+    Ok(duplicates)
 }
 
 /// Suspends the task until the partitions of these batches are in memory or known to be new. The same applies to the

@@ -117,6 +117,7 @@ impl Task for DueTimer {
 
     fn step(&mut self, cx: &mut Staging<'_>, (keeper, retention): Self::Uses<'_>) -> Result<u64, Interrupt> {
         append_due_timers(cx, keeper, retention, std::slice::from_mut(&mut self.0), 64)
+            .map(|ids| ids.len() as u64)
     }
 }
 

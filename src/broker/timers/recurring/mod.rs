@@ -276,7 +276,8 @@ impl<'a> Recurring<'a> {
             return Ok(Err(error));
         }
         let mut stored = Recurring { timer, recurrence: self.recurrence };
-        let name = batch.partitions.first().filter(|_| batch.duplicates == 0).map(|group| &*group.partition);
+        let name =
+            batch.partitions.first().filter(|_| batch.duplicates.is_empty()).map(|group| &*group.partition);
         let id = cx
             .state
             .queue_named(queue)

@@ -274,16 +274,22 @@ fn a_restart_during_a_run_skips_no_occurrence_that_is_wanted() {
         (CatchUp::One, 59_900, vec![1, 2, 3]),
         (CatchUp::None, 59_900, vec![1, 2, 3]),
     ] {
-        for restarts in [false, true] {
+        for outage in ["pause", "restart", "failover"] {
             let mut bench = bench();
             declare(&mut bench, "s", "* * * * *", |task| {
                 (task.catch_up, task.skips_unfinished) = (catch_up, true)
             });
             pass(&mut bench, MINUTE);
-            if restarts {
-                bench = crash(bench, downtime_ms * 1000);
-            } else {
-                freeze(&mut bench, downtime_ms * 1000);
+            match outage {
+                "pause" => freeze(&mut bench, downtime_ms * 1000),
+                "restart" => bench = crash(bench, downtime_ms * 1000),
+                _ => {
+                    // Another machine takes over, with its own boot clock and a wall clock that is behind.
+                    let taken_over = wall(&bench) + downtime_ms * 1000;
+                    bench.hands.set_boot_us(0);
+                    bench.hands.set_wall_us(taken_over - SECOND / 2);
+                    bench = bench.recover();
+                }
             }
             pass(&mut bench, 3 * SECOND);
             while wall(&bench) < START + 3 * MINUTE + 30 * SECOND {
