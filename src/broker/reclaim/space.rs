@@ -271,9 +271,10 @@ impl Space {
         self.garbage.contents.retain(|number, _| cx.state.index.segment(*number).is_some());
         let pushed = cx.state.index.segments().map(|(_, segment)| segment.last_logged()).max();
         let rests = pushed.unwrap_or_default().plus_us(QUIET_US);
+        let late_seconds = now.0.saturating_sub(cx.id_time().0).div_ceil(1_000_000);
         let (engine, rows_max) = (cx.journal.engine_mut(), cx.memory.segment_rows_max());
         let horizons = cx.state.queues.values().map(|queue| queue.options.id_horizon_seconds());
-        let horizon = horizons.max().unwrap_or(0);
+        let horizon = horizons.max().unwrap_or(0) + late_seconds;
         self.garbage.ids_since = now.minus_seconds(horizon);
         let mut due: Option<LogTime> = None;
         let mut wait = |time: LogTime| due = Some(due.map_or(time, |due| due.min(time)));

@@ -65,11 +65,18 @@ impl Tombstones {
 }
 
 impl Staging<'_> {
+    /// The time by which old ids may be forgotten. It is the present, unless a late timer still has to be deduplicated as at
+    /// its due time. Timers are checked even if they cannot fire, so it does not stay behind for long.
+    #[inline]
+    pub(in crate::broker) fn id_time(&self) -> LogTime {
+        self.state.age.unchecked_timer.map_or(self.now, |due| due.min(self.now))
+    }
+
     /// Tombstones and the ids of removed partitions are needed if they were logged at or after this time.
     pub(in crate::broker) fn tombstones_since(&self) -> Option<LogTime> {
         let mut horizons = self.state.attributes.of::<TombstonesUntil>(Owner::Log);
-        let (longest, _) = horizons.rfind(|(_, until)| until.0 >= self.now)?;
-        Some(self.now.minus_seconds(longest.id as u64))
+        let (longest, _) = horizons.rfind(|(_, until)| until.0 >= self.id_time())?;
+        Some(self.id_time().minus_seconds(longest.id as u64))
     }
 
     /// The caller has checked that their `cost` fits.
@@ -107,8 +114,11 @@ impl Staging<'_> {
             return;
         }
         self.set_attribute(key, TombstonesUntil(needed.plus_seconds(SLACK_SECONDS)));
-        let ended =
-            self.state.attributes.of::<TombstonesUntil>(Owner::Log).find(|(_, until)| until.0 < self.now);
+        let ended = self
+            .state
+            .attributes
+            .of::<TombstonesUntil>(Owner::Log)
+            .find(|(_, until)| until.0 < self.id_time());
         if let Some(key) = ended.map(|(key, _)| key) {
             self.remove_attribute::<TombstonesUntil>(key);
         }
@@ -123,27 +133,15 @@ impl Staging<'_> {
         partition: Option<PartitionId>,
         asked: &mut Vec<Lookup>,
     ) -> Predecessors {
-        let since = self.now.minus_seconds(queue.options.dedup_window_seconds.into());
-        self.predecessors_since(since, (queue, name), partition, asked)
-    }
-
-    /// Like `predecessors`, for those with a push at or after `since`. Tombstones from before the window may be gone.
-    fn predecessors_since(
-        &self,
-        since: LogTime,
-        (queue, name): (&Queue, &str),
-        partition: Option<PartitionId>,
-        asked: &mut Vec<Lookup>,
-    ) -> Predecessors {
         let window = u64::from(queue.options.dedup_window_seconds);
-        let is_in_window = since >= self.now.minus_seconds(window);
+        let since = self.id_time().minus_seconds(window);
         let mut found = match partition {
             _ if window == 0 => return Predecessors::default(),
             Some(id) => match self.state.attributes.get::<Predecessors>(Owner::Partition(id)) {
                 Some(stored) => stored.clone(),
                 None => return Predecessors::default(),
             },
-            None if is_in_window && self.tombstones_since().is_none() => return Predecessors::default(),
+            None if self.tombstones_since().is_none() => return Predecessors::default(),
             None => {
                 let newest = IdQuery::newest(
                     Tombstone::PARTITION,
@@ -169,7 +167,7 @@ impl Staging<'_> {
         asked: &mut Vec<Lookup>,
     ) -> Option<(PartitionId, IdHit)> {
         let current = self.state.loaded_named(queue, name);
-        let removed = self.predecessors_since(since, (queue, name), current, asked);
+        let removed = self.predecessors(queue, name, current, asked);
         let is_recent =
             |id: &PartitionId| self.state.loaded(*id).is_some_and(|known| known.last_logged >= since);
         let mut partitions = current.filter(is_recent).into_iter().chain(removed.since(since));

@@ -134,10 +134,13 @@ impl QueueTimers {
         self.due(now_us).take(self.batch).take_while(move |row| !is_schedule(row.key()) && !must_wait(row))
     }
 
+    fn unchecked_positions(&self) -> impl Iterator<Item = Position> {
+        self.rows.range((Bound::Excluded(self.checked), Bound::Unbounded)).map(|(position, _)| *position)
+    }
+
     /// The last timer of the next batch of waiting timers that have not been checked for duplicates.
     pub(super) fn last_to_check(&self, now_us: u64) -> Option<Position> {
-        let positions = self.rows.range((Bound::Excluded(self.checked), Bound::Unbounded)).map(|(at, _)| *at);
-        positions
+        self.unchecked_positions()
             .take_while(|(due_us, _)| *due_us <= self.waiting_until_us.min(now_us))
             .take(BATCH_MAX)
             .last()
@@ -168,8 +171,8 @@ impl QueueTimers {
         Some(if size.messages > BATCH_MAX as u64 { Size { messages: 1 << 62, bytes: 1 << 62 } } else { size })
     }
 
-    /// When its first timer is due, and when it has its next turn.
-    fn times(&self) -> [Option<u64>; 2] {
+    /// When its first timer is due, when it has its next turn, and when its first unchecked timer is due.
+    fn times(&self) -> [Option<u64>; 3] {
         let due_us = self.rows.first_key_value().map(|((due_us, _), _)| *due_us);
         let ready_us = match &self.passed {
             None => due_us,
@@ -177,7 +180,13 @@ impl QueueTimers {
                 self.next_position().map_or(passed.retry_us, |(next_us, _)| next_us.min(passed.retry_us))
             }),
         };
-        [due_us, ready_us.map(|ready_us| ready_us.max(self.not_before_us))]
+        let unchecked_us = match due_us {
+            Some(due_us) if due_us <= self.checked.0 => {
+                self.unchecked_positions().next().map(|(due_us, _)| due_us)
+            }
+            _ => due_us,
+        };
+        [due_us, ready_us.map(|ready_us| ready_us.max(self.not_before_us)), unchecked_us]
     }
 }
 
@@ -187,6 +196,7 @@ pub(super) struct Agenda {
     queues: BTreeMap<Arc<str>, QueueTimers>,
     by_due: BTreeSet<(u64, Arc<str>)>,
     by_ready: BTreeSet<(u64, Arc<str>)>,
+    by_unchecked: BTreeSet<(u64, Arc<str>)>,
     /// Each timer's `identity`, due time and row version.
     by_identity: BTreeSet<(u64, u64, u64)>,
     schedules: BTreeSet<ByKey>,
@@ -260,6 +270,11 @@ impl Agenda {
 
     pub(super) fn oldest_due_us(&self) -> Option<u64> {
         self.by_due.first().map(|(due_us, _)| *due_us)
+    }
+
+    /// The earliest due time among the timers that have not been checked for duplicates.
+    pub(super) fn oldest_unchecked_us(&self) -> Option<u64> {
+        self.by_unchecked.first().map(|(due_us, _)| *due_us)
     }
 
     /// The queue whose turn is next, and when.
@@ -431,7 +446,8 @@ impl Agenda {
         self.len -= queue.len();
         change(queue);
         self.len += queue.len();
-        let moves = before.into_iter().zip(queue.times()).zip([&mut self.by_due, &mut self.by_ready]);
+        let indexes = [&mut self.by_due, &mut self.by_ready, &mut self.by_unchecked];
+        let moves = before.into_iter().zip(queue.times()).zip(indexes);
         for ((before, after), index) in moves.filter(|((before, after), _)| before != after) {
             if let Some(time) = before {
                 index.remove(&(time, Arc::clone(&queue.name)));

@@ -117,7 +117,7 @@ impl Task for Fire {
                 Some(last) => (queue.unchecked(last).collect(), 0),
                 None => (queue.next_batch(now_us, count).take(batch.timers).collect(), LATE_US),
             };
-            let duplicates = earlier_duplicates(cx, &timers.starts, (&rows, count), late_us)
+            let duplicates = earlier_duplicates(cx, &timers.starts, (&name, &rows), late_us)
                 .inspect_err(|interrupt| suspend(interrupt, &batch))?;
             if checked.is_some() || !duplicates.is_empty() {
                 let units = rows.len();

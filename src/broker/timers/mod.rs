@@ -51,6 +51,8 @@ pub(crate) struct Timers {
     published: Option<recurring::problems::Published>,
     pauses: PauseWatch,
     starts: Starts,
+    /// The latest value of `Staging::id_time`.
+    id_time: LogTime,
 }
 
 fn timer_of(row: &Row) -> Option<Timer<'_>> {
@@ -153,6 +155,7 @@ impl Feature for Timers {
             published: None,
             pauses: PauseWatch::new(opened_us),
             starts: Starts::open(cx),
+            id_time: LogTime(0),
         };
         timers.log_ambiguous();
         timers
@@ -175,8 +178,9 @@ impl Feature for Timers {
         self.report_schedules(cx);
         self.follow_clock(cx)?;
         if self.agenda.len() > 0 {
-            self.starts.save(cx)?;
+            self.starts.observe(cx)?;
         }
+        self.keep_ids(cx);
         let meters = &cx.meters.all.timers;
         meters.pending.set(self.agenda.len() as u64);
         let Some(oldest_us) = self.agenda.oldest_due_us() else {

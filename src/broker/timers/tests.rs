@@ -220,22 +220,70 @@ fn duplicates_behind_a_timer_that_cannot_fire_are_removed_when_they_are_due() {
 
 #[test]
 fn a_late_timer_is_a_duplicate_of_a_message_whose_partition_has_been_removed() {
+    // The partition is removed before a pause, or in the step after it. A push may then create it again.
+    for (sweeps_before, is_recreated) in [(3, false), (0, false), (3, true), (0, true)] {
+        let mut bench = Bench::new();
+        bench.options("q", |change| {
+            change.options.dedup_window_seconds = Patch::Set(600);
+            change.options.retention_enabled = Patch::Set(true);
+            change.options.completed_retention_seconds = Patch::Set(1);
+        });
+        let patch = PolicyPatch { partition_idle_seconds: Patch::Set(Some(1)), ..PolicyPatch::default() };
+        bench.run_task(ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, patch));
+        bench.push_named("q", "p", &["t"]);
+        let reply = bench.pop(pinned("q", "p"));
+        bench.complete(GROUP, &reply);
+        schedule(&mut bench, "q", "k", "t", 500 * SECOND);
+        let partitions = |bench: &Bench| bench.core.state.queue_named("q").unwrap().partitions.len();
+        (0..sweeps_before).for_each(|_| bench.pass_us(SWEEP_US));
+        assert_eq!(partitions(&bench), usize::from(sweeps_before == 0));
+        bench.pass_us(5000 * SECOND);
+        bench.pass_us(SWEEP_US);
+        assert_eq!(partitions(&bench), 0);
+        if is_recreated {
+            bench.push_named("q", "p", &["other"]);
+        }
+        assert_eq!(pending_after(&mut bench, 0), 0);
+        let stored = if partitions(&bench) == 0 { 0 } else { messages(&bench, "q") };
+        assert_eq!(stored, u64::from(is_recreated), "{sweeps_before}");
+    }
+}
+
+#[test]
+fn ids_are_kept_for_a_late_timer_only_until_it_has_been_checked() {
     let mut bench = Bench::new();
-    bench.options("q", |change| {
-        change.options.dedup_window_seconds = Patch::Set(600);
-        change.options.retention_enabled = Patch::Set(true);
-        change.options.completed_retention_seconds = Patch::Set(1);
-    });
-    let patch = PolicyPatch { partition_idle_seconds: Patch::Set(Some(1)), ..PolicyPatch::default() };
+    schedule(&mut bench, "q", "k", "t", SECOND);
+    let lag_us = |bench: &mut Bench| bench.core.with(|cx, _| cx.now.0 - cx.id_time().0);
+    bench.core.journal.inner.full_above = Some(0);
+    bench.pass_us(DAY);
+    assert_eq!(lag_us(&mut bench), DAY - SECOND);
+    assert_eq!([(); 3].map(|()| pending_after(&mut bench, SECOND)), [1; 3]);
+    assert_eq!(lag_us(&mut bench), 0);
+}
+
+#[test]
+fn a_late_timer_is_a_duplicate_of_a_message_from_before_a_change_of_auto_partitions() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
+    bench.push_named("q", "Default", &["t"]);
+    let patch = PolicyPatch { auto_partitions: Patch::Set(4), ..PolicyPatch::default() };
     bench.run_task(ConfigureQueue(Configure { queue: "q".to_owned(), ..Configure::default() }, patch));
+    let message = bench.group_named("q", "Default", &[4], &["t"]);
+    change(&mut bench, "q", "k", Some(Schedule { message, delay_us: 1, at: None, client_encrypted: false }));
+    assert_eq!(pending_after(&mut bench, DAY), 0);
+    assert_eq!(bench.core.state.queue_named("q").unwrap().partitions.len(), 1);
+}
+
+#[test]
+fn a_pause_within_a_step_does_not_widen_the_deduplication_window() {
+    let mut bench = Bench::new();
+    bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(4));
     bench.push_named("q", "p", &["t"]);
-    let reply = bench.pop(pinned("q", "p"));
-    bench.complete(GROUP, &reply);
-    schedule(&mut bench, "q", "k", "t", 500 * SECOND);
-    let partitions = |bench: &Bench| bench.core.state.queue_named("q").unwrap().partitions.len();
-    (0..3).for_each(|_| bench.pass_us(SWEEP_US));
-    assert_eq!(partitions(&bench), 0);
-    assert_eq!((pending_after(&mut bench, 1000 * SECOND), partitions(&bench)), (0, 0));
+    bench.pass_us(10 * SECOND);
+    schedule(&mut bench, "q", "k", "t", SECOND);
+    // The step has read its log time before the pause, and reads the other clocks after it.
+    bench.hands.advance_us(9 * SECOND);
+    assert_eq!((pending_after(&mut bench, 1), messages(&bench, "q")), (0, 2));
 }
 
 #[test]
