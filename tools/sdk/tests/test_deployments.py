@@ -128,15 +128,16 @@ async def test_a_failure_step_that_returns_the_id_of_its_message_is_warned(shop:
 
 
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
-    results = {"a": "UPDATE 1", "b": "INSERT 0 1", "c": "OK", "d": "done", "e": "1", "f": "17"}
+    statuses = ["UPDATE 1", "INSERT 0 1", "OK", "done", "1", "Query OK, 1 row affected", "Rows affected: 2"]
+    results = dict(zip("abcdefgh", [*statuses, "17"], strict=True))
     shop.provider.script |= {order: [DECLINED] for order in results}
     shop.provider.cancel_script = {order: [(200, text)] for order, text in results.items()}
-    await shop.push("abcdef")
+    await shop.push("abcdefgh")
     shop.worker(failed=True)
-    await until(lambda: len(shop.provider.cancellations) == 6)
+    await until(lambda: len(shop.provider.cancellations) == 8)
     await shop.drained()
     verdicts = [(await shop.client.operation(shop.provider.keys[order]))["verdict"] for order in results]
-    assert verdicts == ["failed"] * 5 + ["compensated"]
+    assert verdicts == ["failed"] * 7 + ["compensated"]
 
 
 @pytest.mark.parametrize("language", ["python"])

@@ -159,7 +159,8 @@ impl BeforeDeletion {
         let mut warnings = Vec::new();
         if *timers > 0 {
             warnings.push(format!(
-                "pending timers ({timers}) will create the queue again, {outcome}; cancel them with `combctl timers purge`"
+                "pending timers ({timers}) will create the queue again, {outcome}, so another deduplication window may drop \
+                 or repeat those that share a txn; cancel them with `combctl timers purge`, or configure the queue again first"
             ));
         }
         if !streams.is_empty() {

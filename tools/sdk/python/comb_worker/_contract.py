@@ -28,7 +28,10 @@ PREFIXED_PLACEHOLDER = re.compile(r"[A-Za-z]+[_:-](None|null|undefined|NaN)")
 # "declined" and "cancelled" are left out, because a released effect may end with either on purpose.
 FAILURE_STATUS = re.compile(r"(?is)(failed|failure|error|not[ _-]?found|timeout|timed[ _-]out|unknown|n/a)(: .*)?")
 PYTHON_DOCUMENT = r"(?s)\{'.*': .*\}|\[(\{'.*\}|'.*')\]"
-WRITE_STATUS = r"(?i)ok|true|done|success|[01]|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
+WRITE_STATUS = (
+    r"(?is)ok|true|done|success|[01]|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+"
+    r"|.*(\d row|rows affected|affected rows).*"
+)
 
 
 def _window(timeout: float, grace: float) -> int:

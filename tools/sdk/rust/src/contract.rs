@@ -395,7 +395,11 @@ impl Terms {
         let command = text.trim_end_matches(|each: char| each.is_ascii_digit() || each == ' ');
         let has_count = text.get(command.len()..).is_some_and(|rest| rest.starts_with(' '));
         let is_tag = has_count && matches!(command, "INSERT" | "UPDATE" | "DELETE" | "MERGE" | "SELECT");
-        if is_tag || matches!(text.as_str(), "OK" | "TRUE" | "DONE" | "SUCCESS" | "0" | "1") {
+        let follows_digit =
+            |(at, _)| text.get(..at).is_some_and(|it| it.ends_with(|each: char| each.is_ascii_digit()));
+        let counts_rows = text.match_indices(" ROW").any(follows_digit)
+            || ["ROWS AFFECTED", "AFFECTED ROWS"].iter().any(|words| text.contains(words));
+        if is_tag || counts_rows || matches!(text.as_str(), "OK" | "TRUE" | "DONE" | "SUCCESS" | "0" | "1") {
             return Err(format!(
                 "{result_id:?} looks like a row count or a status; return a compensation's id"
             ));

@@ -6,6 +6,7 @@ import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
 
 const WRITE_STATUS = /^(ok|true|done|success|[01]|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+)$/i;
+const ROW_COUNT = /\d row|rows affected|affected rows/i;
 
 export type Contract = {
   operationKey: string;
@@ -59,7 +60,7 @@ export class Terms {
 
   /** The id that a failed step has returned. Throws for what a database returns for a write. */
   compensation(result: unknown): string {
-    const isStatus = typeof result === "string" && WRITE_STATUS.test(result);
+    const isStatus = typeof result === "string" && (WRITE_STATUS.test(result) || ROW_COUNT.test(result));
     if (isStatus || typeof result === "number" || typeof result === "bigint")
       throw new TypeError(`${show(result)} looks like a row count or a status; return a compensation's id as a string`);
     return this.evidence(result).resultId;
