@@ -156,7 +156,7 @@ fn a_pause_or_a_restart_does_not_change_whether_a_timer_was_a_duplicate() {
 fn several_restarts_do_not_change_whether_a_waiting_timer_was_a_duplicate() {
     // The timer is due one second after it was scheduled: before the first restart, during it, or after it.
     let histories = [(2_000, 30_000), (500, 30_000), (200, 300)];
-    for (pushed_before, stored) in [(0, 1), (4, 2), (10, 2)] {
+    for (pushed_before, stored) in [(0, 1), (4, 2), (10, 2), (30, 2)] {
         for ((first_up_ms, first_down_ms), restarts) in
             histories.into_iter().flat_map(|it| [(it, 1), (it, 5)])
         {
