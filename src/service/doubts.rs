@@ -23,8 +23,8 @@ const PUSH_WARNINGS: [(Doubt, &str); 4] = [
     ),
     (
         Doubt::DroppedTimer,
-        "is the txn of a timer, which will be a duplicate and store nothing; if both are wanted, schedule the timer again with \
-         its own txn, and otherwise cancel it",
+        "is the txn of a timer, which will be a duplicate and store nothing, unless a fault delays it beyond the \
+         deduplication window; if both are wanted, schedule the timer again with its own txn, and otherwise cancel it",
     ),
 ];
 

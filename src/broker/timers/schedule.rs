@@ -224,11 +224,14 @@ impl Rider for TimerRider<'_> {
                 (current, None) => current.inspect(|row| agenda.remove(row)),
             };
             let delay_us = &at.map_or(*delay_us, |at| at.0.wrapping_sub(wall.0).cast_signed());
+            // A duplicate needs no place among the earlier timers, which a waiting queue may already have checked.
+            let is_past_duplicate =
+                *delay_us < 0 && !repeats_id && stored_copy(cx, message, 0, &mut Vec::new()).is_some();
             let updated = cx.stamp();
             let timer = Timer {
                 queue: &op.queue,
                 key: &op.key,
-                due_us: now_us.saturating_add_signed(*delay_us),
+                due_us: if is_past_duplicate { now_us } else { now_us.saturating_add_signed(*delay_us) },
                 deliver_at: WallTime(wall.0.saturating_add_signed(*delay_us)),
                 created: current.as_ref().and_then(timer_of).map_or(updated, |replaced| replaced.created),
                 client_encrypted: *client_encrypted,

@@ -250,6 +250,21 @@ fn a_late_timer_is_a_duplicate_of_a_message_whose_partition_has_been_removed() {
 }
 
 #[test]
+fn a_duplicate_with_a_time_in_the_past_is_removed_from_a_waiting_queue() {
+    let mut bench = Bench::new();
+    bench.push_named("q", "p", &["t"]);
+    schedule(&mut bench, "q", "first", "first", 0);
+    schedule(&mut bench, "q", "last", "last", 5 * SECOND);
+    bench.core.journal.inner.full_above = Some(0);
+    assert_eq!([(); 10].map(|()| pending_after(&mut bench, SECOND)), [2; 10]);
+    // It sorts between two timers that have already been checked.
+    bench.core.journal.inner.full_above = None;
+    schedule(&mut bench, "q", "k", "t", (8 * SECOND).wrapping_neg());
+    bench.core.journal.inner.full_above = Some(0);
+    assert_eq!([(); 4].map(|()| pending_after(&mut bench, SECOND)).last(), Some(&2));
+}
+
+#[test]
 fn ids_are_kept_for_a_late_timer_only_until_it_has_been_checked() {
     let mut bench = Bench::new();
     schedule(&mut bench, "q", "k", "t", SECOND);

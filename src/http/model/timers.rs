@@ -62,8 +62,8 @@ fn warning(outcome: &TimerOutcome) -> Option<&'static str> {
     Some(match (*collision)? {
         Collision::Outlasted | Collision::Reused | Collision::Key => return None,
         Collision::Message => {
-            "the partition already has a message with this txn, so the timer will store nothing; schedule it again \
-             with a new txn"
+            "the partition already has a message with this txn, so the timer will store nothing, unless a fault \
+             delays it beyond the deduplication window; cancel it, or schedule it again with a new txn"
         }
         Collision::Timer => {
             "another timer for the partition has this txn, so only the first to fire will store its message, unless a wait \
