@@ -111,7 +111,7 @@ impl Nack {
         let offset = nacks.clone().map(|(offset, ..)| offset).min()?;
         let retry_after_ms = nacks.clone().filter_map(|(.., index)| retry_after_ms(index)).max();
         let is_returned = (decision.cause, decision.fate) == (Cause::Nack, Fate::Kept);
-        let mut failed = nacks.filter(|(_, status, _)| *status == AckStatus::Failed).map(|(at, ..)| at);
+        let failed = nacks.filter(|(_, status, _)| *status == AckStatus::Failed).map(|(at, ..)| at);
         let is_failure = is_returned && failed.clone().any(|at| at == offset);
         let is_excused = is_failure || retry_after_ms.is_some() || !options.sets_delivery_limit();
         let batch_limit = if options.retry_limit == UNLIMITED { BATCH_RETRIES } else { options.retry_limit };
@@ -121,7 +121,7 @@ impl Nack {
             charged: is_failure.then_some(budget),
             retry_after_ms,
             excused: before.lease.map(|lease| lease.id).filter(|_| is_returned && is_excused),
-            suspects_end: failed.by_ref().max().filter(|_| is_spent),
+            suspects_end: failed.max().filter(|_| is_spent),
         })
     }
 }

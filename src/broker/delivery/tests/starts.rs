@@ -14,6 +14,19 @@ impl Bench {
         self.complete(group, &reply);
     }
 
+    /// Leaves one message unfinished in each of 700 partitions, and runs only the first step of a new group's start.
+    fn begin_long_start(&mut self) {
+        for number in 0..700 {
+            self.push("q", &format!("p{number}"), 2);
+            self.finish("old", &format!("p{number}"), 1);
+        }
+        let mut first = unstated("new", pop("q"));
+        self.core.with(|cx, features| {
+            first.start = StartRequest::Unfinished(Some(cx.stamp()));
+            assert!(features.dispatcher.groups_of(cx, &mut features.keeper, &first).is_err());
+        });
+    }
+
     /// Completes everything that a group receives, and counts it.
     fn drain_unstated(&mut self, group: &str) -> u64 {
         let mut count = 0;
@@ -72,35 +85,16 @@ fn a_long_poll_gets_the_backlog_at_once() {
 fn before_a_cluster_is_upgraded_a_long_start_leaves_no_mark_in_the_log() {
     let mut bench = Bench::new();
     bench.core.state.set_format_version(6);
-    for number in 0..700 {
-        bench.push("q", &format!("p{number}"), 2);
-        bench.finish("old", &format!("p{number}"), 1);
-    }
-    let mut first = unstated("new", pop("q"));
-    bench.core.with(|cx, features| {
-        first.start = StartRequest::Unfinished(Some(cx.stamp()));
-        assert!(features.dispatcher.groups_of(cx, &mut features.keeper, &first).is_err());
-    });
+    bench.begin_long_start();
     assert!(!bench.core.state.groups()[&bench.registered("q", "new").unwrap()].is_starting());
     assert_eq!(bench.drain_unstated("new"), 700);
 }
 
 #[test]
-fn a_start_that_a_crash_interrupts_neither_skips_nor_repeats() {
+fn a_start_that_a_crash_interrupts_skips_nothing() {
     for is_alone_afterwards in [false, true] {
         let mut bench = Bench::new();
-        for number in 0..700 {
-            bench.push("q", &format!("p{number}"), 2);
-            bench.finish("old", &format!("p{number}"), 1);
-        }
-        let mut first = unstated("new", pop("q"));
-        bench.core.with(|cx, features| {
-            first.start = StartRequest::Unfinished(Some(cx.stamp()));
-            assert!(
-                features.dispatcher.groups_of(cx, &mut features.keeper, &first).is_err(),
-                "it takes several steps"
-            );
-        });
+        bench.begin_long_start();
         let mut bench = bench.recover();
         assert!(bench.core.state.groups()[&bench.registered("q", "new").unwrap()].is_starting());
         if is_alone_afterwards {
