@@ -9,7 +9,9 @@ from databases import Postgres, running_postgres
 from doubles import Proxy, proxy_to, serve
 from shop import LANGUAGES, Shop
 
-pytest.register_assert_rewrite("chained_shop", "producers", "recurring", "shard_histories", "time_travel")
+pytest.register_assert_rewrite(
+    "chained_shop", "disturbances", "producers", "recurring", "shard_histories", "time_travel"
+)
 pytest_plugins = ["outboxes"]
 
 LIBRARIES = ["python", "rust", "typescript"]
@@ -18,6 +20,7 @@ SYNCHRONOUS = re.compile(
     "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
     "|resent_in_order|fails_alone|few_connections|shutdown_finishes|each_injected_fault|consumer_retries"
     "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push|is_not_cancelled"
+    "|once\\.(finished|a_blocked)|stuck\\.|results\\.a_(returned|lookup)"
 )
 SLOWEST = re.compile("test_kills|test_tutorial|drawn_history|history_of_a|a_failover|containment")
 

@@ -7,7 +7,9 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import aiohttp
 from aiohttp import web
@@ -37,6 +39,8 @@ class Behaviour(NamedTuple):
     """Seconds until a lookup can see the charge."""
     seconds: float = 0
     """The time until the response."""
+    blocks_until: Path | None = None
+    """After the response, the handler blocks its thread until this file exists."""
 
 
 LOST_RESPONSE = Behaviour(0)
@@ -46,6 +50,8 @@ BROKEN = Behaviour(500, charge_after=None)
 FATAL = Behaviour(410, charge_after=None)
 """Makes the order worker exit at once with the status `CRASHED`."""
 CRASHED = 70
+STUCK = Behaviour(425, charge_after=None)
+"""Makes the handler ignore its cancellation, and never end."""
 
 
 def busy(seconds: float) -> Behaviour:
@@ -85,7 +91,9 @@ class Provider:
         self.lookup_fails: Callable[[], bool] = lambda: False
         self.lookup_delay = 0.0
         self.lookups = 0
+        self.started_lookups = 0
         self.calls: list[str] = []
+        self.call_times: dict[str, list[float]] = defaultdict(list)
         self.charged: list[str] = []
         self.keys: dict[str, str] = {}
         self.books: dict[str, list[str]] = {}
@@ -105,6 +113,7 @@ class Provider:
             return web.Response(status=status, text=text)
         if request.url.parts[1] == "find":
             found = [each for each in self.books.get(key, []) if self.visible_at[each] <= time.monotonic()]
+            self.started_lookups += 1
             await asyncio.sleep(self.lookup_delay)
             self.lookups += 1
             if self.lookup_fails():
@@ -115,6 +124,7 @@ class Provider:
     async def charge(self, request: web.BaseRequest) -> web.Response:
         order, key = request.url.parts[2], request.url.parts[-1]
         self.calls.append(order)
+        self.call_times[order].append(time.monotonic())
         self.keys[order] = key
         behaviour = self.script[order].pop(0) if self.script[order] else self.default()
         result = f"ch_{len(self.calls)}"
@@ -134,6 +144,8 @@ class Provider:
             await asyncio.sleep(behaviour.seconds)
         if not behaviour.status:
             return disconnect(request)
+        if behaviour.blocks_until:
+            return web.Response(status=423, text=f"{result} {behaviour.blocks_until}")
         return web.Response(status=behaviour.status, text=result if behaviour.text is None else behaviour.text)
 
 
@@ -146,6 +158,8 @@ class Proxy:
     def __init__(self, target: str, http: aiohttp.ClientSession) -> None:
         self._target, self._http = target, http
         self.url = ""
+        self.prefix = ""
+        """Comb is served under this path. As in nginx, the rest of the path is then decoded and encoded again."""
         self.steps = Counter[str]()
         self.requests: list[tuple[str, str | None]] = []
         """The path and the `Comb-Position` of each request, except for `/health`."""
@@ -184,12 +198,14 @@ class Proxy:
         self.clients.add(request.get_extra_info("peername"))
         if self.intercept and (own := await self.intercept(request)) is not None:
             return own
-        is_health = request.path == "/health"
+        is_health = request.path == f"{self.prefix}/health"
         self.health_checks += is_health
         if own_responses := self.own_health if is_health else self.own_responses:
             status, text = own_responses.pop(0)
             return web.Response(status=status, text=text)
         body, path = await request.read(), request.raw_path
+        if self.prefix:
+            path = quote(request.path.removeprefix(self.prefix)) + "".join(path.partition("?")[1:])
         if not is_health:
             self.requests.append((request.path, request.headers.get("Comb-Position")))
         fields: dict[str, Any] = json.loads(body or "{}")
@@ -216,7 +232,7 @@ class Proxy:
         if is_health and self.health:
             content = json.dumps(json.loads(content) | self.health).encode()
         self.writes += request.method != "GET"
-        self.renewals += path.endswith("/extend") and response.ok and json.loads(content)["success"]
+        self.renewals += request.path.endswith("/extend") and response.ok and json.loads(content)["success"]
         if self.holds_polls and "pollId=" in path:
             self.held_polls += 1
             await self.released.wait()

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import sys
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -60,7 +61,7 @@ def found(status: int, text: str) -> list[str] | None:
 class Settings:
     def __init__(self) -> None:
         logging.basicConfig(level=logging.INFO)
-        self._options = json.loads(sys.argv[1])
+        self._options = {name: value for name, value in json.loads(sys.argv[1]).items() if value is not None}
         take = self._options.pop
         self.queue, self.provider, self.style = self._options["queue"], take("provider"), take("style")
         self.push, self.headers = take("push"), take("headers", None)
@@ -69,9 +70,10 @@ class Settings:
         self.retry_for = take("retry_for", 30)
         self.relay, self.faults = take("relay", None), take("faults", None)
         self._consume, self._lookup, self._confirmed = take("consume"), take("lookup"), take("confirmed")
-        self._failed = take("failed", False)
+        self._failed, self._also = take("failed", False), take("also", [])
+        self.careless_lookup = take("careless_lookup", None)
         self._context, self._tracer = take("context", False), take("trace", False) and report_spans()
-        self.worker = Worker(shutdown_timeout=take("shutdown_timeout"))
+        self.worker = Worker(**{name: take(name) for name in ["shutdown_timeout"] if name in self._options})
 
     def register(self, *, consumer: Any, handler: Any, lookup: Any, confirmed: Any, failed: Any) -> None:
         if self._mail:
@@ -79,16 +81,18 @@ class Settings:
         if self._schedule:
             self.worker.schedule(**self._schedule, **self._options)(consumer)
             return
-        if self._consume:
-            self.worker.consume(**self._options)(consumer)
-            return
-        effect = self.worker.effect(decode=lambda order: order["id"], **self._options)(handler)
-        if self._confirmed:
-            effect.confirmed(confirmed)
-        if self._failed:
-            effect.failed(failed)
-        if self._lookup:
-            effect.lookup(lookup)
+        for each in [{"consume": self._consume}, *self._also]:
+            options = self._options | each
+            if options.pop("consume"):
+                self.worker.consume(**options)(consumer)
+                continue
+            effect = self.worker.effect(decode=lambda order: order["id"], **options)(handler)
+            if self._confirmed:
+                effect.confirmed(confirmed)
+            if self._failed:
+                effect.failed(failed)
+            if self._lookup:
+                effect.lookup(lookup)
 
     def span(self, name: str) -> contextlib.AbstractContextManager[object]:
         return self._tracer.start_as_current_span(name) if self._tracer else contextlib.nullcontext()
@@ -104,13 +108,20 @@ class Settings:
             with self.span("charge"):
                 pass
 
-    def outcome(self, status: int, text: str) -> str:
+    def outcome(self, status: int, text: str, is_job: bool) -> Any:
         if status == 429:
-            raise (Retry if self._consume else NoEffect)("busy", retry_after=float(text))
+            raise (Retry if is_job else NoEffect)("busy", retry_after=float(text))
         if status == 402:
-            raise DeadLetter("declined") if self._consume else NoEffect("declined", permanent=True)
+            raise DeadLetter("declined") if is_job else NoEffect("declined", permanent=True)
         if status == 418:
             raise asyncio.CancelledError
+        if status == 417:
+            return {"exception": OSError("returned"), "iterator": (each for each in text), "number": 402}[text]
+        if status == 423:
+            result, path = text.split(" ", 1)
+            while not os.path.exists(path):
+                time.sleep(0.02)
+            return result
         return checked(status, text)
 
     @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """Charges orders through an HTTP provider, like ../rust/examples/order_worker.rs. The argument is its settings."""
 
 import asyncio
+import contextlib
 import urllib.request
 from typing import Any
 
@@ -25,15 +26,27 @@ async def main(settings: Settings) -> None:
         async with http.post(f"{provider}/{path}") as response:
             return response.status, await response.text()
 
-    async def charge(order_id: str, key: str) -> str:
+    async def call(order_id: str, key: str, is_job: bool) -> Any:
         settings.enter("handler")
-        return key if order_id == "instant" else settings.outcome(*await post(f"charge/{order_id}/{key}"))
+        if order_id == "instant":
+            return key
+        status, text = await post(f"charge/{order_id}/{key}")
+        while status == 425:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(3600)
+        return settings.outcome(status, text, is_job)
+
+    async def charge(order_id: str, key: str) -> Any:
+        return await call(order_id, key, is_job=False)
 
     async def charge_in_background(order_id: str, key: str) -> str:
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        response = await asyncio.to_thread(opener.open, f"{provider}/charge/{order_id}/{key}", b"")
-        with response:
-            return str(response.read().decode())
+        def request() -> str:
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(f"{provider}/charge/{order_id}/{key}", b"") as response:
+                Call.current().record(result := str(response.read().decode()))
+                return result
+
+        return await asyncio.to_thread(request)
 
     async def charge_with_progress(order_id: str, key: str) -> str:
         task = asyncio.create_task(charge(order_id, key))
@@ -46,6 +59,15 @@ async def main(settings: Settings) -> None:
         settings.enter("lookup")
         return found(*await post(f"find/{key}"))
 
+    async def find_and_catch(key: str, message: Message) -> list[str] | None:
+        try:
+            return await find(key, message)
+        except BaseException:
+            return None
+
+    async def find_without_return(key: str) -> None:
+        await post(f"find/{key}")
+
     async def mark_paid(message: Message, charge_id: str) -> None:
         settings.enter("confirmed")
         if message.data != "instant":
@@ -55,8 +77,8 @@ async def main(settings: Settings) -> None:
         settings.enter("failed")
         return checked(*await post(f"cancel/{message.data}/{reason.split(':')[0]}")) or None
 
-    async def handle(message: Message) -> None:
-        await charge(message.data["id"], message.id)
+    async def handle(message: Message) -> Any:
+        return await call(message.data["id"], message.id, is_job=True)
 
     async def relay(key: str) -> None:
         claim = await worker.client.claim(key)
@@ -68,7 +90,8 @@ async def main(settings: Settings) -> None:
         await conclude(claim, *response)
 
     handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
-    settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid, failed=cancel)
+    lookup = {None: find, "catches": find_and_catch, "no_return": find_without_return}[settings.careless_lookup]
+    settings.register(consumer=handle, handler=handler, lookup=lookup, confirmed=mark_paid, failed=cancel)
     async with aiohttp.ClientSession() as http:
         if settings.tasks:
             client = Client(retry_for=settings.retry_for)

@@ -3,7 +3,7 @@
 import contextlib
 from concurrent.futures import ThreadPoolExecutor, wait
 from http.client import HTTPConnection
-from threading import Barrier
+from threading import Barrier, Event
 from typing import Any
 
 from comb_worker import BlockingClient, Call, CombError, Message
@@ -21,9 +21,18 @@ def post(path: str) -> tuple[int, str]:
         return response.status, response.read().decode()
 
 
-def charge(order_id: str, key: str) -> str:
+def call_provider(order_id: str, key: str, is_job: bool) -> Any:
     settings.enter("handler")
-    return key if order_id == "instant" else settings.outcome(*post(f"charge/{order_id}/{key}"))
+    if order_id == "instant":
+        return key
+    status, text = post(f"charge/{order_id}/{key}")
+    if status == 425:
+        Event().wait()
+    return settings.outcome(status, text, is_job)
+
+
+def charge(order_id: str, key: str) -> Any:
+    return call_provider(order_id, key, is_job=False)
 
 
 def charge_in_background(order_id: str, key: str) -> str:
@@ -44,6 +53,17 @@ def find(key: str) -> list[str] | None:
     return found(*post(f"find/{key}"))
 
 
+def find_and_catch(key: str) -> list[str] | None:
+    try:
+        return find(key)
+    except BaseException:
+        return None
+
+
+def find_without_return(key: str) -> None:
+    post(f"find/{key}")
+
+
 def mark_paid(message: Message, charge_id: str) -> None:
     settings.enter("confirmed")
     if message.data != "instant":
@@ -55,8 +75,8 @@ def cancel(message: Message, reason: str) -> str | None:
     return checked(*post(f"cancel/{message.data}/{reason.split(':')[0]}")) or None
 
 
-def handle(message: Message) -> None:
-    charge(message.data["id"], message.id)
+def handle(message: Message) -> Any:
+    return call_provider(message.data["id"], message.id, is_job=True)
 
 
 def produce(calls: list[dict[str, Any]]) -> None:
@@ -79,7 +99,8 @@ def relay(key: str) -> None:
 
 
 handler = {"plain": charge, "background": charge_in_background, "progress": charge_with_progress}[settings.style]
-settings.register(consumer=handle, handler=handler, lookup=find, confirmed=mark_paid, failed=cancel)
+lookup = {None: find, "catches": find_and_catch, "no_return": find_without_return}[settings.careless_lookup]
+settings.register(consumer=handle, handler=handler, lookup=lookup, confirmed=mark_paid, failed=cancel)
 if settings.tasks:
     all_started = Barrier(len(settings.tasks))
     with ThreadPoolExecutor(len(settings.tasks)) as threads:

@@ -2,6 +2,7 @@
 
 A call is a table with an `id`, which is also its payload and by default its `transaction_id`. It may have a `queue`, a
 `partition`, `headers`, `padding` bytes, a `timeout` after which it is cancelled, and further messages `together`.
+With `repeats`, a message has the payload and the transaction id of the call with that id.
 A message may have a `delay`, or `at` in seconds from now. With `cancel`, which is true or names a `partition`, the call
 cancels its message instead. A `transaction_id` of None is left to the library. If an error says which messages of its
 call were stored, the report has a boolean for each in `stored`.
@@ -19,6 +20,7 @@ Table = dict[str, Any]
 
 def _message(id: str, padding: int = 0, at: float | None = None, full_headers: bool = False, **fields: Any) -> Table:
     """`full_headers` leaves no room for a trace context."""
+    id = fields.pop("repeats", id)
     headers = {f"h{number}": "" for number in range(64 if full_headers else 0)}
     defaults = {"queue": QUEUE, "partition": "Default", "transaction_id": id, "headers": headers}
     return defaults | fields | {"at": at and time.time() + at, "data": {"id": id, "padding": "x" * padding}}
@@ -100,8 +102,8 @@ class ProducerSteps:
                 record = records[result["offset"]]
                 assert record["transactionId"] == message["transaction_id"]
                 assert record["messageId"] == result["id"]
-                if record["payload"] != message["data"]:
-                    assert result["duplicate"]
+                assert record["payload"] == message["data"]
+                if message["data"]["id"] != self._tasks[task][number]["id"] and result["duplicate"]:
                     continue
                 # Tasks start in order, but threads do not.
                 for sequence in (
@@ -133,6 +135,9 @@ class ProducerSteps:
                         result["partition"] = "own"
                     result["due"] = result["due"] or False
                     assert {name: result[name] for name in fields} == fields
+
+    def partly_stored(self, expected: dict[str, list[bool]]) -> None:
+        assert {id: self._outcomes()[id]["stored"] for id in expected} == expected
 
     def duplicates(self, count: int) -> None:
         assert sum(each["duplicate"] for call in self._outcomes().values() for each in call.get("results", [])) == count

@@ -24,6 +24,10 @@ Process = subprocess.Popen[bytes]
 QUEUE, GROUP = "orders/é #1", "bill&ing+?"
 CONTRACT = "/api/v1/contracts/orders%2F%C3%A9%20%231/bill%26ing%2B%3F"
 CONTROLS = "/api/v1/consumer-groups/bill%26ing%2B%3F/queues/orders%2F%C3%A9%20%231"
+# The lease outlasts every test, so that no test can pass by waiting for it to end.
+LIMITS = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120, backoff=1)
+DEFAULTS = dict.fromkeys(LIMITS)
+"""The settings of a worker that leaves these options to its library."""
 UNFINISHED = ("pending", "processing")
 LANGUAGES = ["python", "python-sync", "rust", "typescript"]
 SMALL_FILES = [
@@ -123,11 +127,9 @@ class Shop:
         return issue
 
     def worker(self, env: dict[str, str] | None = None, **options: Any) -> Process:
-        """The default lease outlasts every test, so that no test can pass by waiting for it to end."""
         settings = dict(provider=self.provider.url, queue=QUEUE, group=GROUP, consume=False, lookup=True, push=[])
         settings |= dict(confirmed=False, style="plain")
-        limits = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=120)
-        command = [*order_worker(self.language), json.dumps(settings | limits | options)]
+        command = [*order_worker(self.language), json.dumps(settings | LIMITS | options)]
         return self.spawn("workers.log", command, {"COMB_URL": self.url} | self.env | (env or {}))
 
     async def fails_with(self, text: str, worker: Process) -> None:

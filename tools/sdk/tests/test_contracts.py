@@ -43,7 +43,7 @@ async def test_values_are_compared_as_the_daemon_stores_them(shop: Shop) -> None
 
 
 @pytest.mark.parametrize("start", [None, "new"])
-async def test_a_new_group_skips_existing_messages_or_warns(shop: Shop, start: str | None) -> None:
+async def test_the_first_group_skips_existing_messages_only_on_request(shop: Shop, start: str | None) -> None:
     await shop.push("a")
     shop.worker(start=start)
 
@@ -54,8 +54,6 @@ async def test_a_new_group_skips_existing_messages_or_warns(shop: Shop, start: s
     await shop.push("b")
     await shop.reaches("b")
     assert shop.provider.calls == list("b" if start else "ab")
-    assert ("WARNING about the contract" in shop.log()) == (start is None)
-    assert "search can lag" in shop.log()
 
 
 async def test_a_short_lease_limit_does_not_limit_timeout_and_grace(shop: Shop) -> None:

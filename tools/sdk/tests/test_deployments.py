@@ -1,4 +1,4 @@
-"""A changed deployment does what its options say or warns, for every library."""
+"""A changed deployment does what its options say or does not start, for every library."""
 
 import asyncio
 import re
@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 from aiohttp import web
 from comb_worker import BlockingClient, Client, NoEffect, Worker
-from doubles import BROKEN, DECLINED, Behaviour, Proxy, busy, serve
+from doubles import DECLINED, Behaviour, Proxy, serve
 from recurring import NAME, SCHEDULES
 from shop import CONTRACT, QUEUE, Shop, exit_status, until
 
@@ -21,7 +21,7 @@ async def stop(shop: Shop, worker: Any) -> None:
     assert await exit_status(worker) == 0
 
 
-@pytest.mark.parametrize(("options", "window"), [({"timeout": 30, "grace": 120}, 151), ({"timeout": 90}, 121)])
+@pytest.mark.parametrize(("options", "window"), [({"timeout": 30, "grace": 200}, 231), ({"timeout": 90}, 211)])
 async def test_a_longer_grace_or_timeout_applies_under_the_existing_contract(
     shop: Shop, options: dict[str, int], window: int
 ) -> None:
@@ -40,24 +40,6 @@ async def test_a_longer_grace_or_timeout_applies_under_the_existing_contract(
 async def test_a_window_that_cannot_be_extended_is_an_error(shop: Shop) -> None:
     await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 61})
     await shop.fails_with("less than timeout plus grace", shop.worker(contract={"attemptMaxSeconds": 61}))
-
-
-@pytest.mark.parametrize(
-    ("before", "after"), [("", {"group": "sender"}), ("sender", {"group": ""}), ("sender", {"group": "", "start": "new"})]
-)
-async def test_a_new_group_warns_of_the_messages_that_it_repeats(shop: Shop, before: str, after: dict[str, str]) -> None:
-    await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": {"autoPartitions": "each"}})
-    await shop.push("ab")
-    await stop(shop, shop.worker(consume=True, group=before))
-    await shop.push("c")
-    assert "is new in" not in shop.log()
-    shop.worker(consume=True, **after)
-    await until(lambda: len(shop.provider.calls) == 5)
-    shop.worker(consume=True, group="audit", start="all")
-    await until(lambda: len(shop.provider.calls) == 8)
-    assert shop.log().count("is new in") == 1 and "will handle 2 message(s)" in shop.log()
-    assert "`combctl groups rename` before you deploy" in shop.log()
-    assert shop.log().count("the default group always starts at the first message") == ("start" in after)
 
 
 async def test_a_request_must_start_within_ten_seconds_on_the_clock_of_its_node(shop: Shop, proxy: Proxy) -> None:
@@ -89,30 +71,18 @@ async def test_a_group_that_starts_at_new_messages_is_registered_before_any_pop(
     assert (await until(paths))[0].endswith("/register")
 
 
-@pytest.mark.parametrize("option", [{"retryBackoff": {"initialMs": 30_000}}, {"retryDelay": 30_000}])
-async def test_a_retry_delay_that_does_not_apply_is_logged(shop: Shop, option: dict[str, Any]) -> None:
-    await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": option})
-    shop.provider.script |= {"a": [busy(30 * 24 * 3600)], "b": [BROKEN]}
-    for order in "ab":
-        await shop.push(order, partition=order)
-    shop.worker(consume=True)
-    await until(lambda: "b" in shop.provider.calls and "clamped to 7 days" in shop.log())
-    await until(lambda: f"overrides the {next(iter(option))} of" in shop.log())
-    assert shop.log().count("default backoff") == 1
+async def test_a_provider_window_does_not_outlive_its_option(shop: Shop) -> None:
+    await shop.push("a")
+    await stop(shop, shop.worker(contract={"providerDedupSeconds": 86400, "retryWithinProviderWindow": True}))
+    await shop.push("b")
+    await shop.fails_with("retryWithinProviderWindow", shop.worker())
+    assert shop.provider.calls == ["a"]
 
 
-async def test_a_field_that_outlives_its_option_is_logged(shop: Shop) -> None:
-    fields = {"operationKey": "/id", "providerDedupSeconds": 86400, "retryWithinProviderWindow": True}
-    deployments: list[tuple[dict[str, Any], int]] = [
-        ({"contract": fields, "ordered": True}, 0),
-        ({}, 1),
-        ({"update_contract": True}, 4),
-    ]
-    for order, (options, total) in zip("abc", deployments, strict=True):
-        await shop.push(order)
-        await stop(shop, shop.worker(**options))
-        assert shop.log().count("It stays in force") == total
-    assert all(text in shop.log() for text in ("has retryWithinProviderWindow", "operationKey '/id'", "order 'block'"))
+async def test_the_default_group_cannot_start_at_new_messages(shop: Shop) -> None:
+    await shop.push("a")
+    await shop.fails_with("default group", shop.worker(consume=True, group="", start="new"))
+    assert shop.provider.calls == []
 
 
 async def test_a_failure_step_that_returns_the_id_of_its_message_is_warned(shop: Shop) -> None:

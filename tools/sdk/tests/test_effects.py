@@ -133,4 +133,4 @@ async def test_an_existing_contract_changes_only_on_request(shop: Shop) -> None:
     assert (await shop.client.request("GET", CONTRACT))["version"] == 1 and not shop.provider.calls
     shop.worker(update_contract=True)
     await shop.drained()
-    assert (await shop.client.request("GET", CONTRACT))["contract"] == before["contract"] | {"attemptMaxSeconds": 151}
+    assert (await shop.client.request("GET", CONTRACT))["contract"] == before["contract"] | {"attemptMaxSeconds": 241}

@@ -15,7 +15,7 @@ from shop import CONTRACT, QUEUE, Process, Shop, exit_status, kill, until
 PERIOD = "/api/v1/lost-interval"
 OPERATOR = {"by": "on-call", "reason": "the volume was rolled back"}
 QUICK = {"timeout": 1, "grace": 0}
-NO_LOOKUP, HELD = "has no lookup", "combctl contracts release"
+HELD = "combctl contracts release"
 
 Files = dict[Path, bytes]
 
@@ -93,7 +93,7 @@ async def test_a_lost_effect_is_found_and_not_repeated(shop: Shop, options: dict
     assert shop.provider.calls == list("acb")
     assert [(await shop.reaches(order))["evidence"]["resultId"] for order in "ac"] == ["ch_1", "ch_2"]
     assert shop.provider.database.paid == ({"a": "ch_1", "c": "ch_2", "b": "ch_3"} if "confirmed" in options else {})
-    assert "raise grace" not in shop.log() and NO_LOOKUP not in shop.log()
+    assert "raise grace" not in shop.log()
 
 
 async def test_an_empty_lookup_counts_only_after_timeout_and_grace(shop: Shop) -> None:
@@ -175,26 +175,31 @@ async def test_an_invalid_payload_is_dead_lettered_without_a_lookup(shop: Shop) 
     assert (shop.provider.lookups, shop.provider.cancellations) == (0, [])
 
 
-@pytest.mark.parametrize("repeatable", [False, True])
-async def test_an_effect_without_a_lookup_warns_once_and_continues(shop: Shop, repeatable: bool) -> None:
+async def test_an_effect_without_a_lookup_holds_a_resent_order_until_the_release(shop: Shop) -> None:
+    async def are_held() -> bool:
+        assert shop.provider.calls == ["a"]
+        return len(await shop.operations("state=effect_indeterminate")) == 2
+
+    await lose_charges(shop, "a", **QUICK, lookup=False)
+    await declare(shop)
+    await push(shop, "ab")
+    shop.worker(**QUICK, lookup=False)
+    await until(are_held)
+    await shop.client.step(shop.provider.keys["a"], "reconcile", outcome="happened", reconciler="me", resultId="ch_1")
+    await shop.client.request("POST", f"{CONTRACT}/release", OPERATOR)
+    await shop.reaches("b")
+    await push(shop, "c")
+    await shop.reaches("c")
+    assert shop.provider.calls == list("abc")
+
+
+async def test_a_repeatable_effect_without_a_lookup_is_not_held(shop: Shop) -> None:
     shop.provider.script["b"] = [DECLINED]
     await declare(shop)
     await push(shop, "abc", apart=True)
-    shop.worker(lookup=False, failed=True, repeatable=repeatable, concurrency=3)
+    shop.worker(lookup=False, failed=True, repeatable=True, concurrency=3)
     await shop.drained()
     assert (sorted(shop.provider.calls), shop.provider.cancellations) == (list("abc"), ["b declined"])
-    assert shop.log().count(NO_LOOKUP) == (not repeatable)
-
-
-async def test_a_relay_warns_once_and_continues(shop: Shop) -> None:
-    shop.provider.script |= {"a": [Behaviour(text="r")], "b": [Behaviour(text="s")]}
-    await declare(shop)
-    await push(shop, "ab")
-    shop.worker(handoff=True, lookup=False)
-    await shop.drained()
-    assert await exit_status(shop.worker(relay=[shop.provider.keys[order] for order in "ab"])) == 0
-    assert shop.provider.calls == list("abrs")
-    assert shop.log().count("a relay may repeat") == 1 and NO_LOOKUP not in shop.log()
 
 
 async def test_held_operations_cause_one_warning_and_run_after_the_release(shop: Shop) -> None:
@@ -227,8 +232,8 @@ async def test_without_a_period_an_effect_needs_no_lookup_or_further_request(
     # The list of operations is the reconciler's, and does not depend on the orders.
     requests = [each for each in proxy.requests if each[0] != "/api/v1/operations" and "/polls/" not in each[0]]
     others = [path.split("/")[3] for path, _ in requests if "/ack-and-pop/" not in path]
-    # The request between the contract and the orders compares the start, once for each worker.
-    assert others == ["contracts"] * 2 + ["consumer-groups"] + ["operations"] * 3
+    # One request registers the group and its contract.
+    assert others == ["consumer-groups"] + ["operations"] * 3
     assert None not in {position for _, position in requests} and requests[-1][1] != "none"
 
 
@@ -253,7 +258,7 @@ async def test_a_running_worker_reveals_a_rollback(shop: Shop, keeps_contract: b
     await push(shop, "ab")
     await shop.reaches("b")
     assert (shop.provider.calls, shop.provider.database.writes) == (list("ab"), list("aab"))
-    assert worker.poll() is None and shop.log().count("repeating the start-up") == (not keeps_contract)
+    assert worker.poll() is None
 
 
 async def test_a_call_that_outlasts_a_rollback_does_not_stop_its_worker(shop: Shop) -> None:

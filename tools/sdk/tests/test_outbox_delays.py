@@ -281,6 +281,21 @@ async def test_an_immediate_and_a_delayed_row_with_one_id_are_not_merged(
 
 
 @each_language
+@pytest.mark.parametrize("together", [False, True])
+async def test_a_delayed_row_with_a_pending_id_and_other_data_is_kept(
+    db: Database, comb: Daemon, relay: Any, together: bool
+) -> None:
+    configure(comb, dedupWindowSeconds=3600)
+    for payload in ("first", "first", "other"):
+        db.add(payload, transaction_id="same", delay=3600)
+        if not together:
+            await relay().drain()
+    await relay().drain()
+    assert (pending(comb), db.counts()) == (1, (1, 1))
+    assert len(db.sql("SELECT 1 FROM comb_outbox WHERE error LIKE '%payload_differs%'")) == 1
+
+
+@each_language
 async def test_a_cancelled_id_is_free_for_a_later_row_of_the_batch(db: Database, comb: Daemon, relay: Any) -> None:
     configure(comb, dedupWindowSeconds=3600)
     comb.client.push("q", "stored", transaction_id="stored")

@@ -1,13 +1,16 @@
-"""Resends, tokens and TLS, for every library."""
+"""Resends, crashes, logs, tokens and TLS, for every library."""
 
+import asyncio
+import itertools
 import socket
 import time
+from functools import partial
 
 import jwt
 import trustme
-from comb_worker import Client
-from doubles import Behaviour, Proxy
-from shop import QUEUE, Shop, exit_status, kill, until
+from comb_worker import Client, Push
+from doubles import DECLINED, FATAL, Behaviour, Proxy
+from shop import QUEUE, Shop, exit_status, kill, supervised, until
 
 
 async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> None:
@@ -21,6 +24,45 @@ async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> 
         assert await exit_status(worker) == 0
     assert (shop.provider.calls, proxy.faults) == (list("ab"), {})
     assert "rejected" not in shop.log()
+
+
+async def test_a_payload_that_keeps_killing_the_process_costs_other_tenants_at_most_one_lease(shop: Shop) -> None:
+    provider, start = shop.provider, partial(shop.worker, consume=True, context=True, concurrency=8, lease=3)
+    provider.script["X"] = [FATAL._replace(seconds=0.2)] * 4 + [DECLINED]
+    provider.default = lambda: Behaviour(seconds=0.15)
+    pushed = dict[str, float]()
+    with supervised([start()], start):
+        async with asyncio.timeout(120):
+            for number in itertools.count():
+                pushed[str(number)] = time.monotonic()
+                await shop.client.push(QUEUE, {"id": str(number)}, partition=str(number % 19))
+                if number >= 19 and "X" not in provider.calls:
+                    await shop.client.push(QUEUE, {"id": "X"}, partition="poison", transaction_id="X")
+                if not provider.script["X"]:
+                    break
+                await asyncio.sleep(0.05)
+        await shop.drained()
+    # The attempt counts deliveries. What the first crash interrupted was pushed before the second one.
+    repeated = [each for each in shop.reports("context") if each["attempt"] > 1 and each["partition"] != "poison"]
+    assert all(each["attempt"] == 2 for each in repeated), repeated
+    assert all(pushed[each["data"]["id"]] < provider.call_times["X"][1] for each in repeated), repeated
+    assert await shop.dead_letters() == ["declined"]
+
+
+async def test_each_failure_is_logged_on_one_line_without_frames_of_the_library(shop: Shop) -> None:
+    await shop.client.request("POST", "/api/v1/configure", {"queue": QUEUE, "options": {"retryLimit": 0}})
+    ids = [f"order-{number:02}" for number in range(40)]
+    shop.provider.default = lambda: Behaviour(500, "out of paper")
+    await shop.client.push_many(Push(QUEUE, {"id": id}, transaction_id=id) for id in ids)
+    worker = shop.worker(consume=True)
+    await shop.drained()
+    worker.terminate()
+    assert await exit_status(worker) == 0
+    lines = shop.log().splitlines()
+    for id in ids:
+        assert sum(id in line and "out of paper" in line and "orders/" in line for line in lines) == 1
+    assert len(lines) < len(ids) + 30
+    assert not [line for line in lines if "comb_worker/" in line or "typescript/dist/" in line]
 
 
 async def test_unrelated_daemons_in_one_list_are_logged(shop: Shop, proxy: Proxy) -> None:

@@ -2,7 +2,7 @@
 
 A scenario is a table with a list of `steps`. Each key of a step names a method of `Steps`, and they run in the order
 written. With `variants`, it runs once per entry, whose settings apply to all its workers. An order is one character.
-`languages` restricts it to the libraries that have the feature.
+`languages` restricts it to the libraries that have the feature. A limit of "default" is left to the library.
 """
 
 import asyncio
@@ -19,10 +19,11 @@ from urllib.parse import quote, urlencode
 import pytest
 from cluster import Cluster
 from comb_worker import Push
-from doubles import BROKEN, DECLINED, FATAL, LOST_REQUEST, LOST_RESPONSE, Behaviour, busy, proxy_to
+from disturbances import DisturbanceSteps
+from doubles import BROKEN, DECLINED, FATAL, LOST_REQUEST, LOST_RESPONSE, STUCK, Behaviour, busy, proxy_to
 from producers import ProducerSteps
 from recurring import TimedSteps
-from shop import CONTRACT, CONTROLS, GROUP, LANGUAGES, QUEUE, Shop, exit_status, kill, supervised, until
+from shop import CONTRACT, CONTROLS, GROUP, LANGUAGES, LIMITS, QUEUE, Shop, exit_status, kill, supervised, until
 
 Table = dict[str, Any]
 SPAN_KINDS = {"send": "producer", "process": "consumer", "confirm": "internal", "conclude": "internal"}
@@ -49,7 +50,7 @@ def check_conventions(span: Table, operation: str) -> None:
     assert "secret" not in str(attributes)
 
 
-class Steps(ProducerSteps, TimedSteps):
+class Steps(DisturbanceSteps, ProducerSteps, TimedSteps):
     def __init__(self, shop: Shop, variant: Table, cleanup: contextlib.AsyncExitStack) -> None:
         self._shop, self._provider, self._variant, self._cleanup = shop, shop.provider, variant, cleanup
         self._cluster, self._respond = Cluster(shop, cleanup), asyncio.Event()
@@ -68,6 +69,8 @@ class Steps(ProducerSteps, TimedSteps):
             "lost_request": LOST_REQUEST,
             "lost_response": LOST_RESPONSE,
             "held": Behaviour(respond_when=self._respond),
+            "blocked": Behaviour(blocks_until=self._unblocked),
+            "stuck": STUCK,
             "ignored": Behaviour(charge_after=None, respond_when=asyncio.Event()),
         }
 
@@ -170,13 +173,17 @@ class Steps(ProducerSteps, TimedSteps):
     async def limit(self, limits: Table) -> None:
         await self._shop.client.request("PUT", f"{CONTROLS}/limits", limits)
 
+    def _settings(self, settings: Table) -> Table:
+        settings = self._variant | settings
+        return settings | {name: None for name in LIMITS if settings.get(name) == "default"}
+
     def supervised_worker(self, settings: Table) -> None:
-        start = partial(self._shop.worker, **self._variant | settings)
+        start = partial(self._shop.worker, **self._settings(settings))
         self._cleanup.enter_context(supervised([start()], start))
 
     def worker(self, settings: Table) -> None:
         """Starts the library's order worker. Later steps refer to the newest one."""
-        self._worker = self._shop.worker(**self._variant | settings)
+        self._worker = self._shop.worker(**self._settings(settings))
 
     def relay(self, orders: str) -> None:
         self.worker({"relay": [self._provider.keys[order] for order in orders]})
@@ -200,7 +207,7 @@ class Steps(ProducerSteps, TimedSteps):
         """Later workers connect through a `Proxy` with these fields."""
         self._proxy = await self._cleanup.enter_async_context(proxy_to(self._shop.url))
         vars(self._proxy).update(copy.deepcopy(fields))
-        self._shop.url = self._proxy.url
+        self._shop.url = self._proxy.url + self._proxy.prefix
 
     def lose_responses(self, steps: list[str]) -> None:
         self._proxy.faults = dict.fromkeys(steps)
@@ -261,6 +268,9 @@ class Steps(ProducerSteps, TimedSteps):
     async def called(self, orders: str) -> None:
         await until(lambda: set(orders) <= set(self._provider.calls))
 
+    async def call_count_reaches(self, count: int) -> None:
+        await until(lambda: len(self._provider.calls) >= count)
+
     async def looked_up(self, times: int) -> None:
         await until(lambda: self._provider.lookups >= times)
 
@@ -269,6 +279,9 @@ class Steps(ProducerSteps, TimedSteps):
 
     async def drained(self, _: bool) -> None:
         await self._shop.drained()
+
+    async def mail_drained(self, _: bool) -> None:
+        await self._shop.drained(queue="mail")
 
     async def unfinished(self, messages: int) -> None:
         await self._shop.drained(left=messages)
@@ -293,8 +306,7 @@ class Steps(ProducerSteps, TimedSteps):
         await until(lambda: not self._proxy.hold_step)
 
     async def renewed(self, _: bool) -> None:
-        before = self._proxy.renewals
-        await until(lambda: self._proxy.renewals > before)
+        await self.renewed_after(0)
 
     async def reaches(self, expected: dict[str, str | Table]) -> None:
         """Waits for the state of each order's operation. A table gives the `state` and further fields."""
@@ -360,8 +372,22 @@ class Steps(ProducerSteps, TimedSteps):
     def call_count(self, count: int) -> None:
         assert len(self._provider.calls) == count
 
+    def max_calls(self, limits: dict[str, int]) -> None:
+        for orders, limit in limits.items():
+            assert all(1 <= self._provider.calls.count(order) <= limit for order in orders), self._provider.calls
+
     def not_logged(self, text: str) -> None:
         assert text not in self._shop.log()
+
+    def daemon_did_not_log(self, text: str) -> None:
+        assert text not in self._shop.log("daemon.log")
+
+    def timeout(self, seconds: float) -> None:
+        """The first call of a handler had about so much time."""
+        assert 0.5 * seconds < self._shop.reports("context")[0]["remaining"] <= seconds
+
+    async def contract(self, fields: Table) -> None:
+        assert select((await self._shop.client.request("GET", CONTRACT))["contract"], fields) == fields
 
     def max_connections(self, limit: int) -> None:
         assert len(self._proxy.clients) <= limit
