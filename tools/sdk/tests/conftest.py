@@ -1,20 +1,18 @@
 import re
-import shutil
-import sys
+import zlib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from databases import Postgres, running_postgres
-from doubles import Proxy, proxy_to, serve
-from shop import LANGUAGES, Shop
+from doubles import Proxy, proxy_to
+from shop import LANGUAGES, LIBRARIES, Shop, open_shop
 
 pytest.register_assert_rewrite(
     "chained_shop", "disturbances", "producers", "recurring", "shard_histories", "time_travel"
 )
 pytest_plugins = ["outboxes"]
 
-LIBRARIES = ["python", "rust", "typescript"]
 # Synchronous Python differs only in how it calls handlers and sends the client's requests.
 SYNCHRONOUS = re.compile(
     "after_the_timeout|reporting_progress|mutual_tls|resends_repeat|sees_its_message|one_tree|relay_claims"
@@ -22,7 +20,7 @@ SYNCHRONOUS = re.compile(
     "|cancelled_by_its_id|is_cancelled_before|pushes_are_split|routed_and_cancelled|split_push|is_not_cancelled"
     "|once\\.(finished|a_blocked)|stuck\\.|results\\.a_(returned|lookup)"
 )
-SLOWEST = re.compile("test_kills|test_tutorial|drawn_history|history_of_a|a_failover|containment")
+SLOWEST = re.compile(r"test_kills|test_tutorial|drawn_history|history_of_a|a_failover|containment|stuck\.|outages\.")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -30,8 +28,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shop-orders", type=int, default=32, help="number of orders of the shop on two shards")
     parser.addoption("--outage", type=float, default=3, help="seconds for which a shard of the shop is down")
     parser.addoption("--full", action="store_true", help="run every variant of a test with every library")
-    parser.addoption("--seed", type=int, default=1, help="seed of the kill test's faults and of the first history")
+    parser.addoption("--seed", type=int, default=1, help="seed of the drawn faults and of the first history")
     parser.addoption("--histories", type=int, default=1, help="number of histories of each kind for each library")
+    parser.addoption("--half", type=int, choices=[0, 1], help="run this half of the tests, and all of Python's own")
     parser.addoption("--language", action="append", choices=LANGUAGES, help="test only this library; repeatable")
 
 
@@ -55,6 +54,16 @@ def sample(items: list[pytest.Item]) -> Iterator[pytest.Item]:
                     yield item
 
 
+def half_of(item: pytest.Item) -> int:
+    """It depends only on the test's name, so that a new test does not move the others."""
+    return zlib.crc32(item.name.encode()) >> 8 & 1
+
+
+def rank(item: pytest.Item) -> tuple[bool, bool]:
+    """Long tests start first."""
+    return item.path.stem != "test_defaults", not SLOWEST.search(item.nodeid)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     kept = set(items)
@@ -62,8 +71,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = {item for item in items if parameters(item).get("language", "python") in languages}
     elif not (config.getoption("full") or config.getoption("keyword")):
         kept = {*sample(items), *(item for item in items if "history" in parameters(item))}
+    if (half := config.getoption("half")) is not None:
+        kept = {item for item in kept if item.path.stem.startswith("test_python") or half_of(item) == half}
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = sorted((item for item in items if item in kept), key=lambda item: not SLOWEST.search(item.nodeid))
+    items[:] = sorted((item for item in items if item in kept), key=rank)
     for item in items:
         # Each process that runs one of these needs a PostgreSQL server of its own.
         if parameters(item).get("dialect") == "postgresql" or item.path.stem == "test_tutorial":
@@ -83,15 +94,8 @@ def language(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def shop(tmp_path: Path, language: str) -> AsyncIterator[Shop]:
-    shop = Shop(tmp_path, language)
-    async with serve(shop.provider.handle) as shop.provider.url:
-        try:
-            await shop.client.request("GET", "/health")
-            yield shop
-        finally:
-            await shop.close()
-            print(shop.log("daemon.log")[-2000:], shop.log()[-4000:], sep="\n", file=sys.stderr)
-            shutil.rmtree(tmp_path / "data")
+    async with open_shop(tmp_path, language) as shop:
+        yield shop
 
 
 @pytest.fixture

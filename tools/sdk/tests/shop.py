@@ -6,17 +6,18 @@ import inspect
 import itertools
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import jwt
 from comb_worker import Client, Push
-from doubles import CRASHED, Provider
+from doubles import CRASHED, Provider, serve
 
 Process = subprocess.Popen[bytes]
 
@@ -29,6 +30,7 @@ LIMITS = dict(concurrency=1, batch=10, lease=600, timeout=120, shutdown_timeout=
 DEFAULTS = dict.fromkeys(LIMITS)
 """The settings of a worker that leaves these options to its library."""
 UNFINISHED = ("pending", "processing")
+LIBRARIES = ["python", "rust", "typescript"]
 LANGUAGES = ["python", "python-sync", "rust", "typescript"]
 SMALL_FILES = [
     "--log-segment-bytes=4MiB",
@@ -179,3 +181,16 @@ class Shop:
             kill(process)
         self._reservation.close()
         await self.client.close()
+
+
+@contextlib.asynccontextmanager
+async def open_shop(directory: Path, language: str) -> AsyncIterator[Shop]:
+    shop = Shop(directory, language)
+    async with serve(shop.provider.handle) as shop.provider.url:
+        try:
+            await shop.client.request("GET", "/health")
+            yield shop
+        finally:
+            await shop.close()
+            print(shop.log("daemon.log")[-2000:], shop.log()[-4000:], sep="\n", file=sys.stderr)
+            shutil.rmtree(directory / "data")

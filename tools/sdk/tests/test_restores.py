@@ -13,10 +13,9 @@ from chained_shop import ChainedShop
 from doubles import DECLINED, LOST_REQUEST, Behaviour, serve
 from histories import Player, draw
 from shards import deployment_in
-from shop import kill
+from shop import LIBRARIES, kill
 from time_travel import TimeTravel
 
-LIBRARIES = ["python", "rust", "typescript"]
 pytestmark = pytest.mark.parametrize("language", LIBRARIES)
 
 
