@@ -188,8 +188,8 @@ step_clients() {
     tools/rust-client-suite
 }
 
-step workers main build "the worker libraries"
-step_workers() { tools/sdk/test.sh -n 8; }
+step workers main build "the worker libraries, on the oldest and the newest supported Python and Node"
+step_workers() { tools/sdk/test.sh --versions -n 6; }
 
 step workers-install main build "installation of the worker libraries, and their examples"
 step_workers-install() { tools/sdk/install-test.sh; }
