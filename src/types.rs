@@ -228,6 +228,11 @@ impl LogTime {
 /// The partition used when a push names none.
 pub const DEFAULT_PARTITION: &str = "Default";
 
+/// Whether a partition has a name that `autoPartitions` gives.
+pub(crate) fn is_automatic(partition: &str) -> bool {
+    partition.strip_prefix(DEFAULT_PARTITION).is_some_and(|rest| rest.starts_with('-'))
+}
+
 /// The internal consumer group of callers that name none.
 pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 

@@ -6,6 +6,7 @@ pub use crate::archive::tiering::offline::{
 };
 #[cfg(feature = "sim")]
 pub use crate::archive::tiering::sim::{SimStore, SimTiering};
+pub use crate::broker::operation::result_id::is_unusable_result;
 pub use crate::broker::runtime::origin::pass_on as pass_on_origin;
 pub use crate::broker::state::archive_shares::{ArchiveShares, Round};
 pub use crate::broker::state::gap_replay::{

@@ -40,6 +40,9 @@ pub enum Order {
     Block,
     /// The message moves to the review queue, and the cursor passes it as not completed.
     Park,
+    /// `Block` in a partition that the producer has named, and `Park` in all others. The ledger's record stores it as
+    /// `Block`, and `ContractOptions` completes it.
+    BlockNamed,
 }
 
 /// The destination of the message of a terminated operation.

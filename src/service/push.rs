@@ -16,7 +16,7 @@ pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
 use crate::broker::queue::import::{ImportMessage, Imported};
 use crate::broker::queue::push::check::{BatchHandling, CheckPush};
 use crate::broker::queue::push::combined::CombinedPush;
-pub(crate) use crate::broker::queue::push::routing::is_automatic;
+pub(crate) use crate::types::is_automatic;
 
 /// The result of a push.
 #[derive(Default)]

@@ -236,42 +236,6 @@ async fn a_plain_pop_of_a_conflating_group_is_warned() {
 }
 
 #[tokio::test]
-async fn a_status_in_place_of_a_result_id_is_warned() {
-    let probe = Probe::new();
-    let desk = Desk::on(probe.api.daemon.clone(), "charged", json!({})).await;
-    for (result, is_warned) in [
-        ("ch_1", false),
-        ("7", false),
-        ("Declined", true),
-        ("402", true),
-        ("in_progress", true),
-        ("KO", false),
-    ] {
-        desk.push(result, json!(1)).await;
-        let job = desk.reserve().await;
-        desk.take(&job, "attempt", json!({"attemptId": "1"})).await;
-        let (route, body) =
-            (format!("/api/v1/operations/{}/confirm", job.id()), job.shown_with(json!({"resultId": result})));
-        let warnings = probe.warnings("post", &route, &body).await.concat();
-        assert_eq!(warnings.contains("looks like a status"), is_warned, "{result}");
-        assert_eq!(warnings.contains("consists of words"), result == "KO", "{result}");
-        assert!(desk.ack(&job, "completed").await.success);
-    }
-}
-
-#[tokio::test]
-async fn a_failure_step_is_warned_if_its_result_looks_like_no_compensation() {
-    let probe = Probe::new();
-    let desk = Desk::on(probe.api.daemon.clone(), "declined", json!({})).await;
-    desk.push("order", json!(1)).await;
-    let route = format!("/api/v1/operations/{}/conclude", desk.reserve().await.id());
-    for (result, is_warned) in [("sent", true), ("2", true), ("a@example.com", true), ("re_1", false)] {
-        let warnings = probe.warnings("post", &route, &json!({"resultId": result})).await.concat();
-        assert_eq!(warnings.contains("verdict compensated"), is_warned, "{result}");
-    }
-}
-
-#[tokio::test]
 async fn a_policy_is_rejected_if_it_defeats_an_option_of_a_queue_and_warned_about_a_foreign_pattern() {
     let (probe, lane) = fresh();
     lane.configure(json!({"delayedProcessing": 4})).await;

@@ -24,7 +24,7 @@ use crate::broker::state::{Queue, State};
 use crate::format::attribute::catalog::ContractVersion;
 use crate::format::attribute::contract_options::{ContractOptions, IdOrigin};
 use crate::format::attribute::policy_definition::Quota;
-use crate::format::contract::Contract;
+use crate::format::contract::{Contract, Order};
 use crate::format::delta::{Delta, StartPolicy};
 use crate::format::ledger::{ContractDef, LedgerDelta};
 use crate::types::{GroupId, name_bytes};
@@ -89,6 +89,9 @@ impl Dispatcher {
     ) -> Result<Result<ContractView, ContractRefusal>, Interrupt> {
         cx.settings.check_name_bytes(name_bytes(queue, "", group))?;
         cx.check_contract(queue, contract.key.as_deref())??;
+        if contract.unknown_order == Order::BlockNamed {
+            cx.require_format(7, "the indeterminate.order block_named")?;
+        }
         let known = cx.state.queue_named(queue);
         let options = known.map_or_else(|| options_on_use(cx, queue), |known| known.options.clone());
         let horizon_seconds = u64::from(contract.horizon_seconds);

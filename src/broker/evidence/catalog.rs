@@ -237,6 +237,7 @@ mod tests {
     use crate::broker::tests::harness::put_contract;
     use crate::engine::machine::Machine as _;
     use crate::format::attribute::AttributeRecord;
+    use crate::format::contract::Order;
     use crate::format::delta::Delta;
     use crate::format::ledger::LedgerDelta;
 
@@ -249,6 +250,7 @@ mod tests {
             failure_step: true,
             postponement_max_seconds: Some(9),
             retry_within_provider_window: true,
+            unknown_order: Order::BlockNamed,
             ..Contract::default()
         };
         let whole = |state: &State, group| {

@@ -17,7 +17,7 @@ use super::fanout::fan_out_some;
 use super::gate::Passage;
 use super::judge::{follow_termination, retries_by_itself};
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
-use super::lane::is_bound_for_dead_letters;
+use super::lane::{is_bound_for_dead_letters, parks_in};
 use super::owners::{contract_for, owner_lives};
 use super::stage::{ledger_room, stage_operation, stage_operations};
 use super::view::record_bytes;
@@ -30,7 +30,7 @@ use crate::broker::staging::{Signal, Staging, View};
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::{Partition, State};
-use crate::format::contract::{Boundary, Order};
+use crate::format::contract::Boundary;
 use crate::format::delta::{Cause, CursorState, Lease};
 use crate::format::ledger::event::{Event, EventKind};
 use crate::format::ledger::{Effect, Operation, Place};
@@ -61,9 +61,9 @@ impl EvidenceKeeper {
         } else if is_bound_for_dead_letters(cx.state, operation, partition, next) {
             self.move_soon(cx, key, next);
         } else if ledger.awaits_routing(operation, partition, next)
-            || local_commit::should_park(operation, &contract.contract)
-            || (contract.contract.unknown_order == Order::Park
-                && Standing::of(operation) == Standing::Indeterminate)
+            || ((Standing::of(operation) == Standing::Indeterminate
+                || local_commit::has_failed_too_often(operation, &contract.contract))
+                && parks_in(cx.state, &contract.contract, partition))
         {
             self.park_soon(cx, key, next);
         }

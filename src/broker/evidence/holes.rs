@@ -5,6 +5,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::gate::{self, Passage};
+use super::lane::parks_in;
 use super::owners::contract_for;
 use super::stage::{Ahead, stage_operations};
 use super::view::record_bytes;
@@ -14,7 +15,6 @@ use crate::broker::state::State;
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::contract::Order;
 use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::{Operation, Place, Settlement};
 use crate::sorted::SharedSort as _;
@@ -87,7 +87,7 @@ pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_>, key: CursorKey)
     let last = cx.state.ledger().at(group, partition, cursor.next).filter(|_| is_last);
     let goes_aside = last.is_some_and(|operation| {
         Standing::of(operation) == Standing::Indeterminate
-            && contract_for(cx.state, operation).unknown_order == Order::Park
+            && parks_in(cx.state, contract_for(cx.state, operation), partition)
     });
     if goes_aside {
         let state = CursorState { lease: None, ..cursor };

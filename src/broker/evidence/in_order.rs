@@ -14,7 +14,7 @@ use super::stage::Ahead;
 use super::tokens::proved_fence;
 use super::view::batch_bytes;
 use crate::broker::operation::steps::{self, Context, Standing};
-use crate::broker::operation::{history, local_commit};
+use crate::broker::operation::{history, local_commit, result_id};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
 use crate::broker::staging::Staging;
@@ -119,7 +119,9 @@ impl EvidenceKeeper {
             if (source, *observed, sent.local_commit) != (&shared.source, shared.observed, has_local_commit) {
                 return None;
             }
-            privacy::check_evidence(context.contract, &sent.evidence).ok()?;
+            if !is_storable(&context, &sent.evidence) {
+                return None;
+            }
             steps::check_attested(&sent.evidence, context.contract).ok()?;
             batch.push(id, fingerprint, offset, result);
         }
@@ -127,6 +129,11 @@ impl EvidenceKeeper {
         let fit = cx.journal.fits(0, batch_bytes(&batch) + 2 * DELTA_BYTES);
         (!matches!(fit, Fit::TooLarge { .. })).then_some(batch)
     }
+}
+
+fn is_storable(context: &Context<'_>, evidence: &Evidence) -> bool {
+    privacy::check_evidence(context.contract, evidence).is_ok()
+        && !result_id::is_unusable_result(&evidence.result)
 }
 
 /// The operation with the ack's evidence, if it has only this message accepts the evidence and awaits no local commit.
@@ -139,10 +146,12 @@ fn confirmed(
     let sent = call.evidence.as_ref().filter(|sent| sent.operation.is_none_or(|id| id == known.id))?;
     let standing = Standing::of(known);
     let [only] = known.deliveries.as_slice() else { return None };
-    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen) || only.place != Place::Waiting {
+    if !matches!(standing, Standing::Reserved | Standing::AttemptOpen)
+        || only.place != Place::Waiting
+        || !is_storable(context, &sent.evidence)
+    {
         return None;
     }
-    privacy::check_evidence(context.contract, &sent.evidence).ok()?;
     let mut next = Arc::new(known.copy_with(*only, known.evidence.clone()));
     let proved = proved_fence(cx.state.log(), known.id, sent.owner.as_ref()?);
     steps::confirm(&mut next, standing, &sent.evidence, &Context { proved, ..*context }).ok()?;

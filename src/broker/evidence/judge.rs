@@ -14,7 +14,9 @@ use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::step::Step;
 use crate::broker::operation::steps::{self, Context, Standing};
 use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::{decisions, failure_step, held, history, local_commit, lookup, stale_commit};
+use crate::broker::operation::{
+    decisions, failure_step, held, history, local_commit, lookup, result_id, stale_commit,
+};
 use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::staging::Staging;
 use crate::broker::state::State;
@@ -187,6 +189,7 @@ fn act(
 ) -> Result<(), Rejection> {
     let (step, attempt_seconds) = (&request.step, request.attempt_seconds);
     privacy::check(context.contract, step)?;
+    result_id::check(operation, step)?;
     let stored = privacy::stored_step(cx, operation, step);
     let step = stored.as_ref().unwrap_or(step);
     match step {

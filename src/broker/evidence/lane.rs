@@ -26,12 +26,12 @@ use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::ledger::fanout::is_wide;
 use crate::encryption::stored_text_bytes;
-use crate::format::contract::Route;
+use crate::format::contract::{Contract, Order, Route};
 use crate::format::delta::{Cause, CursorState, Delta, PartitionDef};
 use crate::format::ledger::event::{Event, EventKind};
 use crate::format::ledger::{Delivery, Operation, Place};
 use crate::format::run::Packing;
-use crate::types::{GroupId, LeaseId, Offset, PartitionId};
+use crate::types::{DEFAULT_PARTITION, GroupId, LeaseId, Offset, PartitionId, is_automatic};
 
 impl EvidenceKeeper {
     /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
@@ -133,6 +133,17 @@ pub(super) fn is_bound_for_dead_letters(
 ) -> bool {
     state.ledger().awaits_routing(operation, partition, offset)
         && contract_for(state, operation).terminal_route == Route::DeadLetter
+}
+
+/// Whether a message whose outcome is unknown leaves this partition for the lane, instead of blocking it.
+pub(super) fn parks_in(state: &State, contract: &Contract, partition: PartitionId) -> bool {
+    match contract.unknown_order {
+        Order::Block => false,
+        Order::Park => true,
+        Order::BlockNamed => state.loaded(partition).is_some_and(|known| {
+            known.lane_of().is_some() || known.name == DEFAULT_PARTITION || is_automatic(&known.name)
+        }),
+    }
 }
 
 /// Sets aside, in one record, the other messages of a wide operation whose lease has ended. The lane holds one copy for

@@ -8,7 +8,7 @@ use super::rejection::Rejection;
 use super::step::Report;
 use super::steps::{Context, Standing};
 use super::{failure_step, history, stale_commit};
-use crate::format::contract::{Contract, Order};
+use crate::format::contract::Contract;
 use crate::format::ledger::event::{Event, EventKind, Events};
 use crate::format::ledger::parts::CommitReport;
 use crate::format::ledger::{Effect, Operation};
@@ -67,10 +67,9 @@ pub(in crate::broker) fn count_failure(operation: &mut Operation, event: Event) 
     operation.commit.edit().failures = operation.commit.failures.saturating_add(1);
 }
 
-/// Whether the commit, or the failure step, has failed so often that its message should stop blocking its partition.
-pub(in crate::broker) fn should_park(operation: &Operation, contract: &Contract) -> bool {
+/// Whether the commit, or the failure step, has failed so often that its message is parked like an unknown outcome.
+pub(in crate::broker) fn has_failed_too_often(operation: &Operation, contract: &Contract) -> bool {
     let is_spent = |failures: u64| (1..=failures).contains(&contract.terminal_after.into());
-    contract.unknown_order == Order::Park
-        && ((is_awaited(operation) && is_spent(failures(operation)))
-            || (failure_step::is_missing(operation) && is_spent(failure_step::failures(operation))))
+    (is_awaited(operation) && is_spent(failures(operation)))
+        || (failure_step::is_missing(operation) && is_spent(failure_step::failures(operation)))
 }

@@ -10,6 +10,7 @@ pub(crate) mod local_commit;
 pub(crate) mod lookup;
 pub(crate) mod no_effect;
 pub mod rejection;
+pub(crate) mod result_id;
 pub(super) mod stale_commit;
 pub mod step;
 pub mod steps;

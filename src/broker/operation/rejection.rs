@@ -92,6 +92,16 @@ pub enum Rejection {
     #[error("{field} takes {bytes} bytes, and the contract allows at most {limit}; send a reference")]
     ValueTooLong { field: &'static str, bytes: u32, limit: u32 },
     #[error(
+        "{field} is a failure status, a missing value or a document, and was not recorded; send the provider's id, or \
+         report a failure or an unknown outcome. If the value really is an id, add a prefix such as `id-`"
+    )]
+    InvalidResult { field: &'static str },
+    #[error(
+        "resultId is a status or a row count, and not the id of a compensation; repeat the step without it. If the value \
+         really is an id, add a prefix such as `id-` and remove any whitespace"
+    )]
+    InvalidCompensation,
+    #[error(
         "attemptId is not the operation's latest attempt; read the operation and check the outcome of that attempt"
     )]
     StaleAttempt,
@@ -176,6 +186,7 @@ impl Rejection {
             Rejection::NotAuthoritative => "not_authoritative",
             Rejection::ValueForbidden { .. } => "value_forbidden",
             Rejection::ValueTooLong { .. } => "value_too_long",
+            Rejection::InvalidResult { .. } | Rejection::InvalidCompensation => "invalid_result",
             Rejection::StaleAttempt => "stale_attempt",
             Rejection::StaleDecision => "stale_fence",
             Rejection::RepeatedDecision => "repeated_decision",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Attribute, attribute};
 use crate::format::DecodeError;
-use crate::format::contract::Contract;
+use crate::format::contract::{Contract, Order};
 use crate::format::wire::{FieldReader, put_varint, put_varint_text};
 use crate::types::QueueId;
 
@@ -21,6 +21,8 @@ pub(crate) struct ContractOptions {
     supported_schema_versions: Vec<String>,
     /// Since format version 5.
     failure_step: bool,
+    /// Since format version 7.
+    blocks_named: bool,
 }
 
 impl ContractOptions {
@@ -32,6 +34,7 @@ impl ContractOptions {
             retry_within_provider_window: contract.retry_within_provider_window,
             supported_schema_versions: contract.supported_schema_versions.clone(),
             failure_step: contract.failure_step,
+            blocks_named: contract.unknown_order == Order::BlockNamed,
         };
         (options != ContractOptions::default()).then_some(options)
     }
@@ -44,6 +47,7 @@ impl ContractOptions {
             retry_within_provider_window: self.retry_within_provider_window,
             supported_schema_versions: self.supported_schema_versions.clone(),
             failure_step: self.failure_step,
+            unknown_order: if self.blocks_named { Order::BlockNamed } else { contract.unknown_order },
             ..contract.clone()
         }
     }
@@ -55,6 +59,7 @@ const POSTPONEMENT_MAX_SECONDS: u8 = 2;
 const RETRY_WITHIN_PROVIDER_WINDOW: u8 = 3;
 const SUPPORTED_SCHEMA_VERSION: u8 = 4;
 const FAILURE_STEP: u8 = 5;
+const BLOCKS_NAMED: u8 = 6;
 
 impl Attribute for ContractOptions {
     const KIND: u8 = 75;
@@ -72,6 +77,7 @@ impl Attribute for ContractOptions {
             put_varint_text(out, version);
         }
         out.extend(self.failure_step.then_some(FAILURE_STEP));
+        out.extend(self.blocks_named.then_some(BLOCKS_NAMED));
         out.push(END);
     }
 
@@ -89,6 +95,7 @@ impl Attribute for ContractOptions {
                     options.supported_schema_versions.push(reader.varint_text("schema version")?.to_owned());
                 }
                 FAILURE_STEP => options.failure_step = true,
+                BLOCKS_NAMED => options.blocks_named = true,
                 other => return Err(reader.field("tag", other.into())),
             }
         }
@@ -123,9 +130,11 @@ mod tests {
             retry_within_provider_window: true,
             supported_schema_versions: vec!["1".to_owned(), "\"b\"".to_owned()],
             failure_step: false,
+            blocks_named: false,
         };
         check(options, b"\x01\x02\x09\x03\x04\x011\x04\x03\"b\"\x00");
         check(ContractOptions { failure_step: true, ..ContractOptions::default() }, b"\x05\x00");
+        check(ContractOptions { blocks_named: true, ..ContractOptions::default() }, b"\x06\x00");
         assert!(ContractOptions::decode(&[99, 0]).is_err(), "an unknown tag");
         check(IdOrigin { queue: Some(QueueId(7)), group: "g".into() }, b"\x07\x01g");
         check(IdOrigin { queue: None, group: "g".into() }, b"\x00\x01g");

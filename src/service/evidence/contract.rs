@@ -81,7 +81,7 @@ envelope!(
         /// Whether a `completed` ack also needs a `commit` step after the effect is confirmed. It excludes
         /// `commitBoundary: "pending_effect"`. The requirement is fixed when the effect is confirmed. If storing the
         /// result fails, send `confirm` and ack `failed` with `retryAfterMs`. The message blocks its partition, or
-        /// with `indeterminate.order: "park"` moves to the review queue after `terminal.afterAttempts` such failures.
+        /// if `indeterminate.order` parks, moves to the review queue after `terminal.afterAttempts` such failures.
         /// An operation that a forced deletion or a seek settles stays `in_progress` until an operator sends
         /// `commit`.
         "localCommit" local_commit: Option<Text<'a>> => {"enum": REQUIREMENTS.map(|(word, _)| word)},
@@ -195,11 +195,12 @@ envelope!(
         "owner" owner: Option<Text<'a>>,
         /// How to establish it, in words.
         "lookup" lookup: Option<Text<'a>>,
-        /// Whether the message blocks its partition or is parked. A message is parked when its lease ends or covers
-        /// no other message. The review queue, which the log calls the lane, is a partition that only this group
-        /// reads. A parked message counts as pending and towards the lag. `happened` completes it without an ack
-        /// unless a local commit is required, and `did_not_happen` delivers it again, also to a pop of its original
-        /// partition.
+        /// Whether the message blocks its partition or is parked. `block_named` blocks a partition that the producer
+        /// has named, and parks in `Default` and in automatic partitions, whose names begin with `Default-`. A
+        /// message is parked when its lease ends or covers no other message. The review queue, which the log calls
+        /// the lane, is a partition that only this group reads. A parked message counts as pending and towards the
+        /// lag. `happened` completes it without an ack unless a local commit is required, and `did_not_happen`
+        /// delivers it again, also to a pop of its original partition.
         "order" order: Option<Text<'a>> => {"enum": ORDERS.map(|(word, _)| word)},
         /// The age at which an unknown outcome is overdue. The default is 3600. It also applies to a missing local
         /// commit or failure step.
@@ -477,7 +478,7 @@ pub(crate) fn show_version(version: &RetainedVersion) -> VersionedContract {
 }
 
 /// Words and what they mean, the default first.
-type Words<T> = [(&'static str, T); 2];
+type Words<T, const N: usize = 2> = [(&'static str, T); N];
 
 const ATTEMPTS: Words<Attempts> = [("required", Attempts::Required), ("optional", Attempts::Optional)];
 const BOUNDARIES: Words<Boundary> =
@@ -485,22 +486,23 @@ const BOUNDARIES: Words<Boundary> =
 const REQUIREMENTS: Words<bool> = [("none", false), ("required", true)];
 const STARTS: Words<StartRequest> = [("all", StartRequest::All), ("new", StartRequest::New)];
 const ROUTES: Words<Route> = [("dlq", Route::DeadLetter), ("park", Route::Park)];
-const ORDERS: Words<Order> = [("block", Order::Block), ("park", Order::Park)];
+const ORDERS: Words<Order, 3> =
+    [("block", Order::Block), ("block_named", Order::BlockNamed), ("park", Order::Park)];
 
 fn word<T: Copy + Default>(
     field: &'static str,
     text: &Option<Option<Text<'_>>>,
-    words: &Words<T>,
+    words: &[(&'static str, T)],
 ) -> Result<T, Error> {
     let Some(text) = given(text) else { return Ok(T::default()) };
     let known = words.iter().find(|(word, _)| *word == text);
     known.map(|(_, meaning)| *meaning).ok_or_else(|| {
-        let [(one, _), (other, _)] = words;
-        invalid(field, format!("is {:?}, it must be {one} or {other}", clip(text, 100)))
+        let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
+        invalid(field, format!("is {:?}, it must be {}", clip(text, 100), words.join(" or ")))
     })
 }
 
-fn word_of<T: PartialEq>(words: &Words<T>, meaning: T) -> &'static str {
+fn word_of<T: PartialEq>(words: &[(&'static str, T)], meaning: T) -> &'static str {
     words.iter().find(|(_, known)| *known == meaning).map_or("", |(word, _)| word)
 }
 

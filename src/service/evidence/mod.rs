@@ -23,5 +23,4 @@ pub(crate) mod proof;
 pub(crate) mod reader;
 pub(crate) mod record;
 pub(crate) mod statement;
-mod status_words;
 pub(crate) mod steps;

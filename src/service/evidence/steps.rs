@@ -12,7 +12,6 @@ use serde::de::IgnoredAny;
 use super::contract::VALUE_BYTES_MAX;
 use super::model::{LookupFirst, StepResponse, StepResult};
 use super::record::summary;
-use super::status_words::{is_no_compensation, is_prose, is_status};
 pub(crate) use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::evidence::tasks::ReadOperation;
 use crate::broker::operation::decisions::Subject;
@@ -25,7 +24,6 @@ use crate::broker::protocol::evidence::{OperationView, OwnerProof};
 use crate::config::Limits;
 use crate::format::ledger::Evidence;
 use crate::service::error::clip;
-use crate::service::ignored::hint;
 use crate::service::json::schema::{Timestamp, to_value};
 use crate::service::json::{Count, Items, Text, envelope, given};
 use crate::service::names::uuid;
@@ -285,16 +283,7 @@ impl Reader<'_, '_> {
                 by: self.required("reconciler", &asked.reconciler)?,
             },
             StepKind::Commit => Step::Commit(self.report(self.text("by", &asked.by)?)?),
-            StepKind::Conclude => {
-                if given(&asked.result).is_some_and(is_no_compensation) {
-                    hint(
-                        "resultId",
-                        "of a failure step looks like a status, a count or an address, but gives the verdict compensated; return \
-                         nothing from that step unless it has made a compensation, such as a refund",
-                    );
-                }
-                Step::Conclude(self.report(self.text("by", &asked.by)?)?)
-            }
+            StepKind::Conclude => Step::Conclude(self.report(self.text("by", &asked.by)?)?),
             StepKind::Compensate => Step::Compensate(self.report(self.required("by", &asked.by)?)?),
             StepKind::LeaseEnd => {
                 return Err(self.refuse("this step cannot be requested"));
@@ -329,22 +318,8 @@ pub(super) fn evidence(
         None => WallTime(0),
         Some(text) => instant(text).ok_or_else(|| bad_time(&format!("{at}observedAt"), text))?,
     };
-    let result = given(result).unwrap_or_default();
-    if is_status(result) {
-        hint(
-            &format!("resultId={result}"),
-            "looks like a status, but counts as evidence like any id; check the operations with this result in `combctl \
-             operations list`, and report a failure or an unknown outcome as such",
-        );
-    } else if is_prose(result) {
-        hint(
-            "resultId",
-            "consists of words, but confirms the effect like any id; if it can be a refusal, report that as a failure, and check \
-             the results in `combctl operations list`",
-        );
-    }
     Ok(Evidence {
-        result: value(at, "resultId", result)?.into(),
+        result: value(at, "resultId", given(result).unwrap_or_default())?.into(),
         source: value(at, "source", given(source).unwrap_or_default())?.into(),
         observed,
         recorded: WallTime(0),
@@ -540,9 +515,10 @@ pub(crate) fn rejected(rejection: Rejection) -> Error {
     let (code, text) = (rejection.code(), rejection.to_string());
     match rejection {
         // What a contract keeps out of the ledger is wrong in every state.
-        Rejection::ValueForbidden { field } | Rejection::ValueTooLong { field, .. } => {
-            Error::unprocessable(code, text).with("invalid", field)
-        }
+        Rejection::ValueForbidden { field }
+        | Rejection::ValueTooLong { field, .. }
+        | Rejection::InvalidResult { field } => Error::unprocessable(code, text).with("invalid", field),
+        Rejection::InvalidCompensation => Error::unprocessable(code, text).with("invalid", "resultId"),
         _ => Error::conflict(code, text),
     }
 }

@@ -13,7 +13,7 @@ use crate::broker::protocol::{ItemPosition, Patch, PushGroup, PushItem, PushVerd
 use crate::broker::rules::auto_partitions::destination;
 use crate::broker::rules::create::options_on_use;
 use crate::broker::staging::Staging;
-use crate::types::{DEFAULT_PARTITION, IdHash};
+use crate::types::{DEFAULT_PARTITION, IdHash, is_automatic};
 
 /// The `autoPartitions` that a queue has, or gets when a push creates it.
 #[inline]
@@ -36,10 +36,6 @@ pub(super) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
     {
         destination(DEFAULT_PARTITION, &push.entries, count).as_str().clone_into(&mut push.partition);
     }
-}
-
-pub(crate) fn is_automatic(partition: &str) -> bool {
-    partition.strip_prefix(DEFAULT_PARTITION).is_some_and(|rest| rest.starts_with('-'))
 }
 
 /// Remembers how a request was regrouped.

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::Row;
 use crate::format::entry;
 use crate::format::timer::Timer;
-use crate::types::{DEFAULT_PARTITION, IdHash};
+use crate::types::{DEFAULT_PARTITION, IdHash, is_automatic};
 
 /// The bits of an identity that depend only on the queue, so that the timers of a queue are adjacent.
 const QUEUE_BITS: u64 = u64::MAX << 40;
@@ -16,8 +16,7 @@ const QUEUE_BITS: u64 = u64::MAX << 40;
 /// A hash of what deduplication compares: queue, partition and transaction id. `Default` and the automatic partitions
 /// count as one, because a timer is routed only when it fires.
 pub(in crate::broker) fn identity(queue: &str, partition: &str, id: IdHash) -> u64 {
-    let is_automatic = partition.strip_prefix(DEFAULT_PARTITION).is_some_and(|rest| rest.starts_with('-'));
-    let partition = if is_automatic { DEFAULT_PARTITION } else { partition };
+    let partition = if is_automatic(partition) { DEFAULT_PARTITION } else { partition };
     (xxh3_64(queue.as_bytes()) & QUEUE_BITS)
         | (xxh3_64_with_seed(partition.as_bytes(), id.0 as u64) & !QUEUE_BITS)
 }

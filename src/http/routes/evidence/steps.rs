@@ -44,6 +44,8 @@ pub(super) fn routes() -> Vec<Route> {
                  state.\n\n\
                  - `result_required` and `not_authoritative` mean that the evidence does not meet the \
                  contract and was not stored.\n\n\
+                 - After `invalid_result`, report `deny` or `unknown`, or repeat `conclude` without \
+                 `resultId`. Nothing was stored.\n\n\
                  - `held_after_restore`, `owner_only`, `group_deleted`, `too_many_compensations` and \
                  404 `no_such_operation` need an operator.\n\n\
                  The fields `by` and `reconciler` grant nothing; the history records them beside the \
@@ -94,7 +96,12 @@ pub(super) fn routes() -> Vec<Route> {
                  unless attempts are optional; do not repeat the effect. A result that is late, comes \
                  from a former owner or contradicts the record is kept under `anomalies` (the first 31 \
                  and the newest). If the record showed no effect, the operation becomes indeterminate, \
-                 at once or at the next `deny` or `reopen`.",
+                 at once or at the next `deny` or `reopen`.\n\n\
+                 A `resultId` gets 422 `invalid_result` if it is blank, a missing value such as `None` or \
+                 `ch_undefined`, a failure status such as `card_declined` or `error: ...`, 0, -1, a number \
+                 from 400 to 599, or an object or list as text. The same applies to `found`, `reconcile`, the \
+                 evidence of an ack and the `reference` of a handoff. If your ids can have such a form, add a \
+                 prefix such as `id-`.",
             )
             .partial_body::<EvidenceStep>(&["ownerToken", "fence"])
             .example_body(CONFIRM_EXAMPLE),
@@ -136,7 +143,9 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Record the failure step of an operation that was terminated without an effect")
             .details(
                 "A worker sends the operation's `fence`, and an operator `by` and `reason`. A \
-                 `resultId` is recorded as a compensation.",
+                 `resultId` is recorded as a compensation. It gets 422 `invalid_result` if `confirm` would \
+                 reject it, or if it looks like the status of a write: `1`, a text with whitespace, or a word of \
+                 up to nine letters.",
             )
             .partial_body::<EvidenceStep>(&[])
             .example_body(COMPENSATE_EXAMPLE),

@@ -54,7 +54,8 @@ impl Work {
                 fields.extend([("status", json!("retry")), ("retryAfterMs", json!(TICK * 6500))]);
             } else if has_contract {
                 let (token, fence) = (field("/operation/ownerToken"), field("/operation/fence"));
-                let evidence = json!({"ownerToken": token, "fence": fence, "resultId": partition});
+                let evidence =
+                    json!({"ownerToken": token, "fence": fence, "resultId": format!("id-{partition}")});
                 fields.extend([("status", json!("completed")), ("evidence", evidence)]);
             } else {
                 fields.push(("status", json!("completed")));

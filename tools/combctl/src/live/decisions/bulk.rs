@@ -158,7 +158,7 @@ impl Selected {
             if let Some(word) = named.placeholder() {
                 return Err(Failure::Plain(format!(
                     "operation {id} is listed with the result id {word:?}, which looks like no result; remove it from the list, \
-                     or decide it alone with --result-id"
+                     or add a prefix such as `id-` if it really is an id"
                 )));
             }
             if named.happened.is_some_and(|happened| happened != step.takes_result()) {

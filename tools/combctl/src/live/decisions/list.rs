@@ -19,20 +19,15 @@ pub(super) struct Named {
     pub(super) happened: Option<bool>,
 }
 
-/// What people write in a column of results where there is none.
-const NO_RESULT: &str =
-    "- -- ? 0 n/a #n/a na nan nil no none null false missing notfound unknown undefined failed didnothappen";
-
 fn plain(word: &str) -> String {
     word.trim().to_lowercase().replace(['_', ' '], "")
 }
 
 impl Named {
-    /// Its result id, if that is a word for "no result".
+    /// Its result id, if the daemon would reject it, or if it names the contrary outcome.
     pub(super) fn placeholder(&self) -> Option<&str> {
-        let is_listed =
-            |word: String| NO_RESULT.split(' ').any(|it| it == word || it == word.replace('-', ""));
-        self.result_id.as_deref().filter(|id| is_listed(plain(id)))
+        let is_outcome = |id: &str| plain(id).replace('-', "") == "didnothappen";
+        self.result_id.as_deref().filter(|id| comb::unstable::is_unusable_result(id) || is_outcome(id))
     }
 }
 
