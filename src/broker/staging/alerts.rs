@@ -79,8 +79,11 @@ impl Staging<'_> {
         for (event, after) in contrary {
             self.alert(event, after, 1);
         }
-        events.shared_sort_by_key(|(event, after)| (*event, after.group));
-        for alike in events.chunk_by(|one, other| (one.0, one.1.group) == (other.0, other.1.group)) {
+        let kind = |(event, after): &(EvidenceEvent, &Arc<Operation>)| {
+            (*event, after.group, after.cause().is_some())
+        };
+        events.shared_sort_by_key(kind);
+        for alike in events.chunk_by(|one, other| kind(one) == kind(other)) {
             if let Some((event, first)) = alike.first() {
                 self.alert(*event, first, alike.len() as u64);
             }
@@ -97,6 +100,14 @@ impl Staging<'_> {
             }
         }
         let view = self.state.operation_view(first);
+        // A lookup usually resolves a call without a response. The problems and metrics show an outcome that stays unknown.
+        if event == EvidenceEvent::OutcomeUnknown && first.cause().is_none() {
+            tracing::debug!(
+                queue = ?view.queue, group = ?view.group, operation = first.id.text(), count, reason = ?first.reason,
+                "the outcome of an operation is unknown"
+            );
+            return;
+        }
         tracing::warn!(
             queue = ?view.queue, group = ?view.group, operation = first.id.text(), count, reason = ?first.reason,
             "{}", message(event)
