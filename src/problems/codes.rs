@@ -239,7 +239,8 @@ codes! {
         "operations have been unresolved for longer than their contract allows"
         "find them with `combctl operations list`, and reconcile them or record their local commit or failure step";
     /// An undelivered message counts as `undeliveredInDoubt`, and becomes a held operation at its first pop. An
-    /// acknowledged handoff is counted when a relay claims it.
+    /// acknowledged handoff is counted when a relay claims it. An effect without a lookup also has its new work held
+    /// until the release; compare that work with the provider's records first.
     WorkHeld "work_held" Critical "work-is-held-after-a-restore"
         "work under a contract is held after a restore"
         "start the workers, so that their lookups find what has happened; terminate what was cancelled meanwhile, then run `combctl contracts release`";

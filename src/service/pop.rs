@@ -78,7 +78,9 @@ pub(crate) struct PopRequest {
     /// Why the requested start is invalid. That matters only if this pop could register the group.
     pub(crate) start_error: Option<Arc<str>>,
     /// Take ownership of the messages' operations.
-    reserve: bool,
+    pub(crate) reserve: bool,
+    /// The worker can neither look an effect up nor repeat it safely.
+    pub(crate) lacks_lookup: bool,
     /// The worker's address, which is shown as the holder of its lease.
     pub(crate) peer: Option<SocketAddr>,
     /// Lets the worker return the messages if it abandons this request.
@@ -135,6 +137,7 @@ impl PopRequest {
             start,
             start_error,
             reserve,
+            lacks_lookup: false,
             peer: None,
             poll: None,
             hints: None,
@@ -319,8 +322,7 @@ impl Service {
         permit: &Charge,
         render: &impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<Option<T>, Error> {
-        let Some(operations) = admit(self, &request.group, reply, loaded, request.reserve, permit).await?
-        else {
+        let Some(operations) = admit(self, request, reply, loaded, permit).await? else {
             return Ok(None);
         };
         let (mut delivered, mut replays) = (Vec::new(), Vec::new());

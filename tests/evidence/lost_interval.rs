@@ -393,6 +393,11 @@ async fn a_relay_looks_up_an_acknowledged_handoff_after_a_power_cut_even_if_the_
     daemon.restart();
     assert!(desk.taken(job.id(), "claim", &json!({})).await["lookupFirst"].is_object());
     assert!(!daemon.data().join("POWER-CUT").exists());
+    assert_eq!(
+        order_without_lookup(&desk, "new").await["state"],
+        "reserved",
+        "a power cut holds no new work"
+    );
 }
 
 #[tokio::test]
@@ -418,4 +423,53 @@ async fn the_failure_step_of_held_work_is_looked_up_even_if_the_period_was_ended
     assert_eq!(desk.lane.api.delete(PATH).await.json()["ended"], true);
     desk.taken(held.id(), "terminate", &decision()).await;
     assert!(get(&desk, "lost-interval").await["lookupPeriod"].is_object());
+}
+
+/// Pushes an order to a partition of its own, and returns its operation as a worker without a lookup receives it.
+async fn order_without_lookup(desk: &Desk, name: &str) -> Value {
+    desk.partition(name).push(name, json!(1)).await;
+    pop_without_lookup(desk).await
+}
+
+async fn pop_without_lookup(desk: &Desk) -> Value {
+    let Lane { api, queue, group, .. } = &desk.lane;
+    let query = format!("consumerGroup={group}&reserve=true&lookup=false&batch=1&wait=true&timeout=30000");
+    let mut popped = api.post(&format!("/api/v1/ack-and-pop/queue/{queue}?{query}"), &json!({})).await.json();
+    popped["messages"][0]["operation"].take()
+}
+
+#[tokio::test]
+async fn new_work_of_an_effect_without_a_lookup_is_held_until_one_release() {
+    let (daemon, desk) = isolated(json!({})).await;
+    declare(&desk).await;
+    daemon.kill();
+    daemon.restart();
+    // The lost interval may also have had a queue that the restored log lacks.
+    let added = Desk::on(Arc::clone(&daemon), "added", json!({})).await;
+    for desk in [&desk, &added] {
+        let resent = order_without_lookup(desk, "resent").await;
+        assert_eq!((text(&resent, "state"), &resent["ownerToken"]), ("effect_indeterminate", &Value::Null));
+        assert_eq!(desk.contract().await["heldOperations"], 1);
+        let problem = problems::expect(&desk.lane.api, "work_held").await;
+        assert_eq!(problem["count"], 1);
+
+        assert_eq!(release(desk).await, 1);
+        daemon.kill();
+        daemon.restart();
+        assert_eq!(desk.state(text(&resent, "id")).await, "pending_effect");
+        assert_eq!(order_without_lookup(desk, "new").await["state"], "reserved");
+        wait::until(async || !get(desk, "problems").await.to_string().contains("work_held")).await;
+    }
+}
+
+#[tokio::test]
+async fn an_effect_without_a_lookup_runs_what_an_operator_has_reconciled() {
+    let (_daemon, desk) = isolated(json!({"indeterminate": {"order": "park"}})).await;
+    declare(&desk).await;
+    desk.push("checked", json!(1)).await;
+    let held = pop_without_lookup(&desk).await;
+    assert_eq!(desk.operation(text(&held, "id")).await["held"], true);
+    desk.taken(text(&held, "id"), "reconcile", &absence(None)).await;
+    let again = pop_without_lookup(&desk).await;
+    assert!(again["id"] == held["id"] && again["ownerToken"].is_string(), "{again}");
 }

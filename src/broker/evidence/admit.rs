@@ -170,6 +170,8 @@ impl EvidenceKeeper {
             // A listed message can be in doubt too, if a new version of the contract has put its group in doubt.
             let may_be_renamed = || self.possible_predecessor(cx.state, group).map(|_| PushedAgain::ByStep);
             let repeat = if at.is_none() { details.pushed_again.or_else(may_be_renamed) } else { None };
+            let may_be_resent = admit.lacks_lookup && waiting::holds_new_work(cx.view(), group);
+            let repeat = repeat.or(may_be_resent.then_some(PushedAgain::ByStep));
             if (at.is_none() && check_unlisted(cx, &mut operation, message))
                 || doubt_if_restored(cx, &mut operation, message, repeat)?
             {

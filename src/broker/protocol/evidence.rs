@@ -172,6 +172,8 @@ pub struct Admit {
     pub contracted: WallTime,
     /// The worker wants to own what can be owned.
     pub reserve: bool,
+    /// The worker cannot look an effect up, so it must not receive work that a lost interval may have done.
+    pub(crate) lacks_lookup: bool,
     /// All messages of contracted groups, in the order of the claims.
     pub messages: Vec<Admission>,
     /// The results so far. A large admission takes several steps.
@@ -182,7 +184,7 @@ impl Admit {
     /// Creates the task.
     #[must_use]
     pub fn new(lease: LeaseId, contracted: WallTime, reserve: bool, messages: Vec<Admission>) -> Self {
-        Self { lease, contracted, reserve, messages, done: Vec::new() }
+        Self { lease, contracted, reserve, lacks_lookup: false, messages, done: Vec::new() }
     }
 }
 

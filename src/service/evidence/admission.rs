@@ -23,6 +23,7 @@ use crate::broker::query::dead_letters::list::DeadLetterRow;
 use crate::encryption::Keyring;
 use crate::format::id_hash;
 use crate::service::inflight::Charge;
+use crate::service::pop::PopRequest;
 use crate::service::{Error, Service, headers, read};
 use crate::types::Offset;
 
@@ -59,12 +60,12 @@ impl Told {
 /// Nothing may be delivered; what was claimed goes back.
 pub(crate) async fn admit(
     service: &Service,
-    group: &str,
+    request: &PopRequest,
     reply: &PopReply,
     loaded: &[(Piece, Bytes)],
-    reserve: bool,
     permit: &Charge,
 ) -> Result<Option<Operations>, Error> {
+    let PopRequest { ref group, reserve, lacks_lookup, .. } = *request;
     let contracted = reply.claims.iter().filter(|claim| claim.contract.is_some()).count();
     if reserve && contracted < reply.claims.len() {
         let text = format!(
@@ -95,7 +96,9 @@ pub(crate) async fn admit(
             .map_err(|error| Error::internal(format!("the task that hashes messages failed: {error}")))??
     };
     let asked = messages.len();
-    let admission = service.handle()?.run(Admit::new(lease, reply.contracted(), reserve, messages));
+    let mut task = Admit::new(lease, reply.contracted(), reserve, messages);
+    task.lacks_lookup = lacks_lookup;
+    let admission = service.handle()?.run(task);
     let admitted = service.within(Duration::ZERO, admission).await?;
     let Some(admitted) = admitted else { return Ok(None) };
     if admitted.len() != asked {

@@ -5,7 +5,8 @@
 //!
 //! - Work that was open or waiting is held until a lookup finds its result or an operator releases it. `holding` marks the
 //!   groups and their operations, `waiting` handles the messages that have no operation yet, and `super::release` ends the hold.
-//! - For a while, workers are told to look up all other work before they run it. That is the `period`.
+//! - For a while, workers are told to look up all other work before they run it. That is the `period`. For a worker
+//!   without a lookup, that work is held too, until its group is released.
 //!
 //! `restore` records the loss offline. A running broker learns of it through `period::ReportLoss`, or from the position of a
 //! worker (`runs`).

@@ -125,7 +125,7 @@ pub(super) fn begin(
     let held = match (cx.state.ledger().contracts.is_empty(), period.is_certain) {
         (true, _) => "",
         (false, true) => {
-            "; earlier work under a contract is held. If producers send lost pushes again, run `combctl contracts declare-restore` after \
+            "; earlier work under a contract is held, and so is new work of effects without a lookup. If producers send lost pushes again, run `combctl contracts declare-restore` after \
              that and before you start the workers, or cancelled work can run"
         }
         (false, false) if period.cause == LossCause::Worker => {

@@ -86,7 +86,9 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, he
     }
     // The mark also shows a lost rename; see `provider_keys`.
     let has_marked_group = || queue.groups.values().any(|other| lost_since(cx.state, *other).is_some());
-    if (queue.created <= period.since && (!starts_later || has_marked_group())) || has_timers() {
+    let has_earlier_work = queue.created <= period.since && (!starts_later || has_marked_group());
+    // Without earlier work, the mark matters only to `holds_new_work`.
+    if has_earlier_work || period::fresh(cx.view()).is_some() || has_timers() {
         mark_group(cx, id, period.since);
     }
 }
@@ -125,9 +127,20 @@ pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> 
     state.attributes().get::<LostInterval>(LostInterval::key(group.queue, &group.name)).map(|lost| lost.0)
 }
 
-/// Whether an unreleased group hands its work to a relay.
+/// Whether a worker without a lookup must treat every message of a group as one that was pushed again.
+///
+/// The period limits this, because a group that had no work at a restore may never be released.
+pub(in crate::broker::evidence) fn holds_new_work(cx: View<'_>, group: GroupId) -> bool {
+    lost_since(cx.state, group).is_some() && period::unexpired(cx).is_some()
+}
+
+/// Whether an unreleased group may have handed work to a relay before the loss.
 pub(in crate::broker) fn has_handoffs_in_doubt(state: &State, group: GroupId) -> bool {
-    let contract = lost_since(state, group).and_then(|_| state.ledger().current(group));
+    let had_queue = |since: &WallTime| {
+        let queue = state.groups().get(&group).and_then(|group| state.queues().get(&group.queue));
+        queue.is_some_and(|queue| queue.created <= *since)
+    };
+    let contract = lost_since(state, group).filter(had_queue).and_then(|_| state.ledger().current(group));
     contract.is_some_and(|def| def.contract.boundary == Boundary::Handoff)
 }
 

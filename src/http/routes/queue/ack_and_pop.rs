@@ -47,7 +47,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const QUERY_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30\
-    &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false\
+    &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false&lookup=true\
     &retryPerMessage=true&hints=true&probe=0&pollId=0193aaaa-0000-4000-8000-000000000004";
 
 parameters!(WorkerQuery<'a> {
@@ -55,6 +55,9 @@ parameters!(WorkerQuery<'a> {
     "retryPerMessage" retry_per_message: bool,
     /// Add `alone` and `limited` to the response.
     "hints" hints: bool,
+    /// False if the effect has no lookup and must not be repeated. During the lookup period after a restore, new work is then
+    /// held too, until the group is released.
+    "lookup" lookup: Option<bool>,
     /// Where among the ready partitions to pop, from 0 (the oldest) to 100 (the newest). Implies `hints`. It prefers
     /// partitions without failures, among the last 8,192 that are in memory.
     "probe" probe: Option<u64>,
@@ -92,12 +95,13 @@ fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
     if asked.pop.auto_ack || asked.frames {
         return Err(ApiError::bad_request("autoAck and frames are not supported here; use GET /api/v1/pop"));
     }
-    let WorkerQuery { retry_per_message, hints, probe, poll_id } = WorkerQuery::read(&query)?;
+    let WorkerQuery { retry_per_message, hints, lookup, probe, poll_id } = WorkerQuery::read(&query)?;
     mistakes::check_query(request, &query)?;
     super::subscription::check_time(&request.app, asked.pop.start);
     let Ok(probe @ ..=100) = u8::try_from(probe.unwrap_or(0)) else {
         return Err(ApiError::bad_request("probe must be from 0 to 100"));
     };
+    asked.pop.lacks_lookup = lookup == Some(false);
     asked.pop.hints = (hints || probe > 0).then_some(Hints { probe });
     asked.pop.poll = poll_id
         .map(|id| uuid(id).ok_or_else(|| ApiError::bad_request("pollId must be a UUID")))
