@@ -435,7 +435,7 @@ async fn pop_without_lookup(desk: &Desk) -> Value {
     let Lane { api, queue, group, .. } = &desk.lane;
     let query = format!("consumerGroup={group}&reserve=true&lookup=false&batch=1&wait=true&timeout=30000");
     let mut popped = api.post(&format!("/api/v1/ack-and-pop/queue/{queue}?{query}"), &json!({})).await.json();
-    popped["messages"][0]["operation"].take()
+    popped["pop"]["messages"][0]["operation"].take()
 }
 
 #[tokio::test]

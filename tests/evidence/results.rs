@@ -13,7 +13,11 @@ async fn attempted(desk: &Desk, jobs: &[Job]) {
 async fn rejects(desk: &Desk, job: &Job, step: &str, body: Value) {
     let before = desk.operation(job.id()).await;
     let answer = desk.ask(job.id(), step, &body).await;
-    assert_eq!((answer.status, &answer.json()["code"]), (422, &json!("invalid_result")), "{step} {body}");
+    assert_eq!(
+        (answer.status.as_u16(), &answer.json()["code"]),
+        (422, &json!("invalid_result")),
+        "{step} {body}"
+    );
     assert!(answer.text.contains("add a prefix"), "{answer:?}");
     let after = desk.operation(job.id()).await;
     for field in ["state", "evidence", "anomalies", "handoff", "verdict"] {
