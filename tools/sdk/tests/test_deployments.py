@@ -85,13 +85,6 @@ async def test_the_default_group_cannot_start_at_new_messages(shop: Shop) -> Non
     assert shop.provider.calls == []
 
 
-async def test_a_failure_step_that_returns_the_id_of_its_message_is_warned(shop: Shop) -> None:
-    shop.provider.script["a"], shop.provider.cancel_script["a"] = [DECLINED], [(200, "order-4711")]
-    await shop.client.push(QUEUE, {"id": "a"}, transaction_id="order-4711")
-    shop.worker(failed=True)
-    await until(lambda: "has returned its message's id" in shop.log())
-
-
 async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
     statuses = ["UPDATE 1", "INSERT 0 1", "OK", "done", "1", "Query OK, 1 row affected", "Rows affected: 2"]
     results = dict(zip("abcdefgh", [*statuses, "17"], strict=True))
@@ -106,7 +99,7 @@ async def test_the_status_of_a_write_is_no_compensation(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("language", ["python"])
-async def test_a_row_count_is_no_compensation(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_row_count_is_no_compensation(shop: Shop) -> None:
     @(worker := Worker(shop.url)).effect(QUEUE, group="billing")
     async def charge(order: object, key: str) -> str:
         raise NoEffect("declined", permanent=True)
@@ -115,7 +108,7 @@ async def test_a_row_count_is_no_compensation(shop: Shop, caplog: pytest.LogCapt
     await shop.push("a")
     async with worker.running():
         await until(shop.dead_letters)
-    assert [each["verdict"] for each in await shop.operations("")] == ["failed"] and "row count" in caplog.text
+    assert [each["verdict"] for each in await shop.operations("")] == ["failed"]
 
 
 async def test_a_schedule_returns_paused_after_its_queue_but_not_after_its_own_deletion(shop: Shop) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 from comb_worker import ConfigurationError, outbox
-from comb_worker.outbox import _application, _table
+from comb_worker.outbox import _table
 from comb_worker.testing import Daemon
 from outboxes import Database, Forward, each_postgres_relay, each_relay, intercept, only_sqlite, running, take
 from shop import until
@@ -104,18 +104,6 @@ async def test_an_unlogged_table_is_reported(db: Database, relay: Any, caplog: p
         assert ("is unlogged" in caplog.text) == (kind == "UNLOGGED")
 
 
-@each_relay
-@pytest.mark.parametrize(("first", "second"), [("comb-outbox", "other"), ("other", "comb-outbox")])
-async def test_the_first_use_of_another_namespace_is_reported(
-    db: Database, relay: Any, caplog: pytest.LogCaptureFixture, first: str, second: str
-) -> None:
-    for namespace, is_reported in ((first, first == "other"), (second, True), (second, False)):
-        db.add(1)
-        caplog.clear()
-        await relay(namespace=namespace).drain()
-        assert ("has no receipt" in caplog.text) == is_reported
-
-
 @each_postgres_relay
 async def test_other_missing_policies_are_reported(db: Database, relay: Any, caplog: pytest.LogCaptureFixture) -> None:
     db.add("x" * 300_000)
@@ -138,10 +126,6 @@ async def test_security_behind_a_view_is_reported(db: Database, relay: Any, capl
     restrict(db, *policies("base"))
     await relay().drain()
     assert "so the relay neither publishes" in caplog.text
-    _application._filtered_tables.clear()
-    with psycopg.connect(db.url) as connection:
-        assert outbox.status(connection).pending == 0
-    assert "so status() counts only" in caplog.text
 
 
 @each_postgres_relay

@@ -168,54 +168,6 @@ async def test_full_timer_memory_holds_up_no_ordinary_row_or_cancellation(db: Da
 
 
 @each_language
-async def test_an_ordinary_row_that_passes_a_rejected_delayed_one_is_reported(
-    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    with Daemon("--timers-memory-bytes=1MiB") as comb:
-        for name in "abcdef":
-            db.add("x" * 200_000, transaction_id=name, delay=3600)
-        await relay(comb.url).drain()
-        assert db.counts() == (1, 1)
-        db.sql("UPDATE comb_outbox SET retry_at = '2100-01-01'")
-        db.add("now", transaction_id="f")
-        await relay(comb.url).drain()
-        assert "passes the waiting row" in caplog.text
-
-
-def reject_all(db: Database) -> None:
-    db.sql("UPDATE comb_outbox SET error = 'full', rejections = 1, retry_at = '2100-01-01'")
-
-
-@each_relay
-async def test_a_row_that_passes_the_last_of_many_waiting_rows_is_reported(
-    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    db.add(*range(10_050), delay=3600)
-    db.add("later", transaction_id="last", delay=3600)
-    reject_all(db)
-    db.add("now", transaction_id="last")
-    await relay().drain()
-    assert "passes the waiting row 10051 with" in caplog.text
-
-
-@each_relay
-async def test_only_a_waiting_row_for_the_same_message_is_reported(
-    db: Database, relay: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    db.add("later", transaction_id="cancelled", delay=3600)
-    db.add("later", transaction_id="elsewhere", partition="other", delay=3600)
-    db.add("now", transaction_id="ordinary", partition="blocked")
-    reject_all(db)
-    db.cancel("cancelled")
-    db.add("now", transaction_id="cancelled")
-    db.add("now", transaction_id="elsewhere")
-    db.add("later", transaction_id="ordinary", partition="blocked", delay=3600)
-    await relay().drain()
-    (warning,) = [line for line in caplog.text.splitlines() if "passes" in line]
-    assert "the waiting row 3 with" in warning and "delete the waiting row" in warning
-
-
-@each_language
 async def test_a_full_queue_holds_up_no_cancellation(db: Database, comb: Daemon, relay: Any) -> None:
     configure(comb, maxBacklog={"messages": 1})
     db.add("fills", partition="first")

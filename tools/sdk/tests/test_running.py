@@ -65,14 +65,16 @@ async def test_each_failure_is_logged_on_one_line_without_frames_of_the_library(
     assert not [line for line in lines if "comb_worker/" in line or "typescript/dist/" in line]
 
 
-async def test_unrelated_daemons_in_one_list_are_logged(shop: Shop, proxy: Proxy) -> None:
+async def test_unrelated_daemons_in_one_list_are_an_error(shop: Shop, proxy: Proxy) -> None:
     (directory := shop.directory / "other").mkdir()
     other = Shop(directory, shop.language)
     try:
         await other.client.request("GET", "/health")
         same = f"{proxy.url},http://127.0.0.1:{shop.port}"
-        for urls in (same, f"{proxy.url},{other.url}"):
+        related, unrelated = (
             shop.worker({"COMB_URL": urls}, consume=True, group=str(urls == same), start="all")
+            for urls in (same, f"{proxy.url},{other.url}")
+        )
 
         async def is_logged() -> bool:
             # A client compares the daemons when it sends a request.
@@ -81,7 +83,7 @@ async def test_unrelated_daemons_in_one_list_are_logged(shop: Shop, proxy: Proxy
             return f"{other.url} are not one cluster" in shop.log()
 
         await until(is_logged)
-        assert shop.log().count("are not one cluster") == 1
+        assert (await exit_status(unrelated), related.poll()) == (1, None)
     finally:
         await other.close()
 

@@ -277,6 +277,9 @@ class Steps(DisturbanceSteps, ProducerSteps, TimedSteps):
     async def logged(self, text: str) -> None:
         await until(lambda: text in self._shop.log())
 
+    async def times_logged(self, counts: dict[str, int]) -> None:
+        await until(lambda: all(self._shop.log().count(text) >= count for text, count in counts.items()))
+
     async def drained(self, _: bool) -> None:
         await self._shop.drained()
 
