@@ -1,15 +1,15 @@
 //! Runs application code with its timeout, its context and its span.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use serde_json::value::RawValue;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::fault::FaultKind;
+use crate::host::Aborted;
 use crate::message::{Delivery, Headers, Message, Push};
+use crate::subscription::Session;
 use crate::telemetry::Span;
 
 tokio::task_local! {
@@ -21,17 +21,6 @@ pub(crate) fn with_doubt<T>(items: &[Push<T>]) -> Option<Vec<Push<&T>>> {
     let is_in_doubt = CURRENT.try_with(|call| call.is_in_doubt).unwrap_or(false);
     is_in_doubt.then(|| items.iter().map(|item| item.borrowed().header("comb-in-doubt", "step")).collect())
 }
-
-/// Why application code returned nothing.
-#[derive(Clone, Copy)]
-pub(crate) struct Aborted {
-    kind: &'static str,
-    pub(crate) reason: &'static str,
-}
-
-const TIMED_OUT: Aborted = Aborted { kind: "timeout", reason: "the handler timed out" };
-const PANICKED: Aborted = Aborted { kind: "panic", reason: "the handler panicked" };
-const INJECTED: Aborted = Aborted { kind: "fault", reason: "the test injected a fault" };
 
 /// The running call of a handler, a lookup, or a confirmed or failed step. Clones may be moved to other tasks and threads.
 #[derive(Clone)]
@@ -112,37 +101,45 @@ impl Call {
         (self.record)(result_id.into());
     }
 
-    pub(crate) async fn run<T>(self, work: impl Future<Output = T>) -> Result<T, Aborted> {
-        let remaining = self.remaining().unwrap_or(Duration::MAX);
-        // The deadline is checked first: a process that was suspended must not resume an expired call.
-        tokio::select! {
-            biased;
-            () = sleep(remaining) => Err(TIMED_OUT),
-            result = AssertUnwindSafe(CURRENT.scope(self, work)).catch_unwind(), if !remaining.is_zero() => {
-                result.map_err(|_| PANICKED)
-            }
-        }
+    /// Runs `work` on the application's runtime. `role` names it in an error.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        session: &Session,
+        role: &str,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Aborted> {
+        let (deadline, message) =
+            (self.deadline.expect("a worker validates its timeouts"), self.message.clone());
+        let describe = || {
+            let id = message.map(|message| format!(" for {:?}", message.transaction_id)).unwrap_or_default();
+            format!("the {role} of {:?}{id}", session.placement.queue)
+        };
+        session.host.run(deadline, describe, CURRENT.scope(self, work)).await
     }
 
     /// Runs `work` in `span`. A span gets only the type of an error, because its text may contain payload data.
-    pub(crate) async fn run_in<T, E>(
+    pub(crate) async fn run_in<T: Send + 'static, E: Send + 'static>(
         self,
-        span: Span,
+        session: &Session,
+        (role, span): (&str, Span),
         fault: Option<FaultKind>,
         error_type: fn(&E) -> &'static str,
-        work: impl Future<Output = Result<T, E>>,
+        work: impl Future<Output = Result<T, E>> + Send + 'static,
     ) -> Result<Result<T, E>, Aborted> {
         let result = match fault {
-            Some(FaultKind::LoseRequest) => Err(INJECTED),
+            Some(FaultKind::LoseRequest) => Err(Aborted::Injected),
             _ => self
-                .run(span.around(work))
+                .run(session, role, span.around(work))
                 .await
-                .and_then(|result| fault.map_or(Ok(result), |_| Err(INJECTED))),
+                .and_then(|result| fault.map_or(Ok(result), |_| Err(Aborted::Injected))),
         };
         match &result {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => span.fail(error_type(error)),
-            Err(aborted) => span.fail(aborted.kind),
+            Err(Aborted::TimedOut) => span.fail("timeout"),
+            Err(Aborted::Panicked) => span.fail("panic"),
+            Err(Aborted::Injected) => span.fail("fault"),
+            Err(_) => span.fail("cancelled"),
         }
         result
     }

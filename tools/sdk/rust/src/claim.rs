@@ -7,9 +7,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::contract::check_result_id;
+use crate::contract::merge;
 use crate::error::Error;
-use crate::fields::merge;
 use crate::message::Operation;
 use crate::router::Target;
 use crate::transport::{Outgoing, segment, unexpected};
@@ -68,7 +67,6 @@ impl Claim {
 
     /// Records that the effect happened. `source` names the system that issued the id.
     pub async fn confirm(&self, result_id: &str, source: Option<&str>) -> Result<Value, Error> {
-        check_result_id(result_id).map_err(Error::Configuration)?;
         self.step("confirm", json!({"resultId": result_id, "source": source})).await
     }
 

@@ -12,14 +12,15 @@ use serde_json::Value;
 
 use crate::call::with_doubt;
 use crate::claim::Claim;
+use crate::connections::Settings;
 use crate::delays::{MAX_OPERATIONS, withdraw};
 use crate::error::{BoxError, Error};
 use crate::message::{Push, PushResult};
-use crate::producer::{Gathered, Producer};
-use crate::resends::{UNSAFE_REQUEST, WRITE_PATHS, repeats_when_resent};
+use crate::producer::{Gathered, Producer, reject_differing};
+use crate::resends::{WRITE_PATHS, repeats_when_resent};
 use crate::router::Target;
 use crate::telemetry::Span;
-use crate::transport::{Outgoing, Token, Transport, root_cause, segment};
+use crate::transport::{Outgoing, Token, Transport, encode, root_cause, segment};
 
 const RETRY_FOR: Duration = Duration::from_secs(30);
 
@@ -60,11 +61,13 @@ impl ClientBuilder {
     }
 
     /// Calls `function` for the token of each request, and resends requests that get 401.
+    ///
+    /// A worker calls it on its own thread, so it must not block.
     pub fn token_with<F>(self, function: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, BoxError>> + Send + 'static,
     {
-        Self { token: Some(Token::Function(Box::new(move || Box::pin(function())))), ..self }
+        Self { token: Some(Token::Function(Arc::new(move || Box::pin(function())))), ..self }
     }
 
     /// Trusts the certificates in a PEM file instead of the system's. The default is `COMB_CA_CERT`.
@@ -101,21 +104,23 @@ impl ClientBuilder {
             true => variable("COMB_URL").unwrap_or_else(|| "http://127.0.0.1:6632".to_owned()),
             false => self.urls.join(","),
         };
-        let mut http = reqwest::Client::builder().use_rustls_tls();
+        let (mut roots, mut identity) = (Vec::new(), None);
         if let Some(path) = self.ca_file.or_else(|| variable("COMB_CA_CERT").map(PathBuf::from)) {
-            let roots = Certificate::from_pem_bundle(&read(&path)?).unwrap_or_default();
+            roots = Certificate::from_pem_bundle(&read(&path)?).unwrap_or_default();
             if roots.is_empty() {
                 return Err(invalid_pem(&path, "it has no valid certificate"));
             }
-            http = roots
-                .into_iter()
-                .fold(http.tls_built_in_root_certs(false), |http, root| http.add_root_certificate(root));
         }
         if let Some((cert, key)) = self.identity {
-            let identity = Identity::from_pem(&[read(&cert)?, read(&key)?].join(&b'\n'));
-            http = http.identity(identity.map_err(|error| invalid_pem(&cert, root_cause(&error)))?);
+            let parsed = Identity::from_pem(&[read(&cert)?, read(&key)?].join(&b'\n'));
+            identity = Some(parsed.map_err(|error| invalid_pem(&cert, root_cause(&error)))?);
         }
-        Ok(Client::over(Transport::new(http, &urls, self.token)?, self.retry_for.unwrap_or(RETRY_FOR)))
+        let tls: Settings = Arc::new(move |http| {
+            let http = identity.iter().cloned().fold(http, reqwest::ClientBuilder::identity);
+            let http = http.tls_built_in_root_certs(roots.is_empty());
+            roots.iter().cloned().fold(http, reqwest::ClientBuilder::add_root_certificate)
+        });
+        Ok(Client::over(Transport::new(tls, &urls, self.token)?, self.retry_for.unwrap_or(RETRY_FOR)))
     }
 }
 
@@ -152,8 +157,8 @@ impl Client {
 
     /// A client for HTTP without TLS that takes nothing from the environment.
     pub(crate) fn plain(url: &str) -> Result<Client, Error> {
-        let http = reqwest::Client::builder().use_rustls_tls().tls_built_in_root_certs(false);
-        Ok(Client::over(Transport::new(http, url, None)?, RETRY_FOR))
+        let tls: Settings = Arc::new(|http| http.tls_built_in_root_certs(false));
+        Ok(Client::over(Transport::new(tls, url, None)?, RETRY_FOR))
     }
 
     fn over(transport: Transport, retry_for: Duration) -> Client {
@@ -170,6 +175,7 @@ impl Client {
     }
 
     /// Calls any route. `path` is URL-encoded, `()` sends no body, and the request must be safe to resend.
+    /// A push without a transaction id and an unguarded `incr` are not resent if they may have been committed.
     ///
     /// With shards, it goes to the shard of the configured URLs, or to the owner that this shard names.
     pub async fn request<T: DeserializeOwned>(
@@ -182,13 +188,10 @@ impl Client {
             return Err(Error::Configuration(format!("the path {path:?} must start with a slash")));
         }
         let is_write = path.split('?').next().is_some_and(|route| WRITE_PATHS.contains(&route));
-        if method == Method::POST
-            && is_write
-            && serde_json::to_value(&body).is_ok_and(|it| repeats_when_resent(&it))
-        {
-            self.transport.warn_once(UNSAFE_REQUEST);
-        }
-        self.transport.request(Target::Any, method, path, body, self.retry_for).await
+        let mut request = Outgoing::new(method, path, encode(body)?, None);
+        request.is_idempotent =
+            !(is_write && serde_json::from_slice(&request.body).is_ok_and(|it| repeats_when_resent(&it)));
+        self.transport.send(Target::Any, &request, self.retry_for).await
     }
 
     /// Stores a message durably.
@@ -202,7 +205,7 @@ impl Client {
     /// Stores messages with one request per shard. Those for the same partition are stored atomically and in order.
     ///
     /// Delayed messages follow in requests of their own, so after an error a part may be stored. With shards, the
-    /// error is [`Error::Partial`] if a part was stored.
+    /// error is [`Error::Partial`] if a part was stored. So it is if only some ids are in use with other data.
     pub async fn push_many<T: Serialize>(&self, messages: &[Push<T>]) -> Result<Vec<PushResult>, Error> {
         if messages.is_empty() { Ok(Vec::new()) } else { self.store(messages).await }
     }
@@ -228,6 +231,7 @@ impl Client {
             true => Box::pin(self.store_with_delays(items, &span)).await,
             false => self.producer.store(items, span.inject(items)).await,
         };
+        let result = reject_differing(result);
         span.sent(self.url(), result.as_deref());
         result
     }

@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use reqwest::Method;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::backoff::warn_if_clamped;
 use crate::call::Call;
 use crate::error::{Error, Failure};
-use crate::history::warn_of_history;
+use crate::host::Aborted;
 use crate::message::{Ack, Delivery, Message};
 use crate::pool;
 use crate::recurring::Schedule;
-use crate::spread::register_path;
-use crate::subscription::{Batch, DEFAULT_GROUP, Flow, Handler, Options, Session, Subscription, Tasks};
+use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::telemetry::Span;
 
 /// Decodes a message, and returns the call to its handler without starting it.
@@ -28,9 +25,7 @@ type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure
 pub struct Consumer {
     pub(crate) subscription: Subscription,
     pub(crate) schedule: Option<Schedule>,
-    /// The program has chosen where a new group starts.
-    pub(crate) has_start: bool,
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     prepare: Box<Prepare>,
 }
 
@@ -50,8 +45,7 @@ impl Consumer {
         Consumer {
             subscription: Subscription::new(queue.into(), group.into()),
             schedule: None,
-            has_start: false,
-            timeout: Duration::MAX,
+            timeout: Duration::from_secs(3600),
             prepare: Box::new(move |delivery| {
                 let (handler, message) = (Arc::clone(&handler), delivery.decode()?);
                 Ok(Box::pin(async move { handler(message).await }))
@@ -59,21 +53,21 @@ impl Consumer {
         }
     }
 
-    /// Cancels the handler and fails its message after this time; unlimited by default.
+    /// Cancels the handler and fails its message after this time; an hour by default, and at most a year.
     pub fn timeout(self, timeout: Duration) -> Consumer {
         Consumer { timeout, ..self }
     }
 
-    /// Makes a new group skip the messages that already exist. It has no effect on the default group.
+    /// Makes a new group skip the messages that already exist. It is an error for the default group.
     pub fn start_at_new(mut self) -> Consumer {
-        (self.subscription.new_only, self.has_start) = (true, true);
+        self.subscription.start = Some("new");
         self
     }
 
-    /// Makes a new group handle the messages that already exist. That is the default, but with a warning if another
-    /// group has finished some of them.
+    /// Makes a new group handle the messages that already exist. That is the default, unless another group
+    /// has finished some of them; the worker then does not start without a choice.
     pub fn start_at_first(mut self) -> Consumer {
-        (self.subscription.new_only, self.has_start) = (false, true);
+        self.subscription.start = Some("all");
         self
     }
 
@@ -83,35 +77,17 @@ impl Consumer {
         self
     }
 
-    pub(crate) fn spawn(self, session: Session, tasks: &mut Tasks) {
+    pub(crate) fn spawn(mut self, session: Session, tasks: &mut Tasks) {
+        self.subscription.parameters = "&retryPerMessage=true&acceptExpired=true";
         let (subscription, consumer) = (self.subscription.clone(), Arc::new(self));
-        let start = if subscription.new_only { "new" } else { "all" };
         let prepare = move |session: Session| {
             let consumer = Arc::clone(&consumer);
             async move {
-                let subscription = &consumer.subscription;
-                let Subscription { queue, group, new_only, .. } = subscription;
-                let is_default = group.is_empty() || group == DEFAULT_GROUP;
-                if *new_only && is_default {
-                    session.transport.warn_once(&format!(
-                        "start_at_new has no effect on {queue:?}, because the default group always starts at the first \
-                         message; name a group to skip the existing messages"
-                    ));
-                } else if *new_only && let Ok(path) = register_path(queue, group) {
-                    // The first pop would register the group too late, and skip what other handlers have pushed by
-                    // then. That pop reports a rejection.
-                    let _ = session.request::<IgnoredAny>(Method::POST, &path, json!({"start": "new"})).await;
-                }
+                session.registration.register(&session).await?;
                 let declaration = match &consumer.schedule {
-                    Some(schedule) => schedule.declare(&session, queue).await?,
+                    Some(schedule) => schedule.declare(&session, &consumer.subscription.queue).await?,
                     None => None,
                 };
-                if !consumer.has_start || (*new_only && is_default) {
-                    // This waits for the daemon like a poll, but takes no message.
-                    let body = json!({"acknowledgments": [], "pop": false});
-                    session.request::<IgnoredAny>(Method::POST, &subscription.path()?, body).await?;
-                    warn_of_history(&session, subscription).await;
-                }
                 let watch = async move {
                     if let Some(declaration) = declaration {
                         session.until_stopped(declaration.watch(&session)).await;
@@ -121,7 +97,7 @@ impl Consumer {
                 Ok((consumer, watch.boxed()))
             }
         };
-        pool::spawn(subscription, start, prepare, session, tasks);
+        pool::spawn(subscription, prepare, session, tasks);
     }
 }
 
@@ -133,13 +109,16 @@ impl Handler for Consumer {
     }
 
     async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
-        let Subscription { queue, group, options, .. } = &self.subscription;
+        let Subscription { group, options, .. } = &self.subscription;
         if message.operation.is_some() {
             let body = json!({"releaseLease": message.lease_id, "pop": false});
-            session.request::<IgnoredAny>(Method::POST, &self.subscription.path()?, body).await?;
+            session.pop(&self.subscription.path()?, body).await?;
             return Err(Error::Configuration(format!(
                 "the group {group:?} has a contract; use an Effect for it"
             )));
+        }
+        if session.registration.in_hand.has_finished(message) {
+            return Ok(Flow::Completed);
         }
         let work = match (self.prepare)(message) {
             Ok(work) => work,
@@ -150,18 +129,20 @@ impl Handler for Consumer {
         }
         let call = Call::new(Some(message), self.timeout);
         let span = Span::process(message, group, call.attempt);
-        let failure = match call.run_in(span, session.take_fault(batch, message), |_| "Failure", work).await {
-            Ok(Ok(())) => return Ok(Flow::Completed),
+        let call =
+            call.run_in(session, ("handler", span), session.take_fault(batch, message), |_| "Failure", work);
+        let failure = match batch.report_during(session, call).await {
+            Ok(Ok(())) => {
+                session.registration.in_hand.finish(message);
+                return Ok(Flow::Completed);
+            }
             Ok(Err(failure)) => failure,
-            Err(aborted) => Failure::new(aborted.reason),
+            Err(Aborted::NotStarted | Aborted::Cancelled) => return Ok(batch.end_with(message.hand_back())),
+            // Its lease outlasts the process, so that the message does not run in two places.
+            Err(Aborted::StillRunning) => return Ok(Flow::EndBatch),
+            Err(aborted) => Failure::new(aborted.to_string()),
         };
-        tracing::warn!(
-            queue,
-            transaction_id = message.original_id(),
-            reason = failure.reason,
-            "a handler failed"
-        );
-        warn_if_clamped(session, &failure);
+        message.log_failure(message.delivery_attempt, &failure.reason, "a handler failed");
         Ok(batch.end_with(options.nack(message, &failure)))
     }
 }

@@ -19,11 +19,11 @@ use tokio::time::{Instant, sleep};
 use crate::breaker::Breaker;
 use crate::error::Error;
 use crate::intake::Hold;
+use crate::lease::Lease;
 use crate::message::{Ack, Delivery, Status, Step};
 use crate::pool::{Lender, Load, Prepared, Slots};
 use crate::subscription::{
-    Batch, Handler, Lease, REJECTED_DELAY, Response, Session, SharedSteps, handle_all, probe_path,
-    wait_to_pop,
+    Batch, Handler, Pop, REJECTED_DELAY, Response, Session, SharedSteps, handle_all, probe_path, wait_to_pop,
 };
 
 /// The daemon's default limit.
@@ -120,7 +120,7 @@ impl<H: Handler> Dispatcher<H> {
         tasks.spawn(async { beside.await.map(|()| Event::Ended) });
         let subscription = handler.subscription();
         Ok(Dispatcher {
-            path: subscription.path()? + if H::RESERVES { "&reserve=true" } else { "&retryPerMessage=true" },
+            path: subscription.path()?,
             concurrency: subscription.options.concurrency,
             lender: Arc::new(Lender { slots, lent: AtomicUsize::new(0) }),
             stalled: 0,
@@ -207,6 +207,10 @@ impl<H: Handler> Dispatcher<H> {
     /// Starts that batch, for which the caller has taken a slot.
     pub(crate) fn start_batch(&mut self) {
         let Some(mut held) = self.waiting.pop_front() else { return };
+        if *self.session.host.is_blocked.borrow() {
+            self.lender.slots.give_back();
+            return self.hand_back(held);
+        }
         self.running += 1;
         let lender = self.is_spread().then(|| Arc::clone(&self.lender));
         let (handler, session) = (Arc::clone(&self.handler), Session { lender, ..self.session.clone() });
@@ -217,16 +221,20 @@ impl<H: Handler> Dispatcher<H> {
         });
     }
 
+    fn hand_back(&mut self, mut held: Held) {
+        held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
+        self.finished.push_back(Held { deadline: Instant::now(), ..held });
+        self.batch_time = START_WITHIN;
+    }
+
     /// Returns the batches that cannot start, and sends the steps and acks that are due.
     pub(crate) fn report(&mut self, now: Instant) {
         while self
             .start_by()
-            .is_some_and(|time| now >= time || self.is_stopping || !self.session.intake.is_open())
-            && let Some(mut held) = self.waiting.pop_front()
+            .is_some_and(|time| now >= time || self.is_stopping || !self.session.takes_messages())
+            && let Some(held) = self.waiting.pop_front()
         {
-            held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
-            self.finished.push_back(Held { deadline: now, ..held });
-            self.batch_time = START_WITHIN;
+            self.hand_back(held);
         }
         self.steps.extend(std::iter::from_fn(|| self.shared.try_recv().ok()));
         self.send_steps(now);
@@ -288,7 +296,7 @@ impl<H: Handler> Dispatcher<H> {
                 is_full = has_failed || messages >= self.batch || count >= self.max_partitions();
             }
             // A suspect may have sent its acks already, and a pop without acks would be a long poll.
-            let may_pop = self.session.intake.is_open()
+            let may_pop = self.session.takes_messages()
                 && self.others.starved == 0
                 && !(first.batch.acks.is_empty() && first.batch.steps.is_empty())
                 && !self.handler.breaker().is_some_and(Breaker::is_open);
@@ -335,12 +343,12 @@ impl<H: Handler> Dispatcher<H> {
             };
             let poll = async {
                 let path = wait_to_pop(&*handler, session.placement.shard, &path).await;
-                session.poll(handler.subscription(), &path).await
+                session.poll(&path).await
             };
             let path = probe_path(&*handler, &path);
             let response = match batches.len() {
                 0 => session.until_stopped(poll).await.transpose()?,
-                2.. if H::RESERVES => session.try_pop(&path, report, Duration::ZERO).await.ok(),
+                2.. if H::RESERVES => session.try_pop(&path, report, Pop::Once).await.ok(),
                 _ => Some(session.pop(&path, report).await?),
             };
             Ok(Event::Responded { response, reported: batches, partitions })
@@ -378,6 +386,8 @@ impl<H: Handler> Dispatcher<H> {
                 if H::RESERVES {
                     self.release(reported, &response);
                 } else {
+                    let acks = reported.iter().flat_map(|held| &held.batch.acks);
+                    self.session.registration.in_hand.forget_accepted(acks, &response.acks);
                     self.session.count_batches(0, reported.len());
                 }
                 let pause = response.check(self.handler.subscription(), H::RESERVES)?;
@@ -457,8 +467,7 @@ impl<H: Handler> Dispatcher<H> {
             self.leases.insert(first.lease_id.clone(), unreported);
         }
         let heartbeats = batches.iter().map(|(_, batch)| batch.heartbeat.clone()).collect();
-        let lease =
-            Arc::new(Lease::keep(&self.session, self.handler.subscription(), response, first, heartbeats));
+        let lease = Arc::new(Lease::keep(&self.session, response, first, heartbeats));
         let deadline = Instant::now() + START_WITHIN;
         self.partitions += batches.len();
         self.session.count_batches(batches.len(), 0);

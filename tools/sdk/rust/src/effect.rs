@@ -1,6 +1,6 @@
 //! Declares an effect: its handler, its lookup, its local commit, its failure step and its options.
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -8,9 +8,8 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::contract::Requirements;
+use crate::contract::{Requirements, merge};
 use crate::error::{BoxError, EffectError};
-use crate::fields::merge;
 use crate::message::{Ack, Delivery, Message};
 use crate::reconciler::Lookup;
 use crate::subscription::{Options, Subscription};
@@ -39,12 +38,10 @@ pub struct Effect {
     pub(crate) subscription: Subscription,
     pub(crate) requirements: Requirements,
     pub(crate) prepare: Box<Prepare<CallResult>>,
-    pub(crate) lookup: Option<Box<Lookup>>,
+    pub(crate) lookup: Option<Arc<Lookup>>,
     pub(crate) confirmed: Option<Box<Prepare<Result<(), BoxError>>>>,
     pub(crate) failed: Option<Box<Prepare<Compensation>>>,
     pub(crate) pause_after: usize,
-    /// Logs, for all shards, that a restore finds it without a lookup.
-    pub(crate) lookup_warning: Once,
 }
 
 impl Effect {
@@ -65,7 +62,11 @@ impl Effect {
         let handler = Arc::new(handler);
         Effect {
             subscription: Subscription::new(queue.into(), group.into()),
-            requirements: Requirements::default(),
+            requirements: Requirements {
+                timeout: Duration::from_secs(30),
+                fields: json!({}),
+                ..Requirements::default()
+            },
             prepare: Box::new(move |delivery, key| {
                 let (handler, data) = (Arc::clone(&handler), delivery.decode()?.data);
                 Ok(Box::pin(async move { handler(data, key).await }))
@@ -74,7 +75,6 @@ impl Effect {
             confirmed: None,
             failed: None,
             pause_after: 5,
-            lookup_warning: Once::new(),
         }
     }
 
@@ -94,7 +94,7 @@ impl Effect {
     where
         F: Future<Output = Result<Vec<String>, BoxError>> + Send + 'static,
     {
-        Effect { lookup: Some(Box::new(move |key| Box::pin(lookup(key)))), ..self }
+        Effect { lookup: Some(Arc::new(move |key| Box::pin(lookup(key)))), ..self }
     }
 
     /// Sets the function that commits a confirmed effect locally, for example by marking an order as paid.
@@ -127,13 +127,14 @@ impl Effect {
 
     /// Makes a new group skip the messages that already exist.
     pub fn start_at_new(mut self) -> Effect {
-        self.requirements.start = Some("new");
+        self.subscription.start = Some("new");
         self
     }
 
-    /// Makes a new group handle the messages that already exist. That is the default, but with a warning.
+    /// Makes a new group handle the messages that already exist. That is the default, unless another group
+    /// or a deleted contract has finished some of them; the worker then does not start without a choice.
     pub fn start_at_first(mut self) -> Effect {
-        self.requirements.start = Some("all");
+        self.subscription.start = Some("all");
         self
     }
 
@@ -148,7 +149,7 @@ impl Effect {
         self
     }
 
-    /// Sets the time after the timeout in which the provider may still act or its search may lag; 30 seconds by default.
+    /// Sets the time after the timeout in which the provider may still act or its search may lag; two minutes by default.
     pub fn grace(mut self, grace: Duration) -> Effect {
         self.requirements.grace = Some(grace);
         self
@@ -160,16 +161,22 @@ impl Effect {
         self
     }
 
-    /// Makes an unknown outcome block its partition instead of being set aside.
+    /// Makes an unknown outcome block its partition instead of being set aside. By default, a new contract with a
+    /// lookup does so only in the partitions that a producer has named.
     pub fn ordered(mut self) -> Effect {
-        merge(&mut self.requirements.implied, json!({"indeterminate": {"order": "block"}}));
+        self.requirements.ordered = Some(true);
+        self
+    }
+
+    /// Sets an unknown outcome aside in every partition, so that later messages overtake it.
+    pub fn unordered(mut self) -> Effect {
+        self.requirements.ordered = Some(false);
         self
     }
 
     /// Declares the handler safe to run twice, so that no attempt is recorded and every failure is retried.
     pub fn repeatable(mut self) -> Effect {
         self.requirements.repeatable = true;
-        merge(&mut self.requirements.implied, json!({"attempt": "optional"}));
         self
     }
 
@@ -179,7 +186,6 @@ impl Effect {
     /// [`Client::claim`](crate::Client::claim). The handler must be [safe to run twice](Effect::repeatable).
     pub fn handoff(mut self) -> Effect {
         self.requirements.handoff = true;
-        merge(&mut self.requirements.implied, json!({"commitBoundary": "pending_effect"}));
         self.repeatable()
     }
 

@@ -32,7 +32,7 @@ pub enum Error {
         /// The request is larger than a whole backlog limit or quota, so a resend cannot succeed.
         oversized: bool,
     },
-    /// In a sharded deployment, only some messages of a call were stored.
+    /// Only some messages of a call were stored, because a shard failed or an id was in use with other data.
     #[error("only {} of {} messages are known to be stored: {cause}", results.iter().flatten().count(), results.len())]
     #[non_exhaustive]
     Partial {
@@ -47,6 +47,9 @@ pub enum Error {
     /// The worker stopped with work in progress.
     #[error("the worker stopped before all work was reported; it is recovered when its leases end")]
     Interrupted,
+    /// A handler, lookup or step blocked its thread beyond its timeout, so the worker stopped. End the process.
+    #[error("{0}")]
+    Stuck(String),
     /// A [test daemon](crate::testing::Daemon) did not start, its worker did not become idle, or a fault never fired.
     #[error("{0}")]
     Test(String),
@@ -122,6 +125,12 @@ impl Error {
     }
 }
 
+/// The text of an application's error and of its causes. `Debug` could add a backtrace.
+pub(crate) fn describe(error: &BoxError) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.take(8).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
 /// Fails a consumer's message. `?` converts any error into a failure that is retried.
 #[derive(Clone, Debug)]
 #[must_use]
@@ -137,7 +146,7 @@ impl Failure {
         Failure { reason: reason.into(), retry_after: None, permanent: false }
     }
 
-    /// Sets the delay before the next delivery.
+    /// Postpones the message by up to seven days. That uses no retry if it ends within a day of the first postponement.
     pub fn retry_after(self, delay: Duration) -> Failure {
         Failure { retry_after: Some(delay), ..self }
     }

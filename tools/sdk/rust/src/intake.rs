@@ -1,6 +1,6 @@
 //! Stops a worker from taking messages, at a shutdown and while a suspect runs alone.
 //!
-//! A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
+//! A suspect is a batch whose lease has expired. If it kills the process, every lease of that process counts a failure,
 //! so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
 use std::collections::HashMap;
@@ -10,14 +10,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde::Deserialize;
-use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use crate::error::Error;
 use crate::router::Target;
-use crate::subscription::{Response, Session};
+use crate::subscription::Session;
+use crate::transport::Transport;
 
 /// A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
 pub(crate) const BRIEF: Duration = Duration::from_secs(1);
@@ -53,7 +52,7 @@ struct Suspects {
 pub(crate) struct Hold(Arc<()>);
 
 impl Hold {
-    fn clones(&self) -> usize {
+    pub(crate) fn clones(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
 }
@@ -81,46 +80,41 @@ impl Intake {
         self.held.clone()
     }
 
-    fn polls(&self) -> MutexGuard<'_, HashMap<Uuid, u8>> {
+    pub(crate) fn polls(&self) -> MutexGuard<'_, HashMap<Uuid, u8>> {
         self.polls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for messages. The response is empty if a suspect interrupts it.
-    pub(crate) async fn poll(&self, session: &Session, path: &str) -> Result<Response, Error> {
-        let (mut closed, id) = (self.closed.subscribe(), Uuid::new_v4());
+    /// Runs a poll while the intake is open. Returns `None` if a suspect interrupts it.
+    pub(crate) async fn while_open<T>(&self, poll: impl Future<Output = T>) -> Option<T> {
+        let mut closed = self.closed.subscribe();
         drop(closed.wait_for(|closed| !closed).await);
-        self.polls().insert(id, session.placement.shard);
-        let path = format!("{path}&pollId={id}");
         tokio::select! {
             biased;
-            _ = closed.wait_for(|closed| *closed) => Ok(Response::default()),
-            // If the id is gone, another thread is returning these messages.
-            response = session.pop(&path, json!({})) => {
-                if self.polls().remove(&id).is_some() { response } else { Ok(Response::default()) }
-            }
+            _ = closed.wait_for(|closed| *closed) => None,
+            response = poll => Some(response),
         }
     }
 
-    /// Returns the messages that were on their way to cancelled polls. If that fails, their leases expire.
+    /// Returns the messages that were on their way to cancelled polls.
     pub(crate) async fn return_polls(&self, session: &Session) {
-        let request = |shard, method, path: String| async move {
-            session
-                .transport
-                .request::<AbandonedPoll>(Target::Shard(shard), method, &path, (), Duration::ZERO)
-                .await
-        };
         sleep(DISCONNECT).await;
         let polls = std::mem::take(&mut *self.polls());
-        let returns = polls.into_iter().map(|(id, shard)| async move {
-            if request(shard, Method::GET, format!("/api/v1/polls/{id}"))
-                .await
-                .is_ok_and(|poll| poll.leases > 0)
-            {
-                let _ = request(shard, Method::POST, format!("/api/v1/polls/{id}/return")).await;
-            }
-        });
-        let _ = timeout(RETURN_WITHIN, join_all(returns)).await;
+        join_all(polls.into_iter().map(|(id, shard)| return_poll(Arc::clone(&session.transport), shard, id)))
+            .await;
     }
+}
+
+/// Returns the messages of a pop whose response was not read. If that fails, their lease expires.
+pub(crate) async fn return_poll(transport: Arc<Transport>, shard: u8, id: Uuid) {
+    let request = async |method, path: String| {
+        transport.request::<AbandonedPoll>(Target::Shard(shard), method, &path, (), Duration::ZERO).await
+    };
+    let returned = async {
+        if request(Method::GET, format!("/api/v1/polls/{id}")).await.is_ok_and(|poll| poll.leases > 0) {
+            let _ = request(Method::POST, format!("/api/v1/polls/{id}/return")).await;
+        }
+    };
+    let _ = timeout(RETURN_WITHIN, returned).await;
 }
 
 /// The turn of a suspect. Other messages then get as much time as they have lost, before the next suspect.

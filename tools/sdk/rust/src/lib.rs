@@ -30,7 +30,6 @@
 //!
 //!     let effect = Effect::new("orders", "billing", charge)
 //!         .timeout(Duration::from_secs(10))
-//!         .grace(Duration::from_secs(120))
 //!         .lookup(|key| async move { Ok(provider::find(&key).await?) })
 //!         .confirmed(mark_paid);
 //!     Worker::new(client).effect(effect).run().await
@@ -40,11 +39,11 @@
 //! The library runs on Tokio and logs through `tracing`. The feature `opentelemetry` adds spans, and [`testing`]
 //! runs handlers against a real daemon. The manual is `docs/libraries/RUST.md` in Comb's repository.
 
-mod backoff;
 mod breaker;
 mod call;
 mod claim;
 mod client;
+mod connections;
 mod consumer;
 mod contract;
 mod delays;
@@ -52,9 +51,9 @@ mod dispatcher;
 mod effect;
 mod error;
 mod fault;
-mod fields;
-mod history;
+mod host;
 mod intake;
+mod lease;
 mod ledger;
 mod message;
 mod nodes;
@@ -63,6 +62,7 @@ mod positions;
 mod producer;
 mod reconciler;
 mod recurring;
+mod registration;
 mod resends;
 mod router;
 mod runner;

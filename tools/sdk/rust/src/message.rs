@@ -16,7 +16,8 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The headers of a message, by name.
 pub type Headers = BTreeMap<String, String>;
 
-/// A message to store. Pushing it again within the queue's deduplication window stores nothing.
+/// A message to store. Pushing its id again within the queue's deduplication window stores nothing, and is an
+/// error with the code `payload_differs` if the data differs.
 ///
 /// It serializes as an item of a push, or as a timer operation if it is delayed.
 #[derive(Clone, Debug)]
@@ -160,9 +161,9 @@ pub struct PushResult {
     /// When a delayed message is due. A duplicate may have no such time.
     #[serde(skip)]
     pub deliver_at: Option<SystemTime>,
-    /// It is a duplicate with different data. False if the original is gone.
+    /// It is a duplicate with different data, which the caller gets as an error.
     #[serde(default, rename = "payloadDiffers", deserialize_with = "is_true")]
-    pub payload_differs: bool,
+    pub(crate) payload_differs: bool,
     pub(crate) status: String,
 }
 
@@ -238,12 +239,25 @@ impl Delivery {
     /// The message, or the ack that dead-letters it.
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<Message<T>, Ack> {
         let data = serde_json::from_str(self.data.get()).map_err(|error| {
-            tracing::error!(transaction_id = ?self.original_id(), ?error, "cannot decode a payload");
+            self.log_failure(self.delivery_attempt, &error.to_string(), "cannot decode a payload");
             // The error quotes payload values, which must stay out of the ledger.
             let reason = format!("invalid payload (line {}, column {})", error.line(), error.column());
             self.ack(Status::Dlq).reason(&reason)
         })?;
         Ok(self.with_data(data))
+    }
+
+    /// Logs one line. A text in a field is escaped.
+    pub(crate) fn log_failure(&self, attempt: u32, error: &str, summary: &str) {
+        let operation = self.operation.as_ref().map(|operation| &operation.id);
+        tracing::warn!(
+            queue = self.queue,
+            transaction_id = self.original_id(),
+            operation,
+            attempt,
+            error,
+            "{summary}"
+        );
     }
 
     pub(crate) fn undecoded(&self) -> Message<Box<RawValue>> {
@@ -276,6 +290,8 @@ impl Delivery {
             status,
             error: None,
             retry_after_ms: None,
+            postpone: false,
+            message_id: self.id.clone(),
         }
     }
 }
@@ -300,6 +316,10 @@ pub(crate) struct Ack {
     error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) postpone: bool,
+    #[serde(skip)]
+    pub(crate) message_id: String,
 }
 
 impl Ack {

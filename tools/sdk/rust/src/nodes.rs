@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::connections::Connections;
+
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const INTERVAL_AFTER_FAILURE: Duration = Duration::from_millis(250);
@@ -54,7 +56,7 @@ struct Node {
 }
 
 pub(crate) struct Nodes {
-    http: reqwest::Client,
+    http: Arc<Connections>,
     nodes: Vec<Node>,
     current: AtomicUsize,
     /// The start of the last probe. It is locked while one runs.
@@ -64,7 +66,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn new(http: reqwest::Client, urls: Vec<String>) -> Arc<Nodes> {
+    pub(crate) fn new(http: Arc<Connections>, urls: Vec<String>) -> Arc<Nodes> {
         Arc::new(Nodes {
             http,
             has_chosen: watch::Sender::new(urls.len() == 1),
@@ -195,7 +197,7 @@ impl Nodes {
         path: &str,
         token: Option<&str>,
     ) -> reqwest::Result<Option<T>> {
-        let mut request = self.http.get(format!("{url}{path}")).timeout(PROBE_TIMEOUT);
+        let mut request = self.http.pool().get(format!("{url}{path}")).timeout(PROBE_TIMEOUT);
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }

@@ -15,13 +15,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use tokio::sync::{Mutex, Notify, OnceCell, Semaphore, oneshot};
+use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dispatcher::Dispatcher;
 use crate::error::Error;
+use crate::registration::Registration;
 use crate::router::{Placement, StartUp};
-use crate::spread::register;
 use crate::subscription::{Handler, Session, Subscription, Tasks};
 
 /// A batch that has waited this long for its shard lets another one run.
@@ -94,26 +94,16 @@ impl Load {
     }
 }
 
-/// `start` is where a new group begins. `prepare` runs for each shard, before its first pop and when it is replaced.
+/// `prepare` runs for each shard, before its first pop and when it is replaced.
 pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> + Send + 'static>(
     subscription: Subscription,
-    start: &'static str,
     prepare: impl Fn(Session) -> F + Send + Sync + 'static,
     session: Session,
     tasks: &mut Tasks,
 ) {
     let (fail, failed) = oneshot::channel();
     tasks.spawn(async { failed.await.map_or(Ok(()), Err) });
-    let (prepare, group) = (Arc::new(prepare), subscription.group.clone());
-    let start_up = move |session: Session, agreed: Arc<OnceCell<String>>| {
-        let (prepare, group) = (Arc::clone(&prepare), group.clone());
-        async move {
-            if session.placement.shards.len() > 1 && !group.is_empty() {
-                register(&session, &group, start, &agreed).await?;
-            }
-            prepare(session).await
-        }
-    };
+    let prepare = Arc::new(prepare);
     tasks.spawn(async move {
         let (Subscription { queue, options, .. }, mut fail) = (&subscription, Some(fail));
         let router = &session.transport.router;
@@ -122,15 +112,20 @@ pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> +
             let total = options.concurrency.min(Semaphore::MAX_PERMITS / 2);
             let slots = Arc::new(Slots { free: Semaphore::new(total), total, lent: Notify::new() });
             let join = async |shard| {
+                let registration = Arc::new(Registration::new(subscription.clone(), Arc::clone(&agreed)));
                 let at = |start_up| {
                     let placement =
                         Placement { queue: queue.clone(), shard, shards: shards.clone(), start_up };
-                    Session { placement: Arc::new(placement), ..session.clone() }
+                    Session {
+                        placement: Arc::new(placement),
+                        registration: Arc::clone(&registration),
+                        ..session.clone()
+                    }
                 };
-                let (again, plain, same) = (start_up.clone(), at(None), Arc::clone(&agreed));
-                let run = Box::new(move || again(plain.clone(), Arc::clone(&same)).map_ok(drop).boxed());
+                let (again, plain) = (Arc::clone(&prepare), at(None));
+                let run = Box::new(move || again(plain.clone()).map_ok(drop).boxed());
                 let session = at(Some(StartUp { prepared: Mutex::default(), run }));
-                let prepared = start_up(session.clone(), Arc::clone(&agreed)).await?;
+                let prepared = prepare(session.clone()).await?;
                 session.await_others().await;
                 Dispatcher::new(prepared, session, Arc::clone(&slots))
             };

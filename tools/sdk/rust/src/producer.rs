@@ -77,6 +77,25 @@ impl Gathered {
     }
 }
 
+/// Fails the messages whose id is in use with other data, because that data was not stored.
+pub(crate) fn reject_differing(outcome: Outcome) -> Outcome {
+    let (mut results, mut error) = match outcome {
+        Ok(results) if results.iter().any(|it| it.payload_differs) => {
+            (results.into_iter().map(Some).collect(), None)
+        }
+        Err(Error::Partial { results, cause }) => (results, Some(*cause)),
+        outcome => return outcome,
+    };
+    for differing in results.iter_mut().filter_map(|result| result.take_if(|it| it.payload_differs)) {
+        let message = format!(
+            "the transaction id {:?} is in use with other data, so the message was not stored; give it another id",
+            differing.transaction_id
+        );
+        error.get_or_insert(Error::rejected(409, "payload_differs", message));
+    }
+    Gathered { results, error }.finish()
+}
+
 /// Sends either delayed messages or immediate ones, because they have different routes.
 pub(crate) struct Producer {
     delayed: bool,

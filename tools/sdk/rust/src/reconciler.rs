@@ -1,19 +1,18 @@
 //! Resolves unknown outcomes with an effect's lookup function, and looks for double effects after repeated attempts.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{TryStreamExt, stream};
-use reqwest::Method;
-use serde::Deserialize;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::call::Call;
 use crate::contract::Terms;
-use crate::error::{BoxError, Error};
+use crate::error::{BoxError, Error, describe};
+use crate::host::Aborted;
 use crate::ledger::{Ledger, message_of};
 use crate::message::{Action, Delivery, Evidence, Operation, time_between};
 use crate::subscription::{MAX_BACKOFF, Session, log_rejected};
@@ -43,30 +42,6 @@ const RECHECK_PERIOD: Duration = Duration::from_secs(900);
 const HELD_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_RESULTS: usize = 32;
 
-#[derive(Deserialize)]
-struct Identity {
-    standalone: bool,
-    reconcile: bool,
-    subject: Option<String>,
-    owners: Vec<String>,
-}
-
-pub(crate) async fn check_permission(session: &Session, owner: &str) -> Result<(), Error> {
-    if !session.transport.has_token() {
-        return Ok(());
-    }
-    let me: Identity = session.request(Method::GET, "/auth/me", ()).await?;
-    let is_owner =
-        me.standalone || owner.is_empty() || me.owners.iter().chain(&me.subject).any(|name| name == owner);
-    if me.reconcile && is_owner {
-        return Ok(());
-    }
-    let flag = if owner.is_empty() { String::new() } else { format!(" --owner {owner:?}") };
-    Err(Error::Configuration(format!(
-        "a lookup needs a token that may reconcile; use `combctl token --reconcile{flag}`"
-    )))
-}
-
 /// Whether the record has a sign of the effect that an empty lookup cannot refute.
 pub(crate) fn may_exist_unseen(operation: &Operation) -> bool {
     operation.attempt.is_none()
@@ -86,7 +61,7 @@ pub(crate) struct Reconciler<'a> {
     pub(crate) session: &'a Session,
     pub(crate) terms: &'a Terms,
     pub(crate) ledger: &'a Ledger,
-    pub(crate) lookup: &'a Lookup,
+    pub(crate) lookup: &'a Arc<Lookup>,
     /// Names this worker in its claims.
     pub(crate) id: &'a str,
     pub(crate) concurrency: usize,
@@ -179,18 +154,29 @@ impl Reconciler<'_> {
         delivered: Option<&Delivery>,
     ) -> Option<Vec<Evidence>> {
         let found = async {
-            let lookup = async { (self.lookup)(operation.provider_key.clone()).await };
+            let (lookup, key) = (Arc::clone(self.lookup), operation.provider_key.clone());
             let stored = if delivered.is_none() { message_of(self.session, operation).await? } else { None };
             let mut call = Call::new(delivered.or(stored.as_ref()), self.terms.timeout);
             call.attempt = 1;
-            let results = call.run(lookup).await;
-            let results = results.map_err(|aborted| aborted.reason)??.into_iter().take(MAX_RESULTS);
+            // One that has blocked beyond its timeout may have given up, and its claim has ended.
+            let lookup = async move { (lookup(key).await, Call::current().remaining()) };
+            let (results, remaining) = call.run(self.session, "lookup", lookup).await?;
+            if remaining == Some(Duration::ZERO) {
+                return Err(Aborted::TimedOut.into());
+            }
+            let results = results?.into_iter().take(MAX_RESULTS);
             results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
         };
         let found: Result<_, BoxError> = found.await;
         found
             .inspect_err(|error| {
-                tracing::warn!(operation = operation.id, ?error, "the lookup failed and will be repeated");
+                let (queue, error) = (&self.session.placement.queue, describe(error));
+                tracing::warn!(
+                    queue,
+                    operation = operation.id,
+                    error,
+                    "the lookup failed and will be repeated"
+                );
             })
             .ok()
     }

@@ -185,7 +185,7 @@ pub(crate) struct Declaration {
 }
 
 async fn queue_creation(session: &Session, queue: &str) -> Option<String> {
-    let path = format!("/api/v1/resources/queues/{}", escape(queue));
+    let path = format!("/api/v1/resources/queues/{}", segment(queue).ok()?);
     session.request(Method::GET, &path, ()).await.ok().map(|Queue { created_at }| created_at)
 }
 

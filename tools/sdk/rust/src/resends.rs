@@ -4,9 +4,6 @@ use serde_json::Value;
 
 pub(crate) const WRITE_PATHS: [&str; 3] = ["/api/v1/push", "/api/v1/transaction", "/api/v1/kv"];
 
-pub(crate) const UNSAFE_REQUEST: &str = "request() resends after a lost response, which would repeat a push without a \
-    transactionId or an incr; give each push an id, or guard the request with a required putIfAbsent";
-
 fn listed<'a>(parent: &'a Value, name: &str) -> &'a [Value] {
     parent.get(name).unwrap_or(parent).as_array().map_or(&[], Vec::as_slice)
 }

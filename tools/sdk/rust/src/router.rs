@@ -11,6 +11,7 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::connections::Connections;
 use crate::error::Error;
 use crate::nodes::Nodes;
 use crate::shards::{Map, Shard};
@@ -133,7 +134,7 @@ impl Reply {
 }
 
 pub(crate) struct Router {
-    http: reqwest::Client,
+    http: Arc<Connections>,
     pub(crate) configured: Arc<Nodes>,
     routes: watch::Sender<Arc<Routes>>,
     next_refresh: Mutex<Instant>,
@@ -142,7 +143,7 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(http: reqwest::Client, urls: Vec<String>) -> Arc<Router> {
+    pub(crate) fn new(http: Arc<Connections>, urls: Vec<String>) -> Arc<Router> {
         let configured = Nodes::new(http.clone(), urls);
         let links = vec![Ok(Link { header: "none".to_owned(), nodes: Arc::clone(&configured) })];
         let routes = watch::Sender::new(Arc::new(Routes {
@@ -251,7 +252,7 @@ impl Router {
     }
 
     async fn ask(&self, url: &str, token: Option<&str>, timeout: Duration) -> Reply {
-        let request = self.http.get(format!("{url}/api/v1/shards")).timeout(timeout);
+        let request = self.http.pool().get(format!("{url}/api/v1/shards")).timeout(timeout);
         let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);
         let Ok(response) = request.send().await else { return Reply::Failed };
         match response.status().as_u16() {

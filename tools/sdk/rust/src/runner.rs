@@ -5,21 +5,20 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use reqwest::Method;
-use serde::de::IgnoredAny;
+use serde_json::json;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
-use crate::backoff::warn_if_clamped;
 use crate::breaker::Breaker;
 use crate::call::Call;
-use crate::contract::Terms;
+use crate::contract::{Terms, describe_effect, merge};
 use crate::effect::{CallResult, Effect};
-use crate::error::{BoxError, EffectError, Error, Failure, NoEffect};
+use crate::error::{BoxError, EffectError, Error, Failure, NoEffect, describe};
+use crate::host::Aborted;
 use crate::ledger::Ledger;
 use crate::message::{Ack, Action, Delivery, Operation, Status, time_between};
 use crate::pool::{self, Prepared};
-use crate::reconciler::{INVALID_RESULT, Reconciler, check_permission};
-use crate::spread::register_path;
+use crate::reconciler::{INVALID_RESULT, Reconciler};
 use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
 use crate::suspension::suspension;
 use crate::telemetry::Span;
@@ -41,19 +40,24 @@ pub(crate) struct EffectRunner {
     lookup_id: String,
     unknown_recorded: Notify,
     next_held_warning: Mutex<Instant>,
-    keys_checked_at: tokio::sync::Mutex<Instant>,
     /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
     late: mpsc::UnboundedSender<Batch>,
 }
 
 impl EffectRunner {
-    pub(crate) fn spawn(effect: Effect, session: Session, tasks: &mut Tasks) {
-        let (subscription, start) = (effect.subscription.clone(), effect.requirements.start.unwrap_or("all"));
+    pub(crate) fn spawn(mut effect: Effect, session: Session, tasks: &mut Tasks) {
+        let description = json!({"effect": describe_effect(&effect)});
+        merge(&mut effect.subscription.description, description);
+        // After a restore, the daemon holds the new work of an effect that could neither look for a result nor repeat it.
+        let is_blind = effect.lookup.is_none() && !effect.requirements.repeatable;
+        effect.subscription.parameters =
+            if is_blind { "&reserve=true&lookup=false" } else { "&reserve=true" };
+        let subscription = effect.subscription.clone();
         let breaker = Arc::new(Breaker::new(subscription.queue.clone(), effect.pause_after));
         let effect = Arc::new(effect);
         let prepare =
             move |session| EffectRunner::prepare(Arc::clone(&effect), Arc::clone(&breaker), session);
-        pool::spawn(subscription, start, prepare, session, tasks);
+        pool::spawn(subscription, prepare, session, tasks);
     }
 
     /// Sends late results and runs the lookups.
@@ -88,17 +92,7 @@ impl EffectRunner {
     ) -> Result<Prepared<Self>, Error> {
         let (Effect { subscription, requirements, .. }, shard) = (&*effect, session.placement.shard);
         let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
-        let terms = Arc::new(requirements.establish(&session, subscription, &ledger).await?);
-        if let Some(start) = requirements.start {
-            // The response warns if the group keeps another start. The first pop reports a rejection.
-            let path = register_path(&subscription.queue, &subscription.group)?;
-            let _ =
-                session.request::<IgnoredAny>(Method::POST, &path, serde_json::json!({"start": start})).await;
-        }
-        if effect.lookup.is_some() {
-            requirements.advise_on_grace(&terms, subscription);
-            check_permission(&session, &terms.owner).await?;
-        }
+        let terms = Arc::new(Terms::new(requirements, session.registration.register(&session).await?)?);
         let lookup_id = terms.reason(&uuid::Uuid::new_v4().simple().to_string());
         let ((late, results), unknown_recorded) = (mpsc::unbounded_channel(), Notify::new());
         let runner = Arc::new(EffectRunner {
@@ -110,7 +104,6 @@ impl EffectRunner {
             lookup_id,
             unknown_recorded,
             next_held_warning: Mutex::new(Instant::now()),
-            keys_checked_at: Instant::now().into(),
             late,
         });
         Ok((Arc::clone(&runner), Box::pin(runner.maintain(session, results))))
@@ -140,7 +133,9 @@ impl EffectRunner {
 
     /// A delay that keeps a repeated failure from becoming a busy loop.
     fn pause(&self, message: &Delivery) -> Duration {
-        self.backoff(message).filter(|delay| !delay.is_zero()).unwrap_or(Duration::from_secs(1))
+        Some(self.subscription().options.repeat_delay(message))
+            .filter(|delay| !delay.is_zero())
+            .unwrap_or(Duration::from_secs(1))
     }
 
     /// The time to wait if an attempt was declared absent sooner than this worker would have done.
@@ -165,17 +160,7 @@ impl EffectRunner {
         if period.is_none() && repeated.is_none() {
             return Ok(None);
         }
-        let Some(reconciler) = self.reconciler(session) else {
-            self.warn_without_lookup();
-            return Ok(None);
-        };
-        if let Some(period) = period {
-            let (mut checked_at, now) = (self.keys_checked_at.lock().await, Instant::now());
-            if now - *checked_at >= Duration::from_secs(period.seconds_since_restore) {
-                self.terms.check_provider_keys(session, self.subscription()).await?;
-                *checked_at = now;
-            }
-        }
+        let Some(reconciler) = self.reconciler(session) else { return Ok(None) };
         // A crash in the lookup must neither lose the previous result nor count against its message.
         if !batch.steps.is_empty() && !batch.flush(session).await?.iter().all(|result| result.success) {
             return Ok(Some(batch.end_with(later(message))));
@@ -186,7 +171,7 @@ impl EffectRunner {
         let record = repeated.unwrap_or(operation);
         let mut remaining = repeated.and_then(|record| self.remaining_grace(record));
         if remaining.is_none()
-            && let Some(found) = reconciler.look(record, Some(message)).await
+            && let Some(found) = batch.report_during(session, reconciler.look(record, Some(message))).await
         {
             if found.is_empty() {
                 // A call that began just before the restore can stay invisible for this long.
@@ -214,21 +199,12 @@ impl EffectRunner {
         Ok(Some(batch.end_with(message.ack(Status::Retry).delay(Some(delay)))))
     }
 
-    fn warn_without_lookup(&self) {
-        let Subscription { queue, group, .. } = self.subscription();
-        if !self.effect.requirements.repeatable {
-            self.effect.lookup_warning.call_once(|| {
-                tracing::warn!(
-                    queue,
-                    group,
-                    "the daemon was restored or lost power, and the effect has no lookup, so it may repeat work that \
-                     the daemon has lost; add a lookup"
-                );
-            });
-        }
-    }
-
-    async fn run_confirmed(&self, message: &Delivery, record: &Operation) -> Result<(), BoxError> {
+    async fn run_confirmed(
+        &self,
+        session: &Session,
+        message: &Delivery,
+        record: &Operation,
+    ) -> Result<(), BoxError> {
         let missing = "the operation requires a local commit; register a confirmed step";
         let confirmed = self.effect.confirmed.as_ref().ok_or(missing)?;
         let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
@@ -236,7 +212,7 @@ impl EffectRunner {
         let span = Span::step("confirm", message, &self.subscription().group);
         let mut call = Call::new(Some(message), self.terms.timeout);
         call.is_in_doubt = record.step_in_doubt;
-        call.run_in(span, None, |_| "Error", work).await.map_err(|aborted| aborted.reason)?
+        call.run_in(session, ("confirmed step", span), None, |_| "Error", work).await?
     }
 
     /// Runs the `confirmed` step of a confirmed operation if it is due.
@@ -249,12 +225,11 @@ impl EffectRunner {
     ) -> Flow {
         let is_due = record.local_commit_required || (self.ledger.commits && record.state != "acknowledged");
         if is_due && record.local_committed_at.is_none() {
-            if let Err(error) = self.run_confirmed(message, record).await {
-                tracing::error!(
-                    operation = record.id,
-                    ?error,
-                    "the confirmed step failed and will be repeated"
-                );
+            if let Err(error) =
+                batch.report_during(session, self.run_confirmed(session, message, record)).await
+            {
+                let summary = "the confirmed step failed and will be repeated";
+                message.log_failure(message.delivery_attempt, &describe(&error), summary);
                 if record.local_commit_required {
                     let ack = message.ack(Status::Failed).reason("the confirmed step failed");
                     return batch.end_with(ack.delay(self.backoff(message)));
@@ -285,7 +260,12 @@ impl EffectRunner {
     }
 
     /// Returns the steps that record the `failed` step.
-    async fn run_failed(&self, message: &Delivery, operation: &Operation) -> Result<Vec<Action>, BoxError> {
+    async fn run_failed(
+        &self,
+        session: &Session,
+        message: &Delivery,
+        operation: &Operation,
+    ) -> Result<Vec<Action>, BoxError> {
         let missing = "the operation requires a failure step; register a failed step";
         let failed = self.effect.failed.as_ref().ok_or(missing)?;
         let Ok(work) = failed(message, operation.reason.clone()) else {
@@ -300,22 +280,13 @@ impl EffectRunner {
             return Ok(vec![Action::Conclude { result_id: None, reason }]);
         };
         let span = Span::step("conclude", message, &self.subscription().group);
-        let result = Call::new(Some(message), self.terms.timeout).run_in(span, None, |_| "Error", work).await;
-        let result_id = result.map_err(|aborted| aborted.reason)??.and_then(|result_id| {
-            if result_id == message.transaction_id {
-                tracing::warn!(
-                    operation = operation.id,
-                    "the failed step has returned its message's id, which gives the verdict compensated; return nothing \
-                     unless the step has made a compensation"
-                );
-            }
-            let warn = |error: &String| {
-                tracing::warn!(operation = operation.id, error, "the failed step's result is not recorded")
-            };
-            self.terms.compensation(result_id).inspect_err(warn).ok()
-        });
-        // If the contract's privacy rules reject the result, the second step still records the run.
-        let results = result_id.map(Some).into_iter().chain([None]);
+        let call = Call::new(Some(message), self.terms.timeout);
+        let result = call.run_in(session, ("failed step", span), None, |_| "Error", work).await??;
+        // The id of the message itself is no evidence of a compensation.
+        let result_id =
+            result.filter(|id| id != message.original_id()).and_then(|id| self.terms.evidence(id).ok());
+        // If the daemon rejects the result, the second step still records the run.
+        let results = result_id.map(|evidence| Some(evidence.result_id)).into_iter().chain([None]);
         Ok(results.map(|result_id| Action::Conclude { result_id, reason: None }).collect())
     }
 
@@ -337,23 +308,26 @@ impl EffectRunner {
         {
             return Ok(flow);
         }
-        let ack = self.conclude(batch, message, operation).await;
+        let ack = self.conclude(session, batch, message, operation).await;
         Ok(batch.end_with(ack))
     }
 
     /// Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`.
-    async fn conclude(&self, batch: &mut Batch, message: &Delivery, operation: &Operation) -> Ack {
-        match self.run_failed(message, operation).await {
+    async fn conclude(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        message: &Delivery,
+        operation: &Operation,
+    ) -> Ack {
+        match batch.report_during(session, self.run_failed(session, message, operation)).await {
             Ok(actions) => {
                 batch.steps.extend(actions.into_iter().map(|action| operation.step(action)));
                 message.ack(Status::Failed).reason(&operation.reason)
             }
             Err(error) => {
-                tracing::error!(
-                    operation = operation.id,
-                    ?error,
-                    "the failed step failed and will be repeated"
-                );
+                let summary = "the failed step failed and will be repeated";
+                message.log_failure(message.delivery_attempt, &describe(&error), summary);
                 message.ack(Status::Failed).reason("the failed step failed").delay(self.backoff(message))
             }
         }
@@ -382,11 +356,10 @@ impl EffectRunner {
         call.progress = Arc::downgrade(&progress);
         call.record = if ignores_late { Arc::new(drop) } else { self.late_recorder(operation) };
         let span = Span::process(message, &self.subscription().group, call.attempt);
-        let result = call.run_in(span, fault, EffectError::name, work).await;
-        if let Ok(Err(EffectError::NoEffect(NoEffect(failure)))) = &result {
-            warn_if_clamped(session, failure);
-        }
-        Ok(self.record(batch, message, operation, result.map_err(|aborted| aborted.reason)))
+        let attempt = call.attempt;
+        let call = call.run_in(session, ("handler", span), fault, EffectError::name, work);
+        let result = batch.report_during(session, call).await;
+        Ok(self.record(batch, message, operation, attempt, result))
     }
 
     fn late_recorder(&self, operation: &Operation) -> Arc<dyn Fn(String) + Send + Sync> {
@@ -458,7 +431,8 @@ impl EffectRunner {
         batch: &mut Batch,
         message: &Delivery,
         operation: &Operation,
-        result: Result<CallResult, &'static str>,
+        attempt: u32,
+        result: Result<CallResult, Aborted>,
     ) -> Flow {
         let (options, attempted) = (&self.subscription().options, !self.effect.requirements.repeatable);
         // The text of an error may contain payload data, so it is logged but not recorded.
@@ -473,7 +447,7 @@ impl EffectRunner {
                     batch.steps.push(self.ledger.marked(operation.step(action)));
                     return Flow::Completed;
                 }
-                Err(error) => (INVALID_RESULT, error.into()),
+                Err(error) => (INVALID_RESULT.to_owned(), error),
             },
             Ok(Err(EffectError::NoEffect(NoEffect(failure)))) => {
                 self.breaker.known();
@@ -485,27 +459,32 @@ impl EffectRunner {
                         .push(self.ledger.marked(operation.step(Action::Postpone { attempt_id, reason })));
                     return batch.end_with(message.ack(Status::Retry).delay(failure.retry_after));
                 }
+                message.log_failure(attempt, &failure.reason, "the call had no effect");
                 self.deny(batch, operation, "no effect", attempted);
                 return batch.end_with(options.nack(message, &failure));
             }
-            Ok(Err(EffectError::Unknown(error))) => ("the handler returned an error", error),
-            Err(cause) => (cause, cause.into()),
+            Ok(Err(EffectError::Unknown(error))) => {
+                ("the handler returned an error".to_owned(), describe(&error))
+            }
+            Err(Aborted::NotStarted | Aborted::Cancelled) if !attempted => {
+                return batch.end_with(message.hand_back());
+            }
+            Err(Aborted::NotStarted) => {
+                self.deny(batch, operation, "the provider was not called", true);
+                return batch.end_with(later(message));
+            }
+            Err(cause) => (cause.to_string(), cause.to_string()),
         };
-        tracing::warn!(
-            operation = operation.id,
-            transaction_id = message.original_id(),
-            ?error,
-            "the outcome is unknown"
-        );
+        message.log_failure(attempt, &error, "the outcome is unknown");
         let resolves_itself = !attempted || self.effect.lookup.is_some();
         self.breaker.unknown(&operation.id, &message.partition, self.shard, resolves_itself);
         if !attempted {
             return batch.end_with(options.nack(message, &Failure::new(reason)));
         }
-        let (attempt_id, reason) = (operation.own_attempt_id(), self.terms.reason(reason));
+        let (attempt_id, reason) = (operation.own_attempt_id(), self.terms.reason(&reason));
         batch.steps.push(operation.step(Action::Unknown { attempt_id, reason }));
         if let Some(window) = self.terms.key_lifetime.filter(|_| self.terms.retries_within_window) {
-            let delay = self.backoff(message).unwrap_or_default().min(window / 8);
+            let delay = options.repeat_delay(message).min(window / 8);
             batch.acks.push(message.ack(Status::Retry).delay(Some(delay)));
         }
         Flow::EndBatch
@@ -572,7 +551,7 @@ impl EffectRunner {
             return Ok(Flow::EndBatch);
         };
         if let Some(reconciler) = repeats
-            && let Some(found) = reconciler.look(&record, Some(message)).await
+            && let Some(found) = batch.report_during(session, reconciler.look(&record, Some(message))).await
         {
             reconciler.record(&record, found).await?;
         }

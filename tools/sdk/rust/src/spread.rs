@@ -1,4 +1,4 @@
-//! Requests that involve several shards: creating a spread queue, registering its groups, and finding an operation.
+//! Requests that involve several shards: creating a spread queue, and finding an operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,14 +8,13 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 use crate::error::Error;
 use crate::router::Target;
-use crate::subscription::Session;
-use crate::transport::{Outgoing, Transport, back_off, segment};
+use crate::transport::{Outgoing, Transport};
 
 /// A shard that takes longer counts as down while a queue or a group is set up.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,13 +73,13 @@ impl Transport {
         outcomes
     }
 
-    async fn post_once(
+    pub(crate) async fn post_once<T: DeserializeOwned>(
         &self,
         shard: u8,
         path: &str,
         body: Value,
         token: Option<&str>,
-    ) -> Result<Value, Error> {
+    ) -> Result<T, Error> {
         let request = Outgoing::new(Method::POST, path, body.to_string().into_bytes(), token);
         let silent = |_| Err(Error::Unavailable(format!("no response from shard {shard}: timed out")));
         let sent = self.send(Target::Shard(shard), &request, Duration::ZERO);
@@ -176,71 +175,5 @@ impl Transport {
             .into_iter()
             .min_by_key(|error| error.status() == Some(404))
             .expect("shard 0 is always asked"))
-    }
-}
-
-pub(crate) fn register_path(queue: &str, group: &str) -> Result<String, Error> {
-    Ok(format!("/api/v1/consumer-groups/{}/queues/{}/register", segment(group)?, segment(queue)?))
-}
-
-/// Registers a group on the session's shard. All shards get the same start, so that a late one skips no messages.
-pub(crate) async fn register(
-    session: &Session,
-    group: &str,
-    requested: &str,
-    agreed: &OnceCell<String>,
-) -> Result<(), Error> {
-    let path = register_path(&session.placement.queue, group)?;
-    let start = agreed.get_or_try_init(|| agree_on_start(session, &path, requested)).await?;
-    session.request::<Value>(Method::POST, &path, json!({"start": start})).await.map(drop)
-}
-
-/// The earliest start that a reachable shard has stored, or else the one that the first of them stores now.
-async fn agree_on_start(session: &Session, path: &str, requested: &str) -> Result<String, Error> {
-    let Session { transport, placement, .. } = session;
-    let post = |shard, body: Value| async move {
-        let result = match transport.post_once(shard, path, body.clone(), None).await {
-            Err(error) if error.lacks_queue() => {
-                match transport.create_queue(&placement.queue, shard, None).await {
-                    Ok(()) => transport.post_once(shard, path, body, None).await,
-                    Err(cause) => Err(error.or_cause(cause)),
-                }
-            }
-            result => result,
-        };
-        match result {
-            Ok(stored) => Ok(Some(stored.get("start").and_then(Value::as_str).map(str::to_owned))),
-            Err(error) if transport.may_resend(&error) => {
-                transport.warn(&error);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    };
-    let mut round = 0;
-    loop {
-        let has_response = |known: &Outcomes<_>| known.values().flatten().any(Option::is_some);
-        let mut outcomes =
-            transport.ask_shards(&placement.shards, |shard| post(shard, json!({})), has_response).await;
-        let mut stored = Vec::new();
-        for shard in &placement.shards {
-            stored.push(match outcomes.remove(shard) {
-                Some(Err(error)) if !transport.may_resend(&error) => return Err(error),
-                outcome => outcome.and_then(Result::ok).flatten(),
-            });
-        }
-        // `all` is not a time, and `None` sorts first.
-        let earliest =
-            stored.iter().flatten().flatten().min_by_key(|start| start.parse::<jiff::Timestamp>().ok());
-        if let Some(start) = earliest {
-            return Ok(start.clone());
-        }
-        for (&shard, _) in placement.shards.iter().zip(stored).filter(|(_, response)| response.is_some()) {
-            if let Some(Some(start)) = post(shard, json!({"start": requested})).await? {
-                return Ok(start);
-            }
-        }
-        round += 1;
-        back_off(round).await;
     }
 }

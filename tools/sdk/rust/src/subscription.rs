@@ -1,33 +1,38 @@
-//! What consumers and effects share: handling a batch and renewing its lease.
+//! What consumers and effects share: their options, their requests, and handling a batch.
 
 use std::collections::HashSet;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Barrier, mpsc, oneshot, watch};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use uuid::Uuid;
 
-use crate::backoff::{DEFAULT_BACKOFF, warn_of_queue_backoff};
 use crate::breaker::Breaker;
-use crate::contract::was_deleted;
+use crate::connections::RESPONSE_TIMEOUT;
 use crate::error::{Error, Failure};
 use crate::fault::{FaultKind, TestRun};
-use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn};
+use crate::host::Host;
+use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn, return_poll};
+use crate::lease::Lease;
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::pool::Lender;
+use crate::registration::{Registration, is_recoverable};
 use crate::router::{Placement, Target};
-use crate::transport::{Outgoing, Rejection, Transport, encode, escape, segment};
+use crate::transport::{Outgoing, Rejection, Transport, back_off, encode, escape, segment};
 
-pub(crate) const DEFAULT_GROUP: &str = "__QUEUE_MODE__";
-const POLL_MS: u32 = 20_000;
+const DEFAULT_GROUP: &str = "__QUEUE_MODE__";
+const POLL_MS: u64 = 20_000;
+const POLL_DEADLINE: Duration = Duration::from_millis(POLL_MS + 5_000);
+/// Finished work waits this long for the rest of its batch.
+const REPORT_WITHIN: Duration = Duration::from_millis(200);
 /// Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT: Duration = Duration::from_millis(250);
 /// The delay after a rejected ack, because the same batch may be rejected again.
@@ -44,19 +49,11 @@ pub struct Options {
     pub(crate) batch: u32,
     pub(crate) lease: Duration,
     pub(crate) backoff: Option<Duration>,
-    /// The program has chosen the backoff.
-    pub(crate) has_backoff: bool,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options {
-            concurrency: 8,
-            batch: 10,
-            lease: Duration::from_secs(30),
-            backoff: Some(DEFAULT_BACKOFF),
-            has_backoff: false,
-        }
+        Options { concurrency: 8, batch: 10, lease: Duration::from_secs(30), backoff: None }
     }
 }
 
@@ -76,10 +73,10 @@ impl Options {
         Options { lease: Duration::from_secs(lease.as_secs()), ..self }
     }
 
-    /// Sets the first retry delay, which doubles up to a minute; a second by default. `None` uses the queue's
-    /// `retryBackoff`.
+    /// Sets the first retry delay, which doubles up to a minute. With `None`, the default, a delay that is set on
+    /// the queue applies, and otherwise the retries span at least five minutes.
     pub fn backoff(self, backoff: Option<Duration>) -> Options {
-        Options { backoff, has_backoff: true, ..self }
+        Options { backoff, ..self }
     }
 
     pub(crate) fn nack(&self, message: &Delivery, failure: &Failure) -> Ack {
@@ -87,35 +84,51 @@ impl Options {
             return message.ack(Status::Dlq).reason(&failure.reason);
         }
         let delay = failure.retry_after.or(self.delay_for(message));
-        message.ack(Status::Failed).reason(&failure.reason).delay(delay)
+        let mut ack = message.ack(Status::Failed).reason(&failure.reason).delay(delay);
+        ack.postpone = failure.retry_after >= Some(Duration::from_millis(1));
+        ack
     }
 
+    /// The delay of a failure. Without one, the daemon chooses.
     pub(crate) fn delay_for(&self, message: &Delivery) -> Option<Duration> {
-        let factor = 1 << message.delivery_attempt.saturating_sub(1).min(16);
-        self.backoff.map(|first| first.saturating_mul(factor).min(first.max(MAX_BACKOFF)))
+        self.backoff.map(|_| self.repeat_delay(message))
+    }
+
+    /// The delay of a repeat that the daemon does not count as a failure.
+    pub(crate) fn repeat_delay(&self, message: &Delivery) -> Duration {
+        let first = self.backoff.unwrap_or(Duration::from_secs(1));
+        first
+            .saturating_mul(1 << message.delivery_attempt.saturating_sub(1).min(16))
+            .min(first.max(MAX_BACKOFF))
+    }
+
+    /// The time for one try of a request, so that several fit in a lease.
+    pub(crate) fn deadline(&self) -> Duration {
+        (self.lease / 6).clamp(Duration::from_secs(1), RESPONSE_TIMEOUT)
     }
 }
 
 /// A queue, a consumer group and their options.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Subscription {
     pub(crate) queue: String,
     pub(crate) group: String,
     pub(crate) options: Options,
-    pub(crate) new_only: bool,
-    /// A message has failed under the default backoff.
-    pub(crate) has_failed: Arc<AtomicBool>,
+    /// Where a new group starts, if the program has chosen.
+    pub(crate) start: Option<&'static str>,
+    /// The `worker` of its registration.
+    pub(crate) description: Value,
+    /// The query parameters in which consumers and effects differ.
+    pub(crate) parameters: &'static str,
 }
 
 impl Subscription {
     pub(crate) fn new(queue: String, group: String) -> Subscription {
-        Subscription {
-            queue,
-            group,
-            options: Options::default(),
-            new_only: false,
-            has_failed: Arc::default(),
-        }
+        Subscription { queue, group, ..Subscription::default() }
+    }
+
+    pub(crate) fn group_name(&self) -> &str {
+        if self.group.is_empty() { DEFAULT_GROUP } else { &self.group }
     }
 
     /// Validates the options and returns the path of the ack-and-pop request.
@@ -125,13 +138,18 @@ impl Subscription {
             let text = "concurrency and batch must be at least 1, and lease at least one second";
             return Err(Error::Configuration(text.to_owned()));
         }
+        if self.start == Some("new") && self.group_name() == DEFAULT_GROUP {
+            let text =
+                "the default group always starts at the first message; name a group, or remove start_at_new";
+            return Err(Error::Configuration(text.to_owned()));
+        }
         Ok(format!(
-            "/api/v1/ack-and-pop/queue/{}?consumerGroup={}&batch={batch}&leaseSeconds={}&subscriptionMode={}\
-             &wait=true&timeout={POLL_MS}&hints=true",
+            "/api/v1/ack-and-pop/queue/{}?consumerGroup={}&batch={batch}&leaseSeconds={}\
+             &wait=true&timeout={POLL_MS}&hints=true&longRetries=true{}",
             segment(&self.queue)?,
             escape(&self.group),
             lease.as_secs(),
-            if self.new_only { "new" } else { "all" },
+            self.parameters,
         ))
     }
 }
@@ -140,7 +158,9 @@ impl Subscription {
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) transport: Arc<Transport>,
+    pub(crate) host: Arc<Host>,
     pub(crate) placement: Arc<Placement>,
+    pub(crate) registration: Arc<Registration>,
     /// Set in a running batch of a spread queue.
     pub(crate) lender: Option<Arc<Lender>>,
     /// Waits for all subscriptions.
@@ -152,6 +172,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    pub(crate) fn subscription(&self) -> &Subscription {
+        &self.registration.subscription
+    }
+
     pub(crate) async fn request<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -168,7 +192,20 @@ impl Session {
         body: impl Serialize,
         retry_for: Duration,
     ) -> Result<T, Error> {
-        let request = Outgoing::new(method, path, encode(body)?, None);
+        self.send(method, path, body, retry_for, (self.subscription().options.deadline(), RESPONSE_TIMEOUT))
+            .await
+    }
+
+    pub(crate) async fn send<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Serialize,
+        retry_for: Duration,
+        deadlines: (Duration, Duration),
+    ) -> Result<T, Error> {
+        let mut request = Outgoing::new(method, path, encode(body)?, None);
+        request.deadlines = deadlines;
         let sent = pin!(self.transport.send(Target::Queue(&self.placement), &request, retry_for));
         let error = match self.await_shard(sent).await {
             Ok(response) => return Ok(response),
@@ -199,17 +236,48 @@ impl Session {
 
     /// Sends an ack-and-pop request.
     pub(crate) async fn pop(&self, path: &str, body: impl Serialize) -> Result<Response, Error> {
-        self.try_pop(path, body, Duration::MAX).await
+        self.try_pop(path, body, Pop::Report).await
     }
 
+    /// Each try has its own poll id, so that returning the messages of a lost response cannot end a later lease.
     pub(crate) async fn try_pop(
         &self,
         path: &str,
         body: impl Serialize,
-        retry_for: Duration,
+        kind: Pop,
     ) -> Result<Response, Error> {
-        let hold = Some(self.intake.hold());
-        let mut response = Response { hold, ..self.try_request(Method::POST, path, body, retry_for).await? };
+        let (hold, shard, mut tries) = (Some(self.intake.hold()), self.placement.shard, 0);
+        let response = loop {
+            tries += 1;
+            let (id, mut deadline) =
+                (Uuid::new_v4(), self.subscription().options.deadline().saturating_mul(tries));
+            if kind == Pop::Poll {
+                self.intake.polls().insert(id, shard);
+                deadline = POLL_DEADLINE;
+            }
+            let path = format!("{path}&registration={}&pollId={id}", self.registration.id());
+            let result = self.send(Method::POST, &path, &body, Duration::ZERO, (deadline, deadline)).await;
+            // If the id is gone, another task is returning these messages.
+            if kind == Pop::Poll && self.intake.polls().remove(&id).is_none() {
+                return Ok(Response::default());
+            }
+            let error = match result {
+                Ok(response) => break response,
+                Err(error) if is_recoverable(&error) => {
+                    return Ok(Response { failure: Some(error), ..Response::default() });
+                }
+                Err(error) => error,
+            };
+            if error.may_be_committed() {
+                tokio::spawn(return_poll(Arc::clone(&self.transport), shard, id));
+            }
+            if kind == Pop::Once || !self.transport.may_resend(&error) {
+                return Err(stopping_error(error));
+            }
+            self.transport.warn(&error);
+            self.await_shard(pin!(back_off(tries as usize))).await;
+        };
+        let mut response = Response { hold, ..response };
         response.failure = match response.pop_error.take().map(Error::from) {
             Some(error) if error.lacks_queue() => {
                 let Placement { queue, shard, .. } = &*self.placement;
@@ -224,24 +292,19 @@ impl Session {
         Ok(response)
     }
 
-    /// Waits for messages. If a restore has lost the contract, it repeats the start-up and returns none.
-    pub(crate) async fn poll(&self, subscription: &Subscription, path: &str) -> Result<Response, Error> {
-        let result = self.intake.poll(self, path).await;
-        if result.as_ref().is_err_and(|error| error.has_code("no_contract"))
-            && let Some(start_up) = &self.placement.start_up
-            && !was_deleted(self, subscription).await?
-        {
-            let Subscription { queue, group, .. } = subscription;
-            tracing::warn!(queue, group, "the daemon has lost the contract; repeating the start-up");
-            (start_up.run)().await?;
-            sleep(Duration::from_secs(1)).await;
+    /// Waits for messages, but not while the application's runtime could not run them.
+    pub(crate) async fn poll(&self, path: &str) -> Result<Response, Error> {
+        drop(self.host.is_blocked.subscribe().wait_for(|blocked| !blocked).await);
+        let Some(response) = self.intake.while_open(self.try_pop(path, json!({}), Pop::Poll)).await else {
             return Ok(Response::default());
-        }
-        result
+        };
+        let mut response = response?;
+        self.registration.recover(self, response.failure.take_if(|error| is_recoverable(error))).await?;
+        Ok(response)
     }
 
     pub(crate) fn takes_messages(&self) -> bool {
-        self.intake.is_open() && !self.is_stopping()
+        self.intake.is_open() && !self.is_stopping() && !*self.host.is_blocked.borrow()
     }
 
     pub(crate) async fn steps(&self, steps: &[Step]) -> Result<Vec<Verdict>, Error> {
@@ -293,6 +356,20 @@ impl Session {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Pop {
+    /// A long poll.
+    Poll,
+    /// A request that does not wait for messages.
+    Report,
+    /// One that is not resent.
+    Once,
+}
+
+fn stopping_error(error: Error) -> Error {
+    if error.has_code("contract_mismatch") { Error::Configuration(error.to_string()) } else { error }
+}
+
 /// The steps that a running batch is waiting for. If this is dropped, the batch sends them itself.
 pub(crate) struct SharedSteps {
     pub(crate) steps: Vec<Step>,
@@ -314,9 +391,15 @@ pub(crate) struct Batch {
     pub(crate) has_crashed: bool,
     /// From when a call needs a permit. `None` if each one does.
     permit_due: Option<Instant>,
+    /// When the finished messages are reported without waiting for the others.
+    report_by: Option<Instant>,
+    /// The number of messages that were reported in that way.
+    reported: usize,
+    /// One of them was rejected, so the lease is lost.
+    is_lost: bool,
 }
 
-fn permit_due(limited: bool) -> Option<Instant> {
+pub(crate) fn permit_due(limited: bool) -> Option<Instant> {
     (!limited).then(|| Instant::now() + PERMIT)
 }
 
@@ -329,7 +412,43 @@ pub(crate) fn log_rejected(operation: &str, result: &Verdict) {
 impl Batch {
     /// Forgets the steps after the daemon has decided them.
     pub(crate) fn clear_steps<'a>(&mut self, results: impl IntoIterator<Item = &'a Verdict>) {
-        self.steps.drain(..).zip(results).for_each(|(step, result)| log_rejected(&step.operation_id, result));
+        for (step, result) in self.steps.drain(..).zip(results) {
+            // A failed step may return the status of a write, and the next step records it without that.
+            if !(matches!(step.action, Action::Conclude { .. }) && result.code == "invalid_result") {
+                log_rejected(&step.operation_id, result);
+            }
+        }
+    }
+
+    /// Sends the steps and acks now instead of at the end of the batch.
+    async fn report(&mut self, session: &Session) -> Result<(), Error> {
+        let body = json!({"steps": self.steps, "acknowledgments": self.acks, "pop": false});
+        let mut response = Box::pin(session.pop(&session.subscription().path()?, body)).await?;
+        self.clear_steps(&response.steps);
+        session.registration.in_hand.forget_accepted(&self.acks, &response.acks);
+        self.is_lost |= response.acks.iter().any(|ack| !ack.success);
+        (self.reported, self.report_by) = (self.reported + self.acks.drain(..).len(), None);
+        response.check(session.subscription(), false).map(drop)
+    }
+
+    /// Awaits `work`, and meanwhile reports the finished messages when they are due. What fails goes with the last report.
+    pub(crate) async fn report_during<T>(&mut self, session: &Session, work: impl Future<Output = T>) -> T {
+        let Some(due) = self.report_by.filter(|_| !self.has_crashed) else { return work.await };
+        let mut work = pin!(work);
+        tokio::select! {
+            biased;
+            result = &mut work => return result,
+            () = sleep_until(due) => {}
+        }
+        let session = Session { lender: None, ..session.clone() };
+        let mut report = pin!(self.report(&session));
+        tokio::select! {
+            _ = &mut report => work.await,
+            result = &mut work => {
+                let _ = timeout(session.subscription().options.deadline(), report).await;
+                result
+            }
+        }
     }
 
     pub(crate) fn has_unknown(&self) -> bool {
@@ -367,7 +486,8 @@ impl Batch {
             return true;
         }
         let path = format!("/api/v1/lease/{}/permit", message.lease_id);
-        let Some(result) = session.until_stopped(session.request(Method::GET, &path, ())).await else {
+        let permit = session.until_stopped(session.request(Method::GET, &path, ()));
+        let Some(result) = self.report_during(session, permit).await else {
             return false;
         };
         match result {
@@ -449,11 +569,11 @@ pub(crate) struct Response {
     #[serde(skip)]
     failure: Option<Error>,
     #[serde(default)]
-    alone: bool,
+    pub(crate) alone: bool,
     #[serde(default)]
     pub(crate) limited: bool,
     #[serde(skip)]
-    hold: Option<Hold>,
+    pub(crate) hold: Option<Hold>,
 }
 
 impl Response {
@@ -467,18 +587,23 @@ impl Response {
     pub(crate) fn check(&mut self, subscription: &Subscription, reserves: bool) -> Result<Duration, Error> {
         let mut pause = Duration::ZERO;
         if let Some(ack) = self.acks.iter().find(|ack| !ack.success) {
-            tracing::warn!(transaction_id = ack.transaction_id, error = ack.error, "an ack was rejected");
+            tracing::warn!(
+                queue = subscription.queue,
+                transaction_id = ack.transaction_id,
+                error = ack.error,
+                "an ack was rejected"
+            );
             // An effect delays only the release.
             if !reserves {
                 pause = REJECTED_DELAY;
             }
         }
         if let Some(error) = self.failure.take() {
-            // The next poll meets a missing contract too, and handles it.
-            if !(error.is_transient() || error.has_code("no_contract")) {
-                return Err(error);
+            if error.is_transient() {
+                tracing::warn!(queue = subscription.queue, "cannot pop: {error}");
+            } else if !is_recoverable(&error) {
+                return Err(stopping_error(error));
             }
-            tracing::warn!(queue = subscription.queue, "cannot pop: {error}");
             pause = Duration::from_secs(1);
         }
         Ok(pause)
@@ -504,7 +629,7 @@ pub(crate) fn probe_path(handler: &impl Handler, path: &str) -> String {
     format!("{path}&probe={}", handler.breaker().map_or(0, Breaker::position))
 }
 
-/// The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any.
+/// The path of a short poll for one partition.
 fn partition_path(path: &str, partition: &str) -> String {
     let path = path.replace(&format!("&timeout={POLL_MS}"), &format!("&timeout={}", BRIEF.as_millis()));
     segment(partition).map(|name| path.replacen('?', &format!("/partition/{name}?"), 1)).unwrap_or(path)
@@ -518,6 +643,7 @@ pub(crate) async fn handle_all<H: Handler>(
     messages: &[Delivery],
 ) -> Result<(), Error> {
     batch.permit_due = lease.permit_due;
+    let _running = session.registration.in_hand.enter(messages).await;
     let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
         return handle_each(handler, session, lease, batch, messages).await;
     };
@@ -528,7 +654,7 @@ pub(crate) async fn handle_all<H: Handler>(
     tracing::warn!(
         queue = first.queue,
         transaction_id = first.original_id(),
-        "running a message alone, because its leases keep expiring"
+        "running a message alone, because its lease has expired"
     );
     if !H::RESERVES && Box::pin(is_near_limit(session, first)).await {
         return Box::pin(handle_in_empty_worker(handler, session, &mut turn, lease, messages)).await;
@@ -575,26 +701,21 @@ async fn handle_in_empty_worker(
     if let Some(first) = messages.first().filter(|_| !turn.is_alone()) {
         batch.acks.push(first.hand_back());
         lease.renewal.abort();
-        send_acks(session, subscription, &mut batch).await?;
+        batch.report(session).await?;
         if !turn.empty().await {
             return Ok(());
         }
-        let mut popped =
-            session.pop(&partition_path(&subscription.path()?, &first.partition), json!({})).await?;
+        let path = partition_path(&subscription.path()?, &first.partition);
+        let mut popped = session.try_pop(&path, json!({}), Pop::Poll).await?;
+        batch = Batch::default();
         let messages = popped.take_messages(subscription);
         let Some(first) = messages.first() else { return Ok(()) };
-        again = Some((Lease::keep(session, subscription, &mut popped, first, Vec::new()), messages));
+        again = Some((Lease::keep(session, &mut popped, first, Vec::new()), messages));
     }
     let (lease, messages) = again.as_ref().map_or((lease, messages), |(lease, all)| (lease, all.as_slice()));
     batch.permit_due = lease.permit_due;
     handle_each(handler, session, lease, &mut batch, messages).await?;
-    send_acks(session, subscription, &mut batch).await
-}
-
-async fn send_acks(session: &Session, subscription: &Subscription, batch: &mut Batch) -> Result<(), Error> {
-    let body = json!({"acknowledgments": std::mem::take(&mut batch.acks), "pop": false});
-    let path = format!("{}&retryPerMessage=true", subscription.path()?);
-    Box::pin(session.pop(&path, body)).await?.check(subscription, false).map(drop)
+    batch.report(session).await
 }
 
 async fn handle_each<H: Handler>(
@@ -607,86 +728,27 @@ async fn handle_each<H: Handler>(
     for message in messages {
         if lease.is_suspect && !batch.acks.is_empty() && !H::RESERVES {
             // The next message may kill the process again, which must not repeat the finished ones.
-            send_acks(session, handler.subscription(), batch).await?;
+            batch.report(session).await?;
         }
         if session.is_stopping()
             || !(lease.is_suspect || session.intake.is_open())
             || lease.renewal.is_finished()
+            || batch.is_lost
         {
             batch.acks.push(message.hand_back());
             break;
         }
         if handler.handle(session, batch, message).await? == Flow::EndBatch {
-            if batch.acks.last().is_some_and(|ack| matches!(ack.status, Status::Failed)) {
-                warn_of_queue_backoff(session, handler.subscription()).await;
-            }
             break;
         }
         batch.acks.push(message.ack(Status::Completed));
-        tokio::task::yield_now().await; // lets the renewal run between handlers that never wait
+        batch.report_by.get_or_insert_with(|| Instant::now() + REPORT_WITHIN);
     }
     if batch.has_crashed {
         batch.steps.clear();
         batch.acks.clear();
         // Only a group with a contract can release a lease without an ack.
-        batch.acks.extend(messages.first().filter(|_| !H::RESERVES).map(Delivery::hand_back));
+        batch.acks.extend(messages.get(batch.reported).filter(|_| !H::RESERVES).map(Delivery::hand_back));
     }
     Ok(())
-}
-
-/// The lease of one pop. It is renewed until it is dropped.
-pub(crate) struct Lease {
-    renewal: AbortHandle,
-    is_suspect: bool,
-    permit_due: Option<Instant>,
-    _hold: Option<Hold>,
-}
-
-impl Lease {
-    pub(crate) fn keep(
-        session: &Session,
-        subscription: &Subscription,
-        popped: &mut Response,
-        message: &Delivery,
-        heartbeats: Vec<watch::Sender<Option<Step>>>,
-    ) -> Lease {
-        let session = Session { lender: None, ..session.clone() };
-        let renewal = renew(session, message.lease_id.clone(), subscription.options.lease, heartbeats);
-        Lease {
-            renewal: tokio::spawn(renewal).abort_handle(),
-            is_suspect: popped.alone,
-            permit_due: permit_due(popped.limited),
-            _hold: popped.hold.take(),
-        }
-    }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.renewal.abort();
-    }
-}
-
-/// Returns when the lease can no longer be extended.
-async fn renew(
-    session: Session,
-    lease: String,
-    duration: Duration,
-    heartbeats: Vec<watch::Sender<Option<Step>>>,
-) -> Result<(), Error> {
-    let mut stalled = false;
-    loop {
-        sleep(duration / if stalled { 12 } else { 3 }).await;
-        let steps: Vec<_> = heartbeats.iter().filter_map(|heartbeat| heartbeat.send_replace(None)).collect();
-        try_join_all(steps.chunks(1).map(|step| session.steps(step))).await?;
-        let path = format!("/api/v1/lease/{lease}/extend");
-        let result: Verdict =
-            session.request(Method::POST, &path, json!({"seconds": duration.as_secs()})).await?;
-        // The handler can still report progress before the lease ends.
-        stalled = result.code == "no_progress";
-        if !(result.success || stalled) {
-            tracing::warn!(lease, error = result.error, "cannot renew a lease");
-            return Ok(());
-        }
-    }
 }

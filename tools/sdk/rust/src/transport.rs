@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::CONTENT_TYPE;
@@ -13,17 +15,17 @@ use reqwest::{Method, RequestBuilder, Url};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
+use crate::connections::{CONNECT_TIMEOUT, Connections, RESPONSE_TIMEOUT, Settings};
 use crate::error::{BoxError, Error};
 use crate::positions::Positions;
 use crate::router::{Link, Placement, Router, Target};
 use crate::versions::{Checks, Health};
 
-/// The daemon responds within 25 seconds, even if its storage stalls. A worker's long polls are shorter.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// Marks a path segment that is not percent-encoded.
+const BASE64_PREFIX: &str = "~base64~";
 const MAX_WARNINGS: usize = 256;
 /// The start and the end of a path, and a field that each of its successful responses has.
 const EXPECTED_FIELDS: [(&str, &str, &str); 6] = [
@@ -41,9 +43,10 @@ const ERRORS_WITHOUT_CODE: [&str; 4] = ["dlq", "messages", "consumer-groups", "/
 /// A proxy that responds with one of these rejects the request's size, which a resend cannot change.
 const TOO_LARGE: [u16; 3] = [413, 414, 431];
 
+#[derive(Clone)]
 pub(crate) enum Token {
     Fixed(String),
-    Function(Box<dyn Fn() -> BoxFuture<'static, Result<String, BoxError>> + Send + Sync>),
+    Function(Arc<dyn Fn() -> BoxFuture<'static, Result<String, BoxError>> + Send + Sync>),
 }
 
 pub(crate) fn escape(text: &str) -> String {
@@ -56,12 +59,15 @@ pub(crate) fn encode(body: impl Serialize) -> Result<Vec<u8>, Error> {
     Ok(if body == b"null" { Vec::new() } else { body })
 }
 
-/// A name as one segment of a path.
+/// A name as one segment of a path. Proxies decode or normalize some names, so those are sent in Base64.
 pub(crate) fn segment(name: &str) -> Result<String, Error> {
-    if matches!(name, "" | "." | "..") {
-        return Err(Error::Configuration(format!("{name:?} cannot be used in a URL; choose another name")));
+    if name.is_empty() {
+        return Err(Error::Configuration("a name is empty; choose another one".to_owned()));
     }
-    Ok(escape(name))
+    let is_fragile = matches!(name, "." | "..")
+        || name.starts_with(BASE64_PREFIX)
+        || name.contains(|each: char| each.is_control() || "/\\%?#;".contains(each));
+    Ok(if is_fragile { format!("{BASE64_PREFIX}{}", URL_SAFE_NO_PAD.encode(name)) } else { escape(name) })
 }
 
 fn base_url(text: &str) -> Result<String, Error> {
@@ -143,15 +149,6 @@ fn rejection(status: u16, body: &[u8]) -> Error {
     }
 }
 
-fn no_response(base: &str, is_only_node: bool, error: &reqwest::Error) -> Error {
-    match root_cause(error) {
-        cause if is_only_node && cause.contains("invalid peer certificate") => Error::Configuration(format!(
-            "cannot verify the certificate of {base}: {cause}; check the host name, and set ca_file or COMB_CA_CERT"
-        )),
-        cause => Error::Unavailable(format!("no response from {base}: {cause}")),
-    }
-}
-
 pub(crate) async fn back_off(round: usize) {
     let max_ms = 30 << round.min(6);
     tokio::time::sleep(Duration::from_millis(fastrand::u64(max_ms / 2..max_ms))).await;
@@ -166,46 +163,43 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) token: Option<&'a str>,
     /// Set at a failure after which the request may have been committed.
     pub(crate) is_in_doubt: AtomicBool,
+    pub(crate) is_idempotent: bool,
+    /// The time for the first try, and the maximum to which it grows for later ones.
+    pub(crate) deadlines: (Duration, Duration),
 }
 
 impl<'a> Outgoing<'a> {
     pub(crate) fn new(method: Method, path: &'a str, body: Vec<u8>, token: Option<&'a str>) -> Outgoing<'a> {
-        Outgoing { method, path, body, token, is_in_doubt: AtomicBool::new(false) }
+        let (is_in_doubt, deadlines) = (AtomicBool::new(false), (RESPONSE_TIMEOUT, RESPONSE_TIMEOUT));
+        Outgoing { method, path, body, token, is_in_doubt, is_idempotent: true, deadlines }
     }
 }
 
 pub(crate) struct Transport {
-    http: reqwest::Client,
+    http: Arc<Connections>,
     pub(crate) router: Arc<Router>,
-    pub(crate) positions: Positions,
+    pub(crate) positions: Arc<Positions>,
     /// Logs that a relay has claimed an operation after a restore.
     pub(crate) relay_warning: Once,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
-    warned: Mutex<BTreeSet<String>>,
+    warned: Arc<Mutex<BTreeSet<String>>>,
     has_reached_comb: AtomicBool,
     versions: Checks,
 }
 
 impl Transport {
-    pub(crate) fn new(
-        http: reqwest::ClientBuilder,
-        urls: &str,
-        token: Option<Token>,
-    ) -> Result<Transport, Error> {
-        let http = http.no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
-        let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
-        let http =
-            http.map_err(|error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error))))?;
+    pub(crate) fn new(tls: Settings, urls: &str, token: Option<Token>) -> Result<Transport, Error> {
+        let http = Connections::new(tls)?;
         let router = Router::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
         Ok(Transport {
             http,
             router,
-            positions: Positions::default(),
+            positions: Arc::default(),
             relay_warning: Once::new(),
             token,
             next_warning: Mutex::new(Instant::now()),
-            warned: Mutex::default(),
+            warned: Arc::default(),
             has_reached_comb: AtomicBool::new(false),
             versions: Checks::default(),
         })
@@ -215,8 +209,15 @@ impl Transport {
         self.router.configured.url(self.router.configured.current())
     }
 
-    pub(crate) fn has_token(&self) -> bool {
-        self.token.is_some()
+    /// A transport for another runtime. It shares no connection or task with this one, whose runtime may be blocked.
+    pub(crate) fn fork(&self) -> Result<Transport, Error> {
+        let urls = Vec::from_iter(self.router.configured.urls()).join(",");
+        Ok(Transport {
+            positions: Arc::clone(&self.positions),
+            warned: Arc::clone(&self.warned),
+            has_reached_comb: self.has_reached_comb.load(Ordering::Relaxed).into(),
+            ..Transport::new(Arc::clone(&self.http.settings), &urls, self.token.clone())?
+        })
     }
 
     /// Sends a request, and resends it for `retry_for`. If nodes fail, it is sent at least as many times as there are
@@ -247,7 +248,9 @@ impl Transport {
             if let Target::Queue(Placement { start_up: Some(start_up), .. }) = target {
                 start_up.ensure(&self.router, shard).await?;
             }
-            let mut error = match self.send_once(shard, link, request, &mut named).await {
+            let (count, (first, max)) = (link.nodes.count(), request.deadlines);
+            let deadline = max.min(first.saturating_mul(1 + (failures / count) as u32));
+            let mut error = match self.send_once(shard, link, request, deadline, &mut named).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -272,10 +275,10 @@ impl Transport {
             {
                 *text = format!("shard {shard} is unavailable: {text}");
             }
-            let count = link.nodes.count();
             // The same node is asked again only after a pause.
             failures += if error.is_node_failure() { 1 } else { count - failures % count };
-            if !self.may_resend(&error) || (failures >= count && start.elapsed() >= retry_for) {
+            let may_repeat = !request.is_idempotent && request.is_in_doubt.load(Ordering::Relaxed);
+            if may_repeat || !self.may_resend(&error) || (failures >= count && start.elapsed() >= retry_for) {
                 return Err(error);
             }
             self.warn(&error);
@@ -318,7 +321,7 @@ impl Transport {
         let token = match &self.token {
             None => return Ok(None),
             Some(Token::Fixed(token)) => token.clone(),
-            Some(Token::Function(function)) => tokio::time::timeout(RESPONSE_TIMEOUT, function())
+            Some(Token::Function(function)) => timeout(RESPONSE_TIMEOUT, function())
                 .await
                 .unwrap_or_else(|elapsed| Err(elapsed.into()))
                 .map_err(|error| Error::Unavailable(format!("the token function failed: {error}")))?,
@@ -336,28 +339,47 @@ impl Transport {
         &self,
         shard: u8,
         Link { header, nodes }: &Link,
-        Outgoing { method, path, body, token, is_in_doubt }: &Outgoing<'_>,
+        Outgoing { method, path, body, token, is_in_doubt, .. }: &Outgoing<'_>,
+        deadline: Duration,
         owner: &mut Option<u8>,
     ) -> Result<T, Error> {
         let current = if token.is_none() { self.token().await? } else { None };
         let token = token.or(current.as_deref());
         let node = nodes.choose(token).await;
-        let base = nodes.url(node);
-        let request = self.http.request(method.clone(), format!("{base}{path}"));
+        let (base, pool) = (nodes.url(node), self.http.pool());
+        let request = pool.request(method.clone(), format!("{base}{path}"));
         let mut request = request.header(CONTENT_TYPE, "application/json").header("comb-shard", header);
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
         let request = self.positions.add_to(request, shard, path).body(body.clone());
+        let failed = |error: reqwest::Error| match root_cause(&error) {
+            cause if nodes.count() == 1 && cause.contains("invalid peer certificate") => {
+                Error::Configuration(format!(
+                    "cannot verify the certificate of {base}: {cause}; check the host name, and set ca_file or COMB_CA_CERT"
+                ))
+            }
+            cause => {
+                if !error.is_connect() {
+                    self.http.replace(&pool);
+                }
+                Error::Unavailable(format!("no response from {base}: {cause}"))
+            }
+        };
+        let exchange = self.exchange(shard, base, &failed, path, request, (token, owner));
         let mut error = tokio::select! {
             biased;
-            result = self.exchange(shard, base, nodes.count() == 1, path, request, (token, owner)) => match result {
+            result = exchange => match result {
                 Ok(response) => {
                     self.router.set_failing(shard, false);
                     return Ok(response);
                 }
                 Err(error) => error,
             },
+            () = tokio::time::sleep(deadline) => {
+                self.http.replace(&pool);
+                Error::Unavailable(format!("no response from {base}: timed out"))
+            }
             () = nodes.replaced(node, token) => {
                 Error::Unavailable(format!("no response from {base}, and another node leads"))
             }
@@ -378,10 +400,15 @@ impl Transport {
         Err(error)
     }
 
-    async fn check_version(&self, base: &str, is_only_node: bool, token: Option<&str>) -> Result<(), Error> {
-        let failed = |error| no_response(base, is_only_node, &error);
-        let request =
-            token.into_iter().fold(self.http.get(format!("{base}/health")), RequestBuilder::bearer_auth);
+    async fn check_version(
+        &self,
+        base: &str,
+        failed: &(impl Fn(reqwest::Error) -> Error + Sync),
+        token: Option<&str>,
+    ) -> Result<(), Error> {
+        let request = token
+            .into_iter()
+            .fold(self.http.pool().get(format!("{base}/health")), RequestBuilder::bearer_auth);
         let response = request.send().await.map_err(failed)?;
         let (status, body) = (response.status().as_u16(), response.bytes().await.map_err(failed)?);
         match (Health::parse(&body), rejection(status, &body)) {
@@ -394,18 +421,17 @@ impl Transport {
         &self,
         shard: u8,
         base: &str,
-        is_only_node: bool,
+        failed: &(impl Fn(reqwest::Error) -> Error + Sync),
         path: &str,
         request: RequestBuilder,
         (token, owner): (Option<&str>, &mut Option<u8>),
     ) -> Result<T, Error> {
         if path != "/api/v1/shards" && self.versions.is_due(base) {
-            Box::pin(self.check_version(base, is_only_node, token)).await?;
+            Box::pin(self.check_version(base, failed, token)).await?;
         }
         let start_by = self.versions.start_by(base).filter(|_| path != "/api/v1/shards");
         let request =
             start_by.into_iter().fold(request, |request, time| request.header("comb-start-by", time));
-        let failed = |error| no_response(base, is_only_node, &error);
         let response = request.send().await.map_err(failed)?;
         self.positions.update(shard, &response);
         for warning in response.headers().get_all("comb-warning") {

@@ -4,23 +4,30 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::sync::{Barrier, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::client::Client;
 use crate::consumer::Consumer;
 use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
+use crate::host::{Host, WorkerThread, cannot_start};
 use crate::intake::Intake;
 use crate::recurring::Schedule;
 use crate::runner::EffectRunner;
-use crate::subscription::{Session, Subscription, Tasks};
+use crate::subscription::{Session, Tasks};
 
 /// A service manager or terminal signals every process, and a launcher forwards its own copy.
 const DUPLICATE_SIGNALS: Duration = Duration::from_secs(2);
+/// The time for the last reports after the shutdown timeout.
+const LAST_REPORTS: Duration = Duration::from_secs(3);
+const MAX_TIMEOUT: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Runs consumers and effects. It waits out daemon outages, and returns errors that a retry cannot fix.
+///
+/// Handlers run on the caller's runtime. Leases, acks and timeouts are handled by a thread of the worker.
 #[must_use]
 pub struct Worker {
     pub(crate) client: Client,
@@ -70,37 +77,58 @@ impl Worker {
 
     /// Runs until SIGINT or SIGTERM, then shuts down gracefully. Another signal, two seconds or more after the first,
     /// cancels the running handlers.
+    ///
+    /// If a handler still blocks its thread five seconds after the worker has ended, this ends the process with status 1.
     pub async fn run(self) -> Result<(), Error> {
-        let (stop, stopped) = tokio::sync::oneshot::channel();
-        let signals = async {
-            signal().await?;
-            tracing::info!(
-                "stopping; to exit immediately, send the signal again after {DUPLICATE_SIGNALS:?}"
-            );
-            let _ = stop.send(());
-            tokio::time::sleep(DUPLICATE_SIGNALS).await;
-            signal().await
+        let (host, stopping) = (Host::current(), watch::Sender::new(false));
+        let work = async move {
+            let signals = async {
+                signal().await?;
+                tracing::info!(
+                    "stopping; to exit immediately, send the signal again after {DUPLICATE_SIGNALS:?}"
+                );
+                stopping.send_replace(true);
+                tokio::time::sleep(DUPLICATE_SIGNALS).await;
+                signal().await
+            };
+            let result = tokio::select! {
+                biased;
+                result = signals => Err(match result {
+                    Ok(()) => Error::Interrupted,
+                    Err(error) => Error::Configuration(format!("cannot handle signals: {error}; use run_until")),
+                }),
+                result = self.serve(Arc::clone(&host), stopping.clone()) => result,
+            };
+            host.exit_if_stuck();
+            result
         };
-        tokio::select! {
-            biased;
-            result = signals => Err(match result {
-                Ok(()) => Error::Interrupted,
-                Err(error) => Error::Configuration(format!("cannot handle signals: {error}; use run_until")),
-            }),
-            result = self.run_until(stopped) => result,
-        }
+        WorkerThread::spawn(work).map_err(cannot_start)?.ended().await
     }
 
     /// Runs until `stop` completes, then shuts down gracefully. Dropping the future cancels the running handlers.
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
+        let stopping = watch::Sender::new(false);
+        let mut thread =
+            WorkerThread::spawn(self.serve(Host::current(), stopping.clone())).map_err(cannot_start)?;
+        tokio::select! {
+            result = thread.ended() => return result,
+            _ = stop => stopping.send_replace(true),
+        };
+        thread.ended().await
+    }
+
+    /// Runs on the worker's thread.
+    async fn serve(mut self, host: Arc<Host>, stopping: watch::Sender<bool>) -> Result<(), Error> {
         self.validate()?;
+        self.name_other_groups();
         if !self.effects.is_empty() {
             self.client.transport.positions.enable();
         }
-        let stopping = watch::Sender::new(false);
         let session = Session {
-            transport: self.client.transport,
+            transport: Arc::new(self.client.transport.fork()?),
+            host: Arc::clone(&host),
             placement: Arc::default(),
+            registration: Arc::default(),
             lender: None,
             prepared: Arc::new(Barrier::new(self.effects.len() + self.consumers.len())),
             stopping: stopping.subscribe(),
@@ -117,30 +145,60 @@ impl Worker {
         }
         let mut failure = tokio::select! {
             error = next_error(&mut tasks) => error,
-            _ = stop => None,
+            () = host.watch() => host.stuck(),
+            _ = session.until_stopped(std::future::pending::<()>()) => None,
         };
         // If one task failed, the others still finish and report their calls.
         stopping.send_replace(true);
-        let drained = async {
-            let drained = tokio::time::timeout(self.shutdown_timeout, async {
-                while let Some(error) = next_error(&mut tasks).await {
-                    failure.get_or_insert(error);
+        let drain = async {
+            for limit in [self.shutdown_timeout, LAST_REPORTS] {
+                let drained = timeout(limit, async {
+                    while let Some(error) = next_error(&mut tasks).await {
+                        failure.get_or_insert(error);
+                    }
+                });
+                if drained.await.is_err() {
+                    failure.get_or_insert(Error::Interrupted);
+                    host.is_cancelled.send_replace(true);
                 }
-            });
-            drained.await.map_err(|_| Error::Interrupted).inspect_err(|_| tasks.abort_all())
+            }
         };
-        let (drained, ()) = tokio::join!(drained, session.intake.return_polls(&session));
-        failure.map_or(drained, Err)
+        tokio::join!(drain, session.intake.return_polls(&session));
+        failure.or_else(|| host.stuck()).map_or(Ok(()), Err)
     }
 
-    fn validate(&self) -> Result<(), Error> {
+    /// Groups that start together need no start, even if one of them finishes messages before another is registered.
+    fn name_other_groups(&mut self) {
+        let consumers = self.consumers.iter_mut().map(|consumer| &mut consumer.subscription);
+        let all =
+            Vec::from_iter(consumers.chain(self.effects.iter_mut().map(|effect| &mut effect.subscription)));
+        let groups =
+            Vec::from_iter(all.iter().map(|each| (each.queue.clone(), each.group_name().to_owned())));
+        for own in all {
+            let others =
+                groups.iter().filter(|(queue, group)| *queue == own.queue && group != own.group_name());
+            own.description = json!({"otherGroups": Vec::from_iter(others.map(|(_, group)| group))});
+        }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        let timeouts = self.effects.iter().map(|effect| effect.requirements.timeout);
+        if timeouts
+            .chain(self.consumers.iter().map(|it| it.timeout))
+            .any(|it| it.is_zero() || it > MAX_TIMEOUT)
+        {
+            return Err(Error::Configuration("timeout must be above zero, and at most a year".to_owned()));
+        }
+        if self.effects.iter().any(|effect| effect.subscription.group.is_empty()) {
+            return Err(Error::Configuration("the group of an effect is empty; name one".to_owned()));
+        }
         let mut seen = HashSet::new();
         let with_schedule = self.consumers.iter().filter(|consumer| consumer.schedule.is_some());
         let scheduled: HashSet<_> = with_schedule.map(|consumer| &consumer.subscription.queue).collect();
         let consumers = self.consumers.iter().map(|consumer| &consumer.subscription);
         for subscription in self.effects.iter().map(|effect| &effect.subscription).chain(consumers) {
             subscription.path()?;
-            let Subscription { queue, group, .. } = subscription;
+            let (queue, group) = (&subscription.queue, subscription.group_name());
             if scheduled.contains(queue) && seen.iter().any(|(other, _)| *other == queue) {
                 return Err(Error::Configuration(format!(
                     "the handlers of {queue:?} would receive each other's messages; give each schedule its own queue"

@@ -24,7 +24,7 @@ fn builder() -> DaemonBuilder {
 async fn consume(daemon: &Daemon, fault: Option<Fault>) -> Vec<(Message<u32>, SpanContext)> {
     let (sender, seen) = mpsc::channel();
     let consumer = Consumer::new("orders", "mail", move |message| {
-        assert_eq!(Call::current().remaining(), None);
+        assert!(Call::current().remaining().is_some_and(|time| time <= Duration::from_secs(3600)));
         sender.send((message, Context::current().span().span_context().clone())).unwrap();
         async { Ok(()) }
     });

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::reports::{report, report_context, report_spans};
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Settings {
     provider: String,
@@ -36,14 +36,17 @@ struct Settings {
     delays: HashMap<String, f64>,
     lookup: bool,
     push: Vec<Value>,
-    shutdown_timeout: f64,
-    concurrency: usize,
-    batch: u32,
-    lease: u64,
-    timeout: f64,
+    /// Further handlers with the same settings.
+    also: Vec<Also>,
+    shutdown_timeout: Option<f64>,
+    concurrency: Option<usize>,
+    batch: Option<u32>,
+    lease: Option<u64>,
+    timeout: Option<f64>,
+    backoff: Option<f64>,
     grace: Option<f64>,
     source: Option<String>,
-    ordered: bool,
+    ordered: Option<bool>,
     repeatable: bool,
     contract: Option<Value>,
     update_contract: bool,
@@ -66,6 +69,22 @@ struct Settings {
     retry_for: f64,
     /// Runs the worker against a test daemon until it is idle.
     faults: Option<Vec<String>>,
+}
+
+impl Settings {
+    fn options(&self) -> Options {
+        let mut options = Options::default().backoff(self.backoff.map(Duration::from_secs_f64));
+        options = self.concurrency.into_iter().fold(options, Options::concurrency);
+        options = self.batch.into_iter().fold(options, Options::batch);
+        self.lease.map(Duration::from_secs).into_iter().fold(options, Options::lease)
+    }
+}
+
+#[derive(Clone, Deserialize)]
+struct Also {
+    queue: String,
+    group: String,
+    consume: bool,
 }
 
 #[derive(Deserialize)]
@@ -105,10 +124,18 @@ impl Provider {
 
     async fn post(&self, path: &str) -> Result<(u16, String), BoxError> {
         let response = self.http.post(format!("{}/{path}", self.url)).send().await?;
-        if response.status() == 410 {
-            std::process::exit(70);
+        match (response.status().as_u16(), response.text().await) {
+            (410, _) => std::process::exit(70),
+            (423, Ok(text)) => {
+                let (id, path) = text.split_once(' ').ok_or("the response names no file")?;
+                while !std::fs::exists(path)? {
+                    std::thread::sleep(Duration::from_millis(20));
+                }
+                Ok((200, id.to_owned()))
+            }
+            (425, _) => std::future::pending().await,
+            (status, text) => Ok((status, text?)),
         }
-        Ok((response.status().as_u16(), response.text().await?))
     }
 
     async fn charge(&self, order: Order, key: String) -> Result<String, EffectError> {
@@ -188,8 +215,23 @@ impl Provider {
     }
 }
 
+fn consumer(settings: &Settings, provider: &'static Provider) -> Consumer {
+    let consumer = Consumer::new(&settings.queue, &settings.group, |message| provider.consume(message));
+    let consumer = match settings.start.as_deref() {
+        Some("new") => consumer.start_at_new(),
+        Some(_) => consumer.start_at_first(),
+        None => consumer,
+    };
+    settings
+        .timeout
+        .map(Duration::from_secs_f64)
+        .into_iter()
+        .fold(consumer, Consumer::timeout)
+        .options(settings.options())
+}
+
 fn effect(settings: Settings, provider: &'static Provider) -> Effect {
-    let (queue, group) = (settings.queue, settings.group);
+    let (options, queue, group) = (settings.options(), settings.queue, settings.group);
     let mut effect = match settings.style.as_str() {
         "background" => Effect::new(queue, group, |order, key| provider.charge_in_background(order, key)),
         "progress" => Effect::new(queue, group, |order, key| provider.charge_with_progress(order, key)),
@@ -210,9 +252,11 @@ fn effect(settings: Settings, provider: &'static Provider) -> Effect {
         None => effect,
     };
     effect = settings.pause_after.into_iter().fold(effect, Effect::pause_after);
-    if settings.ordered {
-        effect = effect.ordered();
-    }
+    effect = match settings.ordered {
+        Some(true) => effect.ordered(),
+        Some(false) => effect.unordered(),
+        None => effect,
+    };
     if settings.repeatable {
         effect = effect.repeatable();
     }
@@ -224,7 +268,8 @@ fn effect(settings: Settings, provider: &'static Provider) -> Effect {
     }
     effect = settings.grace.map(Duration::from_secs_f64).into_iter().fold(effect, Effect::grace);
     effect = settings.source.into_iter().fold(effect, Effect::source);
-    settings.contract.into_iter().fold(effect, Effect::contract)
+    effect = settings.timeout.map(Duration::from_secs_f64).into_iter().fold(effect, Effect::timeout);
+    settings.contract.into_iter().fold(effect, Effect::contract).options(options)
 }
 
 async fn test(daemon: &Daemon, worker: Worker, queue: &str, faults: &[String]) -> Result<(), BoxError> {
@@ -274,28 +319,27 @@ async fn main() -> Result<(), BoxError> {
         producer.push(push).with_context(checkout).await?;
     }
 
-    let (timeout, lease) = (Duration::from_secs_f64(settings.timeout), Duration::from_secs(settings.lease));
-    let options = Options::default().concurrency(settings.concurrency).batch(settings.batch).lease(lease);
-    let mut worker = Worker::new(client).shutdown_timeout(Duration::from_secs_f64(settings.shutdown_timeout));
+    let shutdown_timeout = settings.shutdown_timeout.map(Duration::from_secs_f64);
+    let mut worker = shutdown_timeout.into_iter().fold(Worker::new(client), Worker::shutdown_timeout);
     if settings.mail {
         let sender = Consumer::new("mail", "sender", |message| provider.consume(message));
         worker = worker.consume(sender.options(Options::default().lease(Duration::from_secs(2))));
     }
-    let worker = if settings.consume {
-        let consumer = Consumer::new(settings.queue, settings.group, |message| provider.consume(message));
-        let consumer = match settings.start.as_deref() {
-            Some("new") => consumer.start_at_new(),
-            Some(_) => consumer.start_at_first(),
-            None => consumer,
+    let also = settings.also.iter().cloned();
+    let also = also.map(|Also { queue, group, consume }| Settings {
+        queue,
+        group,
+        consume,
+        schedule: None,
+        ..settings.clone()
+    });
+    for mut each in [settings.clone()].into_iter().chain(also) {
+        worker = match each.schedule.take() {
+            _ if !each.consume => worker.effect(effect(each, provider)),
+            Some(schedule) => worker.schedule(schedule.into(), consumer(&each, provider)),
+            None => worker.consume(consumer(&each, provider)),
         };
-        let consumer = consumer.timeout(timeout).options(options);
-        match settings.schedule {
-            Some(schedule) => worker.schedule(schedule.into(), consumer),
-            None => worker.consume(consumer),
-        }
-    } else {
-        worker.effect(effect(settings, provider).timeout(timeout).options(options))
-    };
+    }
     match daemon.zip(faults) {
         Some((daemon, faults)) => test(&daemon, worker, &queue, &faults).await,
         None => Ok(tokio::spawn(worker.run()).await??),

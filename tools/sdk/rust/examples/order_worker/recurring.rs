@@ -6,7 +6,7 @@ use comb_worker::{CatchUp, Headers, Schedule};
 use serde::Deserialize;
 use serde_json::Value;
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Settings {
     cron: Option<String>,

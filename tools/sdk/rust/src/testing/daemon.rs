@@ -199,6 +199,7 @@ impl Daemon {
         mut worker: Worker,
         faults: impl IntoIterator<Item = Fault>,
     ) -> Result<(), Error> {
+        worker.validate()?;
         worker.client = self.client();
         idle::shorten_waits(&mut worker, self.settings.call_timeout);
         idle::run(worker, Vec::from_iter(faults), self.settings.timeout, self.settings.call_timeout).await

@@ -15,7 +15,7 @@ use crate::fault::{Fault, TestRun};
 use crate::ledger::Page;
 use crate::message::{Operation, time_between};
 use crate::reconciler::may_exist_unseen;
-use crate::subscription::{DEFAULT_GROUP, Subscription};
+use crate::subscription::Subscription;
 use crate::transport::{escape, segment};
 use crate::worker::Worker;
 
@@ -26,16 +26,13 @@ const DELAYED_PREFIX: &str = "push:";
 pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
     for consumer in &mut worker.consumers {
-        consumer.subscription.new_only = false;
-        consumer.has_start = true;
+        consumer.subscription.start = Some("all");
         consumer.subscription.options.backoff = Some(Duration::ZERO);
-        consumer.subscription.options.has_backoff = true;
     }
     for effect in &mut worker.effects {
         effect.subscription.options.backoff = Some(Duration::ZERO);
-        effect.subscription.options.has_backoff = true;
         effect.pause_after = 0;
-        effect.requirements.start = Some("all");
+        effect.subscription.start = Some("all");
         effect.requirements.grace = Some(Duration::ZERO);
         effect.requirements.timeout = effect.requirements.timeout.min(call_timeout);
         if let Some(fields) = effect.requirements.fields.as_object_mut() {
@@ -143,9 +140,8 @@ struct Group {
 }
 
 impl Group {
-    fn new(Subscription { queue, group, .. }: &Subscription, has_lookup: bool) -> Group {
-        let name = if group.is_empty() { DEFAULT_GROUP } else { group };
-        Group { queue: queue.clone(), name: name.to_owned(), has_lookup }
+    fn new(subscription: &Subscription, has_lookup: bool) -> Group {
+        Group { queue: subscription.queue.clone(), name: subscription.group_name().to_owned(), has_lookup }
     }
 
     async fn has_short_delay(&self, client: &Client, limit: Duration) -> Result<bool, Error> {
@@ -175,7 +171,7 @@ impl Group {
         };
         let mut left = Vec::new();
         for state in ["effect_indeterminate", "terminal_failure"] {
-            let query = format!("queue={queue}&group={group}&state={state}");
+            let query = format!("queue={}&group={group}&state={state}", escape(&self.queue));
             for operation in operations::<Operation>(client, &query).await? {
                 let is_unknown = state == "effect_indeterminate";
                 // The depth includes what waits for an operator: a parked message, or a blocked partition.
