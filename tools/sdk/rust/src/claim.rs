@@ -37,18 +37,10 @@ impl Claim {
         let request = Outgoing::new(Method::POST, &claim, body.to_string().into_bytes(), None);
         let (shard, record) = client.transport.ask_operation(&request, client.retry_for).await?;
         let operation = Operation::deserialize(&record).map_err(|error| unexpected(200, &error))?;
-        if operation.lookup_first.is_some() {
-            client.transport.relay_warning.call_once(|| {
-                tracing::warn!(
-                    "the daemon was restored or lost power, so a relay may repeat work that it has lost; while a claimed \
-                     operation has lookupFirst, ask the provider for its key before the attempt"
-                );
-            });
-        }
         Ok(Claim { client, shard, path, record, operation })
     }
 
-    /// The operation when it was claimed.
+    /// The operation when it was claimed. If it has `lookupFirst`, ask the provider for its key before the attempt.
     #[must_use]
     pub fn operation(&self) -> &Value {
         &self.record

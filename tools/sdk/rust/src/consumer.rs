@@ -80,10 +80,9 @@ impl Consumer {
     pub(crate) fn spawn(mut self, session: Session, tasks: &mut Tasks) {
         self.subscription.parameters = "&retryPerMessage=true&acceptExpired=true";
         let (subscription, consumer) = (self.subscription.clone(), Arc::new(self));
-        let prepare = move |session: Session| {
+        let prepare = move |session: Session, _| {
             let consumer = Arc::clone(&consumer);
             async move {
-                session.registration.register(&session).await?;
                 let declaration = match &consumer.schedule {
                     Some(schedule) => schedule.declare(&session, &consumer.subscription.queue).await?,
                     None => None,

@@ -52,7 +52,7 @@ impl From<TimerResult> for PushResult {
             offset: u64::MAX,
             partition: String::new(),
             deliver_at: deliver_at.and_then(|time| time.parse::<Timestamp>().ok()?.try_into().ok()),
-            payload_differs: payload_differs == Some(true),
+            payload_differs,
             status,
         }
     }

@@ -436,8 +436,7 @@ impl<H: Handler> Dispatcher<H> {
                 sleep(REJECTED_DELAY).await;
             }
             for (path, body) in left {
-                let _: Result<IgnoredAny, _> =
-                    session.try_request(Method::POST, &path, body, Duration::ZERO).await;
+                let _: Result<IgnoredAny, _> = session.request(Method::POST, &path, body).await;
             }
             for body in ended {
                 session.pop(&path, body).await?;

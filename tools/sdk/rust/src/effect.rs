@@ -59,7 +59,6 @@ impl Effect {
         T: DeserializeOwned + Send + 'static,
         F: Future<Output = Result<String, EffectError>> + Send + 'static,
     {
-        let handler = Arc::new(handler);
         Effect {
             subscription: Subscription::new(queue.into(), group.into()),
             requirements: Requirements {
@@ -67,10 +66,7 @@ impl Effect {
                 fields: json!({}),
                 ..Requirements::default()
             },
-            prepare: Box::new(move |delivery, key| {
-                let (handler, data) = (Arc::clone(&handler), delivery.decode()?.data);
-                Ok(Box::pin(async move { handler(data, key).await }))
-            }),
+            prepare: prepared(move |message: Message<T>, key| handler(message.data, key)),
             lookup: None,
             confirmed: None,
             failed: None,

@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::Error;
 use crate::intake::Hold;
@@ -99,10 +99,6 @@ impl Host {
         }
     }
 
-    async fn cancelled(&self) {
-        drop(self.is_cancelled.subscribe().wait_for(|cancelled| *cancelled).await);
-    }
-
     /// Runs `work` there until `deadline`. It returns when the work can no longer run, unless the worker is ending.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
@@ -131,17 +127,15 @@ impl Host {
         let (mut task, running) = (JoinSet::new(), self.calls.clone());
         let handle = task.spawn_on(observed, &self.runtime);
         let supervise = async {
-            let cause = tokio::select! {
-                () = sleep_until(deadline) => Aborted::TimedOut,
-                () = self.cancelled() => Aborted::Cancelled,
-            };
+            let mut cancelled = self.is_cancelled.subscribe();
+            let is_cancelled = timeout_at(deadline, cancelled.wait_for(|it| *it)).await.is_ok();
             handle.abort();
             sleep(BLOCKED_AFTER).await;
-            if timeout(STUCK_AFTER - BLOCKED_AFTER, self.cancelled_or(|| !activity.is_in_poll.load(SeqCst)))
-                .await
-                .is_ok()
-            {
-                return if activity.is_in_poll.load(SeqCst) { Aborted::StillRunning } else { cause };
+            let has_ended = || !activity.is_in_poll.load(SeqCst);
+            match timeout(STUCK_AFTER - BLOCKED_AFTER, self.cancelled_or(has_ended)).await {
+                _ if has_ended() => return if is_cancelled { Aborted::Cancelled } else { Aborted::TimedOut },
+                Ok(()) => return Aborted::StillRunning,
+                Err(_) => {}
             }
             let text = format!(
                 "{} is still running {STUCK_AFTER:?} after its timeout, so the worker stops; move blocking work to \

@@ -62,14 +62,14 @@ async fn renew(
     heartbeats: Vec<watch::Sender<Option<Step>>>,
 ) -> Result<String, Error> {
     let (options, mut stalled) = (&session.subscription().options, false);
-    let (path, deadlines) =
-        (format!("/api/v1/lease/{lease}/extend"), (options.deadline(), options.deadline()));
+    let (path, (deadline, _)) = (format!("/api/v1/lease/{lease}/extend"), options.deadlines());
     loop {
         sleep(options.lease / if stalled { 12 } else { 3 }).await;
         let steps: Vec<_> = heartbeats.iter().filter_map(|heartbeat| heartbeat.send_replace(None)).collect();
         try_join_all(steps.chunks(1).map(|step| session.steps(step))).await?;
         let body = json!({"seconds": options.lease.as_secs(), "acceptExpired": true});
-        let result: Verdict = session.send(Method::POST, &path, body, Duration::MAX, deadlines).await?;
+        let result: Verdict =
+            session.send(Method::POST, &path, body, Duration::MAX, (deadline, deadline)).await?;
         // The handler can still report progress before the lease ends.
         stalled = result.code == "no_progress";
         if !(result.success || stalled) {

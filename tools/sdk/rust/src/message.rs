@@ -162,17 +162,13 @@ pub struct PushResult {
     #[serde(skip)]
     pub deliver_at: Option<SystemTime>,
     /// It is a duplicate with different data, which the caller gets as an error.
-    #[serde(default, rename = "payloadDiffers", deserialize_with = "is_true")]
-    pub(crate) payload_differs: bool,
+    #[serde(rename = "payloadDiffers")]
+    pub(crate) payload_differs: Option<bool>,
     pub(crate) status: String,
 }
 
 fn offset_or_max<'de, D: serde::Deserializer<'de>>(field: D) -> std::result::Result<u64, D::Error> {
     Ok(Option::<u64>::deserialize(field)?.unwrap_or(u64::MAX))
-}
-
-fn is_true<'de, D: serde::Deserializer<'de>>(field: D) -> std::result::Result<bool, D::Error> {
-    Ok(Option::<bool>::deserialize(field)? == Some(true))
 }
 
 impl PushResult {

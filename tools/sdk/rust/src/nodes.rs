@@ -15,6 +15,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connections::Connections;
+use crate::error::Error;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,7 +63,7 @@ pub(crate) struct Nodes {
     /// The start of the last probe. It is locked while one runs.
     probed_at: Arc<Mutex<Option<Instant>>>,
     has_chosen: watch::Sender<bool>,
-    is_compared: AtomicBool,
+    is_unrelated: AtomicBool,
 }
 
 impl Nodes {
@@ -73,7 +74,7 @@ impl Nodes {
             nodes: urls.into_iter().map(|url| Node { url, replaced: Notify::new() }).collect(),
             current: AtomicUsize::new(0),
             probed_at: Arc::default(),
-            is_compared: AtomicBool::new(false),
+            is_unrelated: AtomicBool::new(false),
         })
     }
 
@@ -94,13 +95,20 @@ impl Nodes {
     }
 
     /// The node for a request. Only the first requests wait for a probe.
-    pub(crate) async fn choose(self: &Arc<Self>, token: Option<&str>) -> usize {
+    pub(crate) async fn choose(self: &Arc<Self>, token: Option<&str>) -> Result<usize, Error> {
         self.start_probe(PROBE_INTERVAL, token);
         if !*self.has_chosen.borrow() {
             // The probe may belong to a runtime that has stopped.
             let _ = timeout(PROBE_INTERVAL, self.has_chosen.subscribe().wait_for(|chosen| *chosen)).await;
         }
-        self.current()
+        if self.is_unrelated.load(Ordering::Relaxed) {
+            return Err(Error::Configuration(format!(
+                "{} are not one cluster or deployment, so a failover between them strands messages and can repeat \
+                 effects; list only URLs that belong together",
+                Vec::from_iter(self.urls()).join(", ")
+            )));
+        }
+        Ok(self.current())
     }
 
     /// Moves to the next node after a failure, unless a concurrent request has moved on already.
@@ -133,10 +141,9 @@ impl Nodes {
             let (nodes, token) = (Arc::clone(self), token.map(str::to_owned));
             tokio::spawn(async move {
                 let leaders = nodes.probe(token.as_deref()).await;
+                let is_unrelated = leaders.len() > 1 && nodes.are_unrelated(&leaders, token.as_deref()).await;
+                nodes.is_unrelated.store(is_unrelated, Ordering::Relaxed);
                 drop(probed_at);
-                if leaders.len() > 1 && !nodes.is_compared.swap(true, Ordering::Relaxed) {
-                    nodes.warn_if_unrelated(&leaders, token.as_deref()).await;
-                }
             });
         }
     }
@@ -168,19 +175,13 @@ impl Nodes {
     }
 
     /// Several URLs may lead if they belong to one log, or to the shards of one deployment.
-    async fn warn_if_unrelated(&self, leaders: &[&str], token: Option<&str>) {
+    async fn are_unrelated(&self, leaders: &[&str], token: Option<&str>) -> bool {
         let responses = join_all(leaders.iter().map(|url| self.read(url, "/api/v1/shards", token))).await;
         let known: Vec<Identity> = responses.into_iter().filter_map(|response| response.ok()?).collect();
         let logs: HashSet<_> = known.iter().map(|each| &each.id).collect();
         let deployments: HashSet<_> =
             known.iter().map(|each| each.map.as_ref().map_or(&each.id, |map| &map.deployment)).collect();
-        if logs.len() > 1 && deployments.len() > 1 {
-            tracing::warn!(
-                "{} are not one cluster or deployment, so a failover between them strands messages and can repeat \
-                 effects; list only URLs that belong together",
-                leaders.join(", ")
-            );
-        }
+        logs.len() > 1 && deployments.len() > 1
     }
 
     fn select(&self, index: usize) {

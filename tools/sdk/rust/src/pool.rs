@@ -12,16 +12,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt, TryFutureExt};
-use tokio::sync::{Mutex, Notify, Semaphore, oneshot};
+use serde_json::Value;
+use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::dispatcher::Dispatcher;
 use crate::error::Error;
 use crate::registration::Registration;
-use crate::router::{Placement, StartUp};
+use crate::router::Placement;
 use crate::subscription::{Handler, Session, Subscription, Tasks};
 
 /// A batch that has waited this long for its shard lets another one run.
@@ -94,16 +95,15 @@ impl Load {
     }
 }
 
-/// `prepare` runs for each shard, before its first pop and when it is replaced.
+/// `prepare` runs for each shard before its first pop, with the terms that the daemon has granted to an effect.
 pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> + Send + 'static>(
     subscription: Subscription,
-    prepare: impl Fn(Session) -> F + Send + Sync + 'static,
+    prepare: impl Fn(Session, Value) -> F + Send + Sync + 'static,
     session: Session,
     tasks: &mut Tasks,
 ) {
     let (fail, failed) = oneshot::channel();
     tasks.spawn(async { failed.await.map_or(Ok(()), Err) });
-    let prepare = Arc::new(prepare);
     tasks.spawn(async move {
         let (Subscription { queue, options, .. }, mut fail) = (&subscription, Some(fail));
         let router = &session.transport.router;
@@ -113,19 +113,10 @@ pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> +
             let slots = Arc::new(Slots { free: Semaphore::new(total), total, lent: Notify::new() });
             let join = async |shard| {
                 let registration = Arc::new(Registration::new(subscription.clone(), Arc::clone(&agreed)));
-                let at = |start_up| {
-                    let placement =
-                        Placement { queue: queue.clone(), shard, shards: shards.clone(), start_up };
-                    Session {
-                        placement: Arc::new(placement),
-                        registration: Arc::clone(&registration),
-                        ..session.clone()
-                    }
-                };
-                let (again, plain) = (Arc::clone(&prepare), at(None));
-                let run = Box::new(move || again(plain.clone()).map_ok(drop).boxed());
-                let session = at(Some(StartUp { prepared: Mutex::default(), run }));
-                let prepared = prepare(session.clone()).await?;
+                let placement = Arc::new(Placement { queue: queue.clone(), shard, shards: shards.clone() });
+                let session = Session { placement, registration, ..session.clone() };
+                let prepared =
+                    prepare(session.clone(), session.registration.register(&session).await?).await?;
                 session.await_others().await;
                 Dispatcher::new(prepared, session, Arc::clone(&slots))
             };

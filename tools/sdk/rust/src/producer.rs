@@ -79,14 +79,13 @@ impl Gathered {
 
 /// Fails the messages whose id is in use with other data, because that data was not stored.
 pub(crate) fn reject_differing(outcome: Outcome) -> Outcome {
+    let differs = |result: &PushResult| result.payload_differs == Some(true);
     let (mut results, mut error) = match outcome {
-        Ok(results) if results.iter().any(|it| it.payload_differs) => {
-            (results.into_iter().map(Some).collect(), None)
-        }
+        Ok(results) if results.iter().any(differs) => (results.into_iter().map(Some).collect(), None),
         Err(Error::Partial { results, cause }) => (results, Some(*cause)),
         outcome => return outcome,
     };
-    for differing in results.iter_mut().filter_map(|result| result.take_if(|it| it.payload_differs)) {
+    for differing in results.iter_mut().filter_map(|result| result.take_if(|it| differs(it))) {
         let message = format!(
             "the transaction id {:?} is in use with other data, so the message was not stored; give it another id",
             differing.transaction_id

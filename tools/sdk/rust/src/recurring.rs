@@ -9,13 +9,10 @@ use serde_json::{Map, Value};
 use crate::error::Error;
 use crate::message::time_between;
 use crate::subscription::Session;
-use crate::transport::{escape, segment};
+use crate::transport::segment;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_INTERVAL_SECONDS: u32 = 366 * 24 * 3600;
-/// If one of these changes, another program or an operator may have set the previous value.
-const IDENTITY: [&str; 8] =
-    ["cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished"];
 
 /// How many of the occurrences that the daemon missed while it was down are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,24 +44,12 @@ struct Declared {
     next_runs: Vec<String>,
     #[serde(default)]
     warnings: Vec<String>,
-    #[serde(flatten)]
-    fields: Map<String, Value>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Queue {
     created_at: String,
-}
-
-#[derive(Deserialize)]
-struct Listed {
-    schedules: Vec<Named>,
-}
-
-#[derive(Deserialize)]
-struct Named {
-    name: String,
 }
 
 impl Schedule {
@@ -148,26 +133,10 @@ impl Schedule {
         }
         let path = format!("/api/v1/schedules/{}/{}", segment(queue)?, segment(&name)?);
         let (queue, fields) = (queue.to_owned(), self.fields.clone());
-        let mut declaration = Declaration { queue, name, label, path, fields, seen: None, created: None };
-        let previous = session.request::<Declared>(Method::GET, &declaration.path, ()).await;
+        let mut declaration =
+            Declaration { queue, name, label, path, fields, seen: None, created: None, shard: None };
         declaration.store(session).await?;
-        if session.test.is_some() {
-            return Ok(None);
-        }
-        if let (Ok(previous), Some(seen)) = (previous, &declaration.seen) {
-            let changed = Vec::from_iter(
-                IDENTITY.into_iter().filter(|&it| previous.fields.get(it) != seen.fields.get(it)),
-            );
-            if !changed.is_empty() {
-                tracing::warn!(
-                    "this worker has changed the {} of {}; if an operator had set that, set it in the code too, and if \
-                     another program still needs the previous schedule, give each its own queue",
-                    changed.join(", "),
-                    declaration.label
-                );
-            }
-        }
-        Ok(Some(declaration))
+        Ok(Some(declaration).filter(|_| session.test.is_none()))
     }
 }
 
@@ -182,6 +151,12 @@ pub(crate) struct Declaration {
     seen: Option<Declared>,
     /// The creation time of the queue in which this worker has declared it.
     created: Option<String>,
+    /// The id of the shard on which it has done so.
+    shard: Option<String>,
+}
+
+fn shard_id(session: &Session) -> Option<String> {
+    Some(session.transport.router.routes().map.shards.get(usize::from(session.placement.shard))?.id.clone())
 }
 
 async fn queue_creation(session: &Session, queue: &str) -> Option<String> {
@@ -191,7 +166,7 @@ async fn queue_creation(session: &Session, queue: &str) -> Option<String> {
 
 impl Declaration {
     async fn store(&mut self, session: &Session) -> Result<(), Error> {
-        let Declaration { queue, name, label, path, fields, seen, created } = self;
+        let Declaration { queue, label, path, fields, seen, created, shard, .. } = self;
         let rejected = |cause: Error| Error::Configuration(format!("cannot declare {label}: {cause}"));
         // A test only validates the schedule, so that its outcome does not depend on the time of day.
         let is_test = session.test.is_some();
@@ -203,20 +178,11 @@ impl Declaration {
         if is_test {
             return Ok(());
         }
-        *created = queue_creation(session, queue).await;
+        (*created, *shard) = (queue_creation(session, queue).await, shard_id(session));
         if *paused {
             tracing::warn!("{label} is paused; `combctl schedules resume` resumes it");
         } else {
             tracing::info!("{label} runs next at {}", next_runs.join(", "));
-        }
-        let path = format!("/api/v1/schedules?queue={}", escape(queue));
-        if let Ok(Listed { schedules }) = session.request(Method::GET, &path, ()).await {
-            let others = Vec::from_iter(schedules.iter().map(|each| &each.name).filter(|each| *each != name));
-            if !others.is_empty() {
-                tracing::warn!(
-                    "the handler of {label} also runs for {others:?}; if they are obsolete, use `combctl schedules delete`"
-                );
-            }
         }
         Ok(())
     }
@@ -248,6 +214,10 @@ impl Declaration {
     /// It is declared as paused, because an operator may have paused or deleted it since the worker last read it.
     async fn replace(&mut self, session: &Session) {
         let (Some(lost), label) = (&self.seen, self.label.clone()) else { return };
+        if self.shard.is_some() && self.shard != shard_id(session) {
+            // The shard was replaced, so nothing was deleted.
+            return self.store(session).await.unwrap_or_else(|error| session.transport.warn(&error));
+        }
         // Another worker may have declared the lost schedule in a newer queue.
         let is_new_queue = queue_creation(session, &self.queue).await.is_none_or(|created| {
             self.created.as_ref() != Some(&created)

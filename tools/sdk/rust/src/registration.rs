@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::contract::merge;
 use crate::error::Error;
 use crate::lease::InHand;
+use crate::router::{Placement, Target};
 use crate::spread::Outcomes;
 use crate::subscription::{Session, Subscription};
 use crate::transport::{back_off, segment};
@@ -96,16 +97,10 @@ impl Registration {
     async fn agree_on_start(&self, session: &Session, path: &str) -> Result<String, Error> {
         let Session { transport, placement, .. } = session;
         let post = |shard, body: Value| async move {
-            let result = match transport.post_once::<Registered>(shard, path, body.clone(), None).await {
-                Err(error) if error.lacks_queue() => {
-                    match transport.create_queue(&placement.queue, shard, None).await {
-                        Ok(()) => transport.post_once(shard, path, body, None).await,
-                        Err(cause) => Err(error.or_cause(cause)),
-                    }
-                }
-                result => result,
-            };
-            match result {
+            let part = Placement { queue: placement.queue.clone(), shard, shards: placement.shards.clone() };
+            match transport.post_once::<Registered>(Target::Queue(&part), path, body, None).await {
+                // The pool starts again on the queue's new shards.
+                Err(error) if error.is_rerouted() => Ok(None),
                 Err(error) if transport.may_resend(&error) => {
                     transport.warn(&error);
                     Ok(None)

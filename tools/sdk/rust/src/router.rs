@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -33,29 +33,6 @@ pub(crate) struct Placement {
     pub(crate) shard: u8,
     /// All shards of the queue.
     pub(crate) shards: Vec<u8>,
-    pub(crate) start_up: Option<StartUp>,
-}
-
-/// Repeats a subscription's start-up on a shard that was replaced, which may lack the queue, group and contract.
-pub(crate) struct StartUp {
-    /// The id of the shard that has had it. Empty while there is no map.
-    pub(crate) prepared: tokio::sync::Mutex<String>,
-    pub(crate) run: Box<dyn Fn() -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
-}
-
-impl StartUp {
-    pub(crate) async fn ensure(&self, router: &Router, shard: u8) -> Result<(), Error> {
-        let mut prepared = self.prepared.lock().await;
-        let routes = router.routes();
-        if let Some(current) = routes.map.shards.get(usize::from(shard)).filter(|it| it.id != *prepared) {
-            if !prepared.is_empty() {
-                tracing::warn!(shard, "the shard was replaced; repeating the start-up there");
-                (self.run)().await?;
-            }
-            prepared.clone_from(&current.id);
-        }
-        Ok(())
-    }
 }
 
 /// Where a request goes. If a newer map makes the choice obsolete, the request fails with [`Error::rerouted`].

@@ -1,11 +1,12 @@
 //! Runs an effect: records the attempt, calls the handler, records what is known of the outcome, and commits locally.
 
+use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
@@ -55,8 +56,9 @@ impl EffectRunner {
         let subscription = effect.subscription.clone();
         let breaker = Arc::new(Breaker::new(subscription.queue.clone(), effect.pause_after));
         let effect = Arc::new(effect);
-        let prepare =
-            move |session| EffectRunner::prepare(Arc::clone(&effect), Arc::clone(&breaker), session);
+        let prepare = move |session, granted| {
+            ready(Self::prepare(Arc::clone(&effect), Arc::clone(&breaker), session, granted))
+        };
         pool::spawn(subscription, prepare, session, tasks);
     }
 
@@ -85,14 +87,15 @@ impl EffectRunner {
         session.until_stopped(all).await.transpose().map(drop)
     }
 
-    async fn prepare(
+    fn prepare(
         effect: Arc<Effect>,
         breaker: Arc<Breaker>,
         session: Session,
+        granted: Value,
     ) -> Result<Prepared<Self>, Error> {
         let (Effect { subscription, requirements, .. }, shard) = (&*effect, session.placement.shard);
         let ledger = Arc::new(Ledger::new(subscription, effect.confirmed.is_some(), effect.failed.is_some()));
-        let terms = Arc::new(Terms::new(requirements, session.registration.register(&session).await?)?);
+        let terms = Arc::new(Terms::new(requirements, granted)?);
         let lookup_id = terms.reason(&uuid::Uuid::new_v4().simple().to_string());
         let ((late, results), unknown_recorded) = (mpsc::unbounded_channel(), Notify::new());
         let runner = Arc::new(EffectRunner {

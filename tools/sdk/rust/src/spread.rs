@@ -75,14 +75,14 @@ impl Transport {
 
     pub(crate) async fn post_once<T: DeserializeOwned>(
         &self,
-        shard: u8,
+        target: Target<'_>,
         path: &str,
         body: Value,
         token: Option<&str>,
     ) -> Result<T, Error> {
         let request = Outgoing::new(Method::POST, path, body.to_string().into_bytes(), token);
-        let silent = |_| Err(Error::Unavailable(format!("no response from shard {shard}: timed out")));
-        let sent = self.send(Target::Shard(shard), &request, Duration::ZERO);
+        let silent = |_| Err(Error::Unavailable("no response from a shard: timed out".to_owned()));
+        let sent = self.send(target, &request, Duration::ZERO);
         timeout(SETUP_TIMEOUT, sent).await.unwrap_or_else(silent)
     }
 
@@ -119,7 +119,8 @@ impl Transport {
             (self.router.routes().map.shards_of(queue).to_vec(), json!({"queue": queue}));
         let &[first, _, ..] = shards.as_slice() else { return Ok(()) };
         let exists = |preview: &Value| preview.get("exists") == Some(&Value::Bool(true));
-        let preview = |each| self.post_once(each, "/api/v1/configure/preview", body.clone(), token);
+        let preview =
+            |each| self.post_once(Target::Shard(each), "/api/v1/configure/preview", body.clone(), token);
         let is_enough = |known: &Outcomes<Value>| {
             (known.contains_key(&shard) || !shards.contains(&shard))
                 && (known.contains_key(&first) || known.values().flatten().any(exists))
@@ -136,7 +137,7 @@ impl Transport {
         for (each, preview) in shards.into_iter().zip(previews) {
             let created = match preview {
                 Ok(found) if !exists(&found) => {
-                    self.post_once(each, "/api/v1/configure", body.clone(), token).await
+                    self.post_once(Target::Shard(each), "/api/v1/configure", body.clone(), token).await
                 }
                 other => other,
             };

@@ -102,9 +102,9 @@ impl Options {
             .min(first.max(MAX_BACKOFF))
     }
 
-    /// The time for one try of a request, so that several fit in a lease.
-    pub(crate) fn deadline(&self) -> Duration {
-        (self.lease / 6).clamp(Duration::from_secs(1), RESPONSE_TIMEOUT)
+    /// The time for the first try of a request, so that several fit in a lease, and the maximum for later tries.
+    pub(crate) fn deadlines(&self) -> (Duration, Duration) {
+        ((self.lease / 6).clamp(Duration::from_secs(1), RESPONSE_TIMEOUT), RESPONSE_TIMEOUT)
     }
 }
 
@@ -182,18 +182,7 @@ impl Session {
         path: &str,
         body: impl Serialize,
     ) -> Result<T, Error> {
-        self.try_request(method, path, body, Duration::MAX).await
-    }
-
-    pub(crate) async fn try_request<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: impl Serialize,
-        retry_for: Duration,
-    ) -> Result<T, Error> {
-        self.send(method, path, body, retry_for, (self.subscription().options.deadline(), RESPONSE_TIMEOUT))
-            .await
+        self.send(method, path, body, Duration::MAX, self.subscription().options.deadlines()).await
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(
@@ -204,8 +193,7 @@ impl Session {
         retry_for: Duration,
         deadlines: (Duration, Duration),
     ) -> Result<T, Error> {
-        let mut request = Outgoing::new(method, path, encode(body)?, None);
-        request.deadlines = deadlines;
+        let request = Outgoing { deadlines, ..Outgoing::new(method, path, encode(body)?, None) };
         let sent = pin!(self.transport.send(Target::Queue(&self.placement), &request, retry_for));
         let error = match self.await_shard(sent).await {
             Ok(response) => return Ok(response),
@@ -247,10 +235,10 @@ impl Session {
         kind: Pop,
     ) -> Result<Response, Error> {
         let (hold, shard, mut tries) = (Some(self.intake.hold()), self.placement.shard, 0);
+        let (first, max) = self.subscription().options.deadlines();
         let response = loop {
             tries += 1;
-            let (id, mut deadline) =
-                (Uuid::new_v4(), self.subscription().options.deadline().saturating_mul(tries));
+            let (id, mut deadline) = (Uuid::new_v4(), max.min(first * tries));
             if kind == Pop::Poll {
                 self.intake.polls().insert(id, shard);
                 deadline = POLL_DEADLINE;
@@ -280,12 +268,8 @@ impl Session {
         let mut response = Response { hold, ..response };
         response.failure = match response.pop_error.take().map(Error::from) {
             Some(error) if error.lacks_queue() => {
-                let Placement { queue, shard, .. } = &*self.placement;
-                self.transport
-                    .create_queue(queue, *shard, None)
-                    .await
-                    .err()
-                    .map(|cause| error.or_cause(cause))
+                let created = self.transport.create_queue(&self.placement.queue, shard, None).await;
+                created.err().map(|cause| error.or_cause(cause))
             }
             failure => failure,
         };
@@ -320,9 +304,9 @@ impl Session {
         struct Results {
             results: Vec<Verdict>,
         }
-        let body = json!({"steps": steps});
+        let (body, deadlines) = (json!({"steps": steps}), self.subscription().options.deadlines());
         let Results { results } =
-            self.try_request(Method::POST, "/api/v1/operations/batch", body, retry_for).await?;
+            self.send(Method::POST, "/api/v1/operations/batch", body, retry_for, deadlines).await?;
         Ok(results)
     }
 
@@ -445,7 +429,7 @@ impl Batch {
         tokio::select! {
             _ = &mut report => work.await,
             result = &mut work => {
-                let _ = timeout(session.subscription().options.deadline(), report).await;
+                let _ = timeout(session.subscription().options.deadlines().0, report).await;
                 result
             }
         }

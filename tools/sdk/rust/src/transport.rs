@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 use crate::connections::{CONNECT_TIMEOUT, Connections, RESPONSE_TIMEOUT, Settings};
 use crate::error::{BoxError, Error};
 use crate::positions::Positions;
-use crate::router::{Link, Placement, Router, Target};
+use crate::router::{Link, Router, Target};
 use crate::versions::{Checks, Health};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
@@ -156,8 +156,8 @@ pub(crate) async fn back_off(round: usize) {
 
 /// A request, for all its resends.
 pub(crate) struct Outgoing<'a> {
-    method: Method,
-    path: &'a str,
+    pub(crate) method: Method,
+    pub(crate) path: &'a str,
     pub(crate) body: Vec<u8>,
     /// Set if the caller has obtained the token.
     pub(crate) token: Option<&'a str>,
@@ -179,8 +179,6 @@ pub(crate) struct Transport {
     http: Arc<Connections>,
     pub(crate) router: Arc<Router>,
     pub(crate) positions: Arc<Positions>,
-    /// Logs that a relay has claimed an operation after a restore.
-    pub(crate) relay_warning: Once,
     token: Option<Token>,
     next_warning: Mutex<Instant>,
     warned: Arc<Mutex<BTreeSet<String>>>,
@@ -196,7 +194,6 @@ impl Transport {
             http,
             router,
             positions: Arc::default(),
-            relay_warning: Once::new(),
             token,
             next_warning: Mutex::new(Instant::now()),
             warned: Arc::default(),
@@ -245,9 +242,6 @@ impl Transport {
             let (routes, mut named) = (self.router.routes(), None);
             let shard = owner.or_else(|| routes.shard(target)).ok_or_else(Error::rerouted)?;
             let link = routes.link(shard)?;
-            if let Target::Queue(Placement { start_up: Some(start_up), .. }) = target {
-                start_up.ensure(&self.router, shard).await?;
-            }
             let (count, (first, max)) = (link.nodes.count(), request.deadlines);
             let deadline = max.min(first.saturating_mul(1 + (failures / count) as u32));
             let mut error = match self.send_once(shard, link, request, deadline, &mut named).await {
@@ -345,7 +339,7 @@ impl Transport {
     ) -> Result<T, Error> {
         let current = if token.is_none() { self.token().await? } else { None };
         let token = token.or(current.as_deref());
-        let node = nodes.choose(token).await;
+        let node = nodes.choose(token).await?;
         let (base, pool) = (nodes.url(node), self.http.pool());
         let request = pool.request(method.clone(), format!("{base}{path}"));
         let mut request = request.header(CONTENT_TYPE, "application/json").header("comb-shard", header);
