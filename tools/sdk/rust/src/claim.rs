@@ -31,7 +31,7 @@ impl std::fmt::Debug for Claim {
 
 impl Claim {
     pub(crate) async fn take(client: Client, key: &str, duration: Duration) -> Result<Claim, Error> {
-        let path = format!("/api/v1/operations/{}", segment(key)?);
+        let path = format!("/api/v1/operations/{}", segment(key));
         let body = json!({"seconds": duration.as_secs()});
         let claim = format!("{path}/claim");
         let request = Outgoing::new(Method::POST, &claim, body.to_string().into_bytes(), None);

@@ -289,7 +289,7 @@ impl Client {
 
     /// The proof that the operation with this provider key is complete, or what is missing.
     pub async fn statement(&self, key: &str) -> Result<Value, Error> {
-        let path = format!("/api/v1/operations/{}/statement", segment(key)?);
+        let path = format!("/api/v1/operations/{}/statement", segment(key));
         let request = Outgoing::new(Method::GET, &path, Vec::new(), None);
         Ok(self.transport.ask_operation(&request, self.retry_for).await?.1)
     }

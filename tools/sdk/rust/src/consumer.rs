@@ -103,15 +103,11 @@ impl Consumer {
 impl Handler for Consumer {
     const RESERVES: bool = false;
 
-    fn subscription(&self) -> &Subscription {
-        &self.subscription
-    }
-
     async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
         let Subscription { group, options, .. } = &self.subscription;
         if message.operation.is_some() {
             let body = json!({"releaseLease": message.lease_id, "pop": false});
-            session.pop(&self.subscription.path()?, body).await?;
+            session.pop(&self.subscription.path(), body).await?;
             return Err(Error::Configuration(format!(
                 "the group {group:?} has a contract; use an Effect for it"
             )));

@@ -84,14 +84,14 @@ async fn find(
     (found, error)
 }
 
-fn count_path(queue: &str, id: &str) -> Result<String, Error> {
+fn count_path(queue: &str, id: &str) -> String {
     let prefix = escape(&format!("push:{}:", id.replace('%', "%25").replace(':', "%3A")));
-    Ok(format!("{TIMERS_PATH}/{}?mode=count&prefix={prefix}", segment(queue)?))
+    format!("{TIMERS_PATH}/{}?mode=count&prefix={prefix}", segment(queue))
 }
 
 /// Looks at the other shards of a queue, which the daemon's own warning about a wrong partition cannot see.
 async fn warn_if_elsewhere(transport: &Transport, (shards, rules): (&[u8], usize), queue: &str, id: &str) {
-    let Ok(path) = count_path(queue, id) else { return };
+    let path = count_path(queue, id);
     let request = &Outgoing::new(Method::GET, &path, Vec::new(), None);
     let ask = |shard| transport.send::<Found>(Target::Routed(shard, rules), request, Duration::ZERO);
     if transport.ask_shards(shards, ask, |_| true).await.values().flatten().any(|found| found.count > 0) {
@@ -118,7 +118,7 @@ pub(crate) async fn withdraw(
             None => map.shards_of(queue).to_vec(),
         };
         if shards.len() > 1 {
-            let path = count_path(queue, id)?;
+            let path = count_path(queue, id);
             let count = Outgoing::new(Method::GET, &path, Vec::new(), None);
             match find(transport, budget, (&shards, rules), &count).await {
                 (_, Some(error)) if error.is_rerouted() => continue,

@@ -111,16 +111,12 @@ pub(crate) struct Dispatcher<H> {
 }
 
 impl<H: Handler> Dispatcher<H> {
-    pub(crate) fn new(
-        (handler, beside): Prepared<H>,
-        session: Session,
-        slots: Arc<Slots>,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new((handler, beside): Prepared<H>, session: Session, slots: Arc<Slots>) -> Self {
         let ((share, shared), mut tasks) = (mpsc::unbounded_channel(), JoinSet::new());
         tasks.spawn(async { beside.await.map(|()| Event::Ended) });
-        let subscription = handler.subscription();
-        Ok(Dispatcher {
-            path: subscription.path()?,
+        let subscription = session.subscription();
+        Dispatcher {
+            path: subscription.path(),
             concurrency: subscription.options.concurrency,
             lender: Arc::new(Lender { slots, lent: AtomicUsize::new(0) }),
             stalled: 0,
@@ -147,7 +143,7 @@ impl<H: Handler> Dispatcher<H> {
             batch_time: 2 * PREFETCH,
             pop_after: Instant::now(),
             is_stopping: false,
-        })
+        }
     }
 
     /// Applies what has happened. If nothing has, it returns `None` and wakes the caller later.
@@ -390,7 +386,7 @@ impl<H: Handler> Dispatcher<H> {
                     self.session.registration.in_hand.forget_accepted(acks, &response.acks);
                     self.session.count_batches(0, reported.len());
                 }
-                let pause = response.check(self.handler.subscription(), H::RESERVES)?;
+                let pause = response.check(&self.session.placement.queue, H::RESERVES)?;
                 self.pop_after = self.pop_after.max(Instant::now() + pause);
             }
         }
@@ -450,7 +446,7 @@ impl<H: Handler> Dispatcher<H> {
     }
 
     fn receive(&mut self, response: &mut Response) {
-        let messages = response.take_messages(self.handler.subscription());
+        let messages = response.take_messages(self.session.subscription());
         self.messages += messages.len();
         let batches: Vec<_> = divide(messages).into_iter().map(|each| (each, Batch::default())).collect();
         let messages = || batches.iter().flat_map(|(messages, _)| messages);

@@ -192,7 +192,7 @@ pub(crate) struct WorkerThread {
 impl WorkerThread {
     pub(crate) fn spawn(
         work: impl Future<Output = Result<(), Error>> + Send + 'static,
-    ) -> std::io::Result<WorkerThread> {
+    ) -> Result<WorkerThread, Error> {
         let ((mut sender, result), logs) =
             (oneshot::channel(), tracing::dispatcher::get_default(Clone::clone));
         let thread = std::thread::Builder::new().name("comb-worker".to_owned()).spawn(move || {
@@ -210,8 +210,8 @@ impl WorkerThread {
                 result
             });
             let _ = sender.send(result.unwrap_or_else(|error| Err(cannot_start(error))));
-        })?;
-        Ok(WorkerThread { result, thread: Some(thread) })
+        });
+        Ok(WorkerThread { result, thread: Some(thread.map_err(cannot_start)?) })
     }
 
     pub(crate) async fn ended(&mut self) -> Result<(), Error> {
@@ -219,10 +219,8 @@ impl WorkerThread {
     }
 }
 
-pub(crate) fn cannot_start(error: std::io::Error) -> Error {
-    Error::Configuration(format!(
-        "cannot start the worker's thread: {error}; raise the limits of the process"
-    ))
+fn cannot_start(error: std::io::Error) -> Error {
+    Error::Configuration(format!("cannot start the worker's thread: {error}; raise the process limits"))
 }
 
 impl Drop for WorkerThread {

@@ -45,7 +45,7 @@ pub(crate) async fn message_of(session: &Session, operation: &Operation) -> Resu
         return Ok(None);
     };
     for link in messages {
-        let Ok(id) = segment(&link.transaction_id) else { continue };
+        let id = segment(&link.transaction_id);
         let stored =
             read::<Delivery>(session, &format!("/api/v1/messages/{}/{id}", link.partition_id)).await?;
         // A later message can have the same transaction id.

@@ -118,7 +118,7 @@ pub(crate) fn spawn<H: Handler, F: Future<Output = Result<Prepared<H>, Error>> +
                 let prepared =
                     prepare(session.clone(), session.registration.register(&session).await?).await?;
                 session.await_others().await;
-                Dispatcher::new(prepared, session, Arc::clone(&slots))
+                Ok(Dispatcher::new(prepared, session, Arc::clone(&slots)))
             };
             let joining = shards.iter().copied().map(join).collect();
             tokio::select! {

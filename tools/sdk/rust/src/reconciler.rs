@@ -1,7 +1,7 @@
 //! Resolves unknown outcomes with an effect's lookup function, and looks for double effects after repeated attempts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -15,7 +15,7 @@ use crate::error::{BoxError, Error, describe};
 use crate::host::Aborted;
 use crate::ledger::{Ledger, message_of};
 use crate::message::{Action, Delivery, Evidence, Operation, time_between};
-use crate::subscription::{MAX_BACKOFF, Session, log_rejected};
+use crate::subscription::{MAX_BACKOFF, Session, Subscription, log_rejected};
 use crate::transport::escape;
 
 pub(crate) type Lookup = dyn Fn(String) -> BoxFuture<'static, Result<Vec<String>, BoxError>> + Send + Sync;
@@ -38,8 +38,6 @@ const LOST_RACE: [&str; 8] = [
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const RECHECK_PERIOD: Duration = Duration::from_secs(900);
-/// A restore can hold thousands of operations, so one warning in this time stands for all.
-const HELD_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 const MAX_RESULTS: usize = 32;
 
 /// Whether the record has a sign of the effect that an empty lookup cannot refute.
@@ -64,9 +62,6 @@ pub(crate) struct Reconciler<'a> {
     pub(crate) lookup: &'a Arc<Lookup>,
     /// Names this worker in its claims.
     pub(crate) id: &'a str,
-    pub(crate) concurrency: usize,
-    pub(crate) group: &'a str,
-    pub(crate) next_held_warning: &'a Mutex<Instant>,
 }
 
 impl Reconciler<'_> {
@@ -74,6 +69,8 @@ impl Reconciler<'_> {
     pub(crate) async fn watch(&self, query: &str, wake: &Notify) -> Result<(), Error> {
         // An operation's schedule restarts when `callBefore` passes, and when it is released.
         let mut schedules = HashMap::new();
+        let shards = self.session.placement.shards.len();
+        let concurrency = self.session.subscription().options.concurrency.div_ceil(shards);
         loop {
             let (previous, mut next) = (std::mem::take(&mut schedules), Some(query.to_owned()));
             while let Some(page) = next {
@@ -92,7 +89,7 @@ impl Reconciler<'_> {
                     schedules.insert(key, schedule);
                 }
                 stream::iter(due)
-                    .try_for_each_concurrent(self.concurrency, |(operation, schedule)| {
+                    .try_for_each_concurrent(concurrency, |(operation, schedule)| {
                         self.resolve(operation, schedule)
                     })
                     .await?;
@@ -165,20 +162,15 @@ impl Reconciler<'_> {
                 return Err(Aborted::TimedOut.into());
             }
             let results = results?.into_iter().take(MAX_RESULTS);
-            results.map(|result| self.terms.evidence(result).map_err(BoxError::from)).collect()
+            results
+                .map(|result| self.terms.evidence(result).map_err(BoxError::from))
+                .collect::<Result<_, _>>()
         };
-        let found: Result<_, BoxError> = found.await;
-        found
-            .inspect_err(|error| {
-                let (queue, error) = (&self.session.placement.queue, describe(error));
-                tracing::warn!(
-                    queue,
-                    operation = operation.id,
-                    error,
-                    "the lookup failed and will be repeated"
-                );
-            })
-            .ok()
+        let log = |error: BoxError| {
+            let (queue, error) = (&self.session.placement.queue, describe(&error));
+            tracing::warn!(queue, operation = operation.id, error, "the lookup failed and will be repeated");
+        };
+        found.await.map_err(log).ok()
     }
 
     fn name(&self) -> String {
@@ -237,7 +229,12 @@ impl Reconciler<'_> {
             }
         }
         if is_held {
-            self.warn_of_held(operation);
+            // A restore can hold thousands of operations, so one warning stands for all.
+            let Subscription { queue, group, .. } = self.session.subscription();
+            self.session.transport.warn_once(&format!(
+                "the group {group:?} of {queue:?} has operations that are held after a restore and that the lookup does \
+                 not find; terminate those that must not run, then run `combctl contracts release`"
+            ));
         } else {
             tracing::warn!(
                 operation = operation.id,
@@ -245,19 +242,5 @@ impl Reconciler<'_> {
             );
         }
         Ok(false)
-    }
-
-    fn warn_of_held(&self, example: &Operation) {
-        let mut next = self.next_held_warning.lock().unwrap_or_else(PoisonError::into_inner);
-        if Instant::now() >= *next {
-            *next = Instant::now() + HELD_WARNING_INTERVAL;
-            tracing::warn!(
-                queue = self.session.placement.queue,
-                group = self.group,
-                example = example.id,
-                "the group has operations that are held after a restore and that the lookup does not find; \
-                 terminate those that must not run, then run `combctl contracts release`"
-            );
-        }
     }
 }

@@ -131,7 +131,7 @@ impl Schedule {
         if session.transport.router.routes().map.owner_of_schedule(queue, &name) != session.placement.shard {
             return Ok(None);
         }
-        let path = format!("/api/v1/schedules/{}/{}", segment(queue)?, segment(&name)?);
+        let path = format!("/api/v1/schedules/{}/{}", segment(queue), segment(&name));
         let (queue, fields) = (queue.to_owned(), self.fields.clone());
         let mut declaration =
             Declaration { queue, name, label, path, fields, seen: None, created: None, shard: None };
@@ -160,7 +160,7 @@ fn shard_id(session: &Session) -> Option<String> {
 }
 
 async fn queue_creation(session: &Session, queue: &str) -> Option<String> {
-    let path = format!("/api/v1/resources/queues/{}", segment(queue).ok()?);
+    let path = format!("/api/v1/resources/queues/{}", segment(queue));
     session.request(Method::GET, &path, ()).await.ok().map(|Queue { created_at }| created_at)
 }
 

@@ -77,7 +77,7 @@ impl Registration {
 
     /// Returns the terms of an effect.
     pub(crate) async fn register(&self, session: &Session) -> Result<Value, Error> {
-        let (group, queue) = (segment(self.subscription.group_name())?, segment(&self.subscription.queue)?);
+        let (group, queue) = (segment(self.subscription.group_name()), segment(&self.subscription.queue));
         let path = format!("/api/v1/consumer-groups/{group}/queues/{queue}/register");
         if session.placement.shards.len() > 1 {
             self.start

@@ -1,7 +1,7 @@
 //! Runs an effect: records the attempt, calls the handler, records what is known of the outcome, and commits locally.
 
 use std::future::ready;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -40,7 +40,6 @@ pub(crate) struct EffectRunner {
     breaker: Arc<Breaker>,
     lookup_id: String,
     unknown_recorded: Notify,
-    next_held_warning: Mutex<Instant>,
     /// Results from [`Call::record`]. A batch that is dropped unsent logs its result.
     late: mpsc::UnboundedSender<Batch>,
 }
@@ -106,7 +105,6 @@ impl EffectRunner {
             breaker,
             lookup_id,
             unknown_recorded,
-            next_held_warning: Mutex::new(Instant::now()),
             late,
         });
         Ok((Arc::clone(&runner), Box::pin(runner.maintain(session, results))))
@@ -119,9 +117,6 @@ impl EffectRunner {
             ledger: &self.ledger,
             lookup: self.effect.lookup.as_ref()?,
             id: &self.lookup_id,
-            concurrency: self.subscription().options.concurrency.div_ceil(session.placement.shards.len()),
-            group: &self.subscription().group,
-            next_held_warning: &self.next_held_warning,
         })
     }
 
@@ -131,12 +126,12 @@ impl EffectRunner {
     }
 
     fn backoff(&self, message: &Delivery) -> Option<Duration> {
-        self.subscription().options.delay_for(message)
+        self.effect.subscription.options.delay_for(message)
     }
 
     /// A delay that keeps a repeated failure from becoming a busy loop.
     fn pause(&self, message: &Delivery) -> Duration {
-        Some(self.subscription().options.repeat_delay(message))
+        Some(self.effect.subscription.options.repeat_delay(message))
             .filter(|delay| !delay.is_zero())
             .unwrap_or(Duration::from_secs(1))
     }
@@ -212,7 +207,7 @@ impl EffectRunner {
         let confirmed = self.effect.confirmed.as_ref().ok_or(missing)?;
         let result_id = record.evidence.as_ref().map(|known| known.result_id.clone()).unwrap_or_default();
         let work = confirmed(message, result_id).map_err(|_| "cannot decode the payload")?;
-        let span = Span::step("confirm", message, &self.subscription().group);
+        let span = Span::step("confirm", message, &self.effect.subscription.group);
         let mut call = Call::new(Some(message), self.terms.timeout);
         call.is_in_doubt = record.step_in_doubt;
         call.run_in(session, ("confirmed step", span), None, |_| "Error", work).await?
@@ -259,7 +254,7 @@ impl EffectRunner {
         if !batch.steps.is_empty() {
             batch.flush(session).await?;
         }
-        suspension(session, message, operation, &self.terms, self.subscription().options.lease).await
+        suspension(session, message, operation, &self.terms, self.effect.subscription.options.lease).await
     }
 
     /// Returns the steps that record the `failed` step.
@@ -282,7 +277,7 @@ impl EffectRunner {
             let reason = Some(self.terms.reason("skipped: invalid payload"));
             return Ok(vec![Action::Conclude { result_id: None, reason }]);
         };
-        let span = Span::step("conclude", message, &self.subscription().group);
+        let span = Span::step("conclude", message, &self.effect.subscription.group);
         let call = Call::new(Some(message), self.terms.timeout);
         let result = call.run_in(session, ("failed step", span), None, |_| "Error", work).await??;
         // The id of the message itself is no evidence of a compensation.
@@ -358,7 +353,7 @@ impl EffectRunner {
         let ignores_late = self.effect.requirements.handoff || fault.is_some();
         call.progress = Arc::downgrade(&progress);
         call.record = if ignores_late { Arc::new(drop) } else { self.late_recorder(operation) };
-        let span = Span::process(message, &self.subscription().group, call.attempt);
+        let span = Span::process(message, &self.effect.subscription.group, call.attempt);
         let attempt = call.attempt;
         let call = call.run_in(session, ("handler", span), fault, EffectError::name, work);
         let result = batch.report_during(session, call).await;
@@ -437,7 +432,7 @@ impl EffectRunner {
         attempt: u32,
         result: Result<CallResult, Aborted>,
     ) -> Flow {
-        let (options, attempted) = (&self.subscription().options, !self.effect.requirements.repeatable);
+        let (options, attempted) = (&self.effect.subscription.options, !self.effect.requirements.repeatable);
         // The text of an error may contain payload data, so it is logged but not recorded.
         let (reason, error) = match result {
             Ok(Ok(result_id)) => match self.terms.evidence(result_id) {
@@ -569,10 +564,6 @@ impl EffectRunner {
 impl Handler for EffectRunner {
     const RESERVES: bool = true;
 
-    fn subscription(&self) -> &Subscription {
-        &self.effect.subscription
-    }
-
     fn breaker(&self) -> Option<&Breaker> {
         Some(&self.breaker)
     }
@@ -592,9 +583,8 @@ impl Handler for EffectRunner {
     }
 
     fn release_path(&self, partition: &str) -> Option<String> {
-        let Subscription { queue, group, .. } = self.subscription();
-        let (group, queue, partition) =
-            (segment(group).ok()?, segment(queue).ok()?, segment(partition).ok()?);
+        let Subscription { queue, group, .. } = &self.effect.subscription;
+        let (group, queue, partition) = (segment(group), segment(queue), segment(partition));
         self.can_release()
             .then(|| format!("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/release"))
     }

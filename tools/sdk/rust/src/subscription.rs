@@ -131,26 +131,28 @@ impl Subscription {
         if self.group.is_empty() { DEFAULT_GROUP } else { &self.group }
     }
 
-    /// Validates the options and returns the path of the ack-and-pop request.
-    pub(crate) fn path(&self) -> Result<String, Error> {
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
         let Options { concurrency, batch, lease, .. } = self.options;
-        if concurrency == 0 || batch == 0 || lease.is_zero() {
-            let text = "concurrency and batch must be at least 1, and lease at least one second";
-            return Err(Error::Configuration(text.to_owned()));
+        if self.queue.is_empty() {
+            Err("the name of a queue is empty; choose another one")
+        } else if concurrency == 0 || batch == 0 || lease.is_zero() {
+            Err("concurrency and batch must be at least 1, and lease at least one second")
+        } else if self.start == Some("new") && self.group_name() == DEFAULT_GROUP {
+            Err("the default group always starts at the first message; name a group, or remove start_at_new")
+        } else {
+            Ok(())
         }
-        if self.start == Some("new") && self.group_name() == DEFAULT_GROUP {
-            let text =
-                "the default group always starts at the first message; name a group, or remove start_at_new";
-            return Err(Error::Configuration(text.to_owned()));
-        }
-        Ok(format!(
-            "/api/v1/ack-and-pop/queue/{}?consumerGroup={}&batch={batch}&leaseSeconds={}\
-             &wait=true&timeout={POLL_MS}&hints=true&longRetries=true{}",
-            segment(&self.queue)?,
-            escape(&self.group),
-            lease.as_secs(),
-            self.parameters,
-        ))
+    }
+
+    /// The path of the ack-and-pop request.
+    pub(crate) fn path(&self) -> String {
+        let Subscription { queue, group, options, parameters, .. } = self;
+        let (queue, group, batch, lease) =
+            (segment(queue), escape(group), options.batch, options.lease.as_secs());
+        format!(
+            "/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}&batch={batch}&leaseSeconds={lease}\
+             &wait=true&timeout={POLL_MS}&hints=true&longRetries=true{parameters}"
+        )
     }
 }
 
@@ -252,7 +254,7 @@ impl Session {
             let error = match result {
                 Ok(response) => break response,
                 Err(error) if is_recoverable(&error) => {
-                    return Ok(Response { failure: Some(error), ..Response::default() });
+                    break Response { failure: Some(error), ..Response::default() };
                 }
                 Err(error) => error,
             };
@@ -271,7 +273,7 @@ impl Session {
                 let created = self.transport.create_queue(&self.placement.queue, shard, None).await;
                 created.err().map(|cause| error.or_cause(cause))
             }
-            failure => failure,
+            failure => failure.or(response.failure.take()),
         };
         Ok(response)
     }
@@ -407,12 +409,12 @@ impl Batch {
     /// Sends the steps and acks now instead of at the end of the batch.
     async fn report(&mut self, session: &Session) -> Result<(), Error> {
         let body = json!({"steps": self.steps, "acknowledgments": self.acks, "pop": false});
-        let mut response = Box::pin(session.pop(&session.subscription().path()?, body)).await?;
+        let mut response = Box::pin(session.pop(&session.subscription().path(), body)).await?;
         self.clear_steps(&response.steps);
         session.registration.in_hand.forget_accepted(&self.acks, &response.acks);
         self.is_lost |= response.acks.iter().any(|ack| !ack.success);
         (self.reported, self.report_by) = (self.reported + self.acks.drain(..).len(), None);
-        response.check(session.subscription(), false).map(drop)
+        response.check(&session.placement.queue, false).map(drop)
     }
 
     /// Awaits `work`, and meanwhile reports the finished messages when they are due. What fails goes with the last report.
@@ -515,8 +517,6 @@ pub(crate) enum Flow {
 pub(crate) trait Handler: Send + Sync + 'static {
     const RESERVES: bool;
 
-    fn subscription(&self) -> &Subscription;
-
     fn breaker(&self) -> Option<&Breaker> {
         None
     }
@@ -568,11 +568,11 @@ impl Response {
     }
 
     /// Logs its temporary failures, and returns the time to wait.
-    pub(crate) fn check(&mut self, subscription: &Subscription, reserves: bool) -> Result<Duration, Error> {
+    pub(crate) fn check(&mut self, queue: &str, reserves: bool) -> Result<Duration, Error> {
         let mut pause = Duration::ZERO;
         if let Some(ack) = self.acks.iter().find(|ack| !ack.success) {
             tracing::warn!(
-                queue = subscription.queue,
+                queue,
                 transaction_id = ack.transaction_id,
                 error = ack.error,
                 "an ack was rejected"
@@ -584,7 +584,7 @@ impl Response {
         }
         if let Some(error) = self.failure.take() {
             if error.is_transient() {
-                tracing::warn!(queue = subscription.queue, "cannot pop: {error}");
+                tracing::warn!(queue, "cannot pop: {error}");
             } else if !is_recoverable(&error) {
                 return Err(stopping_error(error));
             }
@@ -616,7 +616,7 @@ pub(crate) fn probe_path(handler: &impl Handler, path: &str) -> String {
 /// The path of a short poll for one partition.
 fn partition_path(path: &str, partition: &str) -> String {
     let path = path.replace(&format!("&timeout={POLL_MS}"), &format!("&timeout={}", BRIEF.as_millis()));
-    segment(partition).map(|name| path.replacen('?', &format!("/partition/{name}?"), 1)).unwrap_or(path)
+    path.replacen('?', &format!("/partition/{}?", segment(partition)), 1)
 }
 
 pub(crate) async fn handle_all<H: Handler>(
@@ -648,7 +648,7 @@ pub(crate) async fn handle_all<H: Handler>(
     let mut work = Box::pin(handle_each(handler, session, lease, batch, messages));
     // Each crash costs an effect a failure, and its timeout limits the wait.
     if !H::RESERVES {
-        for limit in [separation, handler.subscription().options.lease] {
+        for limit in [separation, session.subscription().options.lease] {
             match timeout(limit, &mut work).await {
                 Ok(result) => return result,
                 Err(_) => turn.reopen(),
@@ -680,7 +680,7 @@ async fn handle_in_empty_worker(
     lease: &Lease,
     messages: &[Delivery],
 ) -> Result<(), Error> {
-    let (subscription, mut batch) = (handler.subscription(), Batch::default());
+    let (subscription, mut batch) = (session.subscription(), Batch::default());
     let mut again = None;
     if let Some(first) = messages.first().filter(|_| !turn.is_alone()) {
         batch.acks.push(first.hand_back());
@@ -689,7 +689,7 @@ async fn handle_in_empty_worker(
         if !turn.empty().await {
             return Ok(());
         }
-        let path = partition_path(&subscription.path()?, &first.partition);
+        let path = partition_path(&subscription.path(), &first.partition);
         let mut popped = session.try_pop(&path, json!({}), Pop::Poll).await?;
         batch = Batch::default();
         let messages = popped.take_messages(subscription);

@@ -60,14 +60,11 @@ pub(crate) fn encode(body: impl Serialize) -> Result<Vec<u8>, Error> {
 }
 
 /// A name as one segment of a path. Proxies decode or normalize some names, so those are sent in Base64.
-pub(crate) fn segment(name: &str) -> Result<String, Error> {
-    if name.is_empty() {
-        return Err(Error::Configuration("a name is empty; choose another one".to_owned()));
-    }
+pub(crate) fn segment(name: &str) -> String {
     let is_fragile = matches!(name, "." | "..")
         || name.starts_with(BASE64_PREFIX)
         || name.contains(|each: char| each.is_control() || "/\\%?#;".contains(each));
-    Ok(if is_fragile { format!("{BASE64_PREFIX}{}", URL_SAFE_NO_PAD.encode(name)) } else { escape(name) })
+    if is_fragile { format!("{BASE64_PREFIX}{}", URL_SAFE_NO_PAD.encode(name)) } else { escape(name) }
 }
 
 fn base_url(text: &str) -> Result<String, Error> {
@@ -131,6 +128,7 @@ impl From<Rejection> for Error {
         let (code, mut message) = match detail {
             // The format of the routes for keys, timers and locks.
             Some(detail) if code.is_empty() => (error, detail),
+            Some(detail) if status == 403 => (code, format!("{error}: {detail}")),
             _ => (code, error),
         };
         let oversized = oversized && matches!(code.as_str(), "backlog_full" | "quota_exceeded");

@@ -13,7 +13,7 @@ use crate::consumer::Consumer;
 use crate::effect::Effect;
 use crate::error::Error;
 use crate::fault::TestRun;
-use crate::host::{Host, WorkerThread, cannot_start};
+use crate::host::{Host, WorkerThread};
 use crate::intake::Intake;
 use crate::recurring::Schedule;
 use crate::runner::EffectRunner;
@@ -102,14 +102,13 @@ impl Worker {
             host.exit_if_stuck();
             result
         };
-        WorkerThread::spawn(work).map_err(cannot_start)?.ended().await
+        WorkerThread::spawn(work)?.ended().await
     }
 
     /// Runs until `stop` completes, then shuts down gracefully. Dropping the future cancels the running handlers.
     pub async fn run_until(self, stop: impl Future) -> Result<(), Error> {
         let stopping = watch::Sender::new(false);
-        let mut thread =
-            WorkerThread::spawn(self.serve(Host::current(), stopping.clone())).map_err(cannot_start)?;
+        let mut thread = WorkerThread::spawn(self.serve(Host::current(), stopping.clone()))?;
         tokio::select! {
             result = thread.ended() => return result,
             _ = stop => stopping.send_replace(true),
@@ -182,22 +181,21 @@ impl Worker {
     }
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
-        let timeouts = self.effects.iter().map(|effect| effect.requirements.timeout);
-        if timeouts
-            .chain(self.consumers.iter().map(|it| it.timeout))
-            .any(|it| it.is_zero() || it > MAX_TIMEOUT)
-        {
-            return Err(Error::Configuration("timeout must be above zero, and at most a year".to_owned()));
+        let invalid = |text: &str| Err(Error::Configuration(text.to_owned()));
+        let (effects, consumers) = (self.effects.iter(), self.consumers.iter());
+        let mut timeouts = effects.map(|it| it.requirements.timeout).chain(consumers.map(|it| it.timeout));
+        if timeouts.any(|timeout| timeout.is_zero() || timeout > MAX_TIMEOUT) {
+            return invalid("timeout must be above zero, and at most a year");
         }
         if self.effects.iter().any(|effect| effect.subscription.group.is_empty()) {
-            return Err(Error::Configuration("the group of an effect is empty; name one".to_owned()));
+            return invalid("the group of an effect is empty; name one");
         }
         let mut seen = HashSet::new();
         let with_schedule = self.consumers.iter().filter(|consumer| consumer.schedule.is_some());
         let scheduled: HashSet<_> = with_schedule.map(|consumer| &consumer.subscription.queue).collect();
         let consumers = self.consumers.iter().map(|consumer| &consumer.subscription);
         for subscription in self.effects.iter().map(|effect| &effect.subscription).chain(consumers) {
-            subscription.path()?;
+            subscription.validate().or_else(invalid)?;
             let (queue, group) = (&subscription.queue, subscription.group_name());
             if scheduled.contains(queue) && seen.iter().any(|(other, _)| *other == queue) {
                 return Err(Error::Configuration(format!(
@@ -211,9 +209,7 @@ impl Worker {
             }
         }
         if seen.is_empty() {
-            return Err(Error::Configuration(
-                "the worker has no handlers; add an effect or a consumer".to_owned(),
-            ));
+            return invalid("the worker has no handlers; add an effect or a consumer");
         }
         Ok(())
     }

@@ -2,8 +2,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use comb_worker::testing::{Daemon, DaemonBuilder, Fault};
 use comb_worker::{Call, Consumer, Effect, Error, Failure, Message, Method, NoEffect, Options, Push, Worker};
@@ -134,6 +135,68 @@ async fn a_parked_message_in_a_blocked_partition_hides_no_other_work() {
     let effect = effect.ordered().contract(serde_json::json!({"terminal": {"route": "park"}}));
     daemon.run_until_idle(Worker::new(daemon.client()).effect(effect), []).await.unwrap();
     assert!(daemon.operations("orders").await.unwrap().iter().any(|each| each["state"] == "acknowledged"));
+}
+
+#[tokio::test]
+async fn an_endless_timeout_and_a_new_start_for_the_default_group_are_errors() {
+    let daemon = builder().start().await.unwrap();
+    let consumer = |group| Consumer::new("orders", group, |_: Message<u32>| async { Ok(()) });
+    for (consumer, text) in
+        [(consumer("mail").timeout(Duration::MAX), "a year"), (consumer("").start_at_new(), "name a group")]
+    {
+        let result = daemon.run_until_idle(Worker::new(daemon.client()).consume(consumer), []).await;
+        assert!(matches!(&result, Err(Error::Configuration(error)) if error.contains(text)), "{result:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handler_that_blocks_beyond_its_timeout_fails_and_ends_the_worker() {
+    let daemon = builder().start().await.unwrap();
+    let options = json!({"queue": "orders", "options": {"retryLimit": 0}});
+    daemon.client().request::<Value>(Method::POST, "/api/v1/configure", options).await.unwrap();
+    daemon.client().push(Push::new("orders", 1).transaction_id("order-1")).await.unwrap();
+    let (unblock, blocked) = mpsc::channel::<()>();
+    let blocked = Arc::new(std::sync::Mutex::new(blocked));
+    let consumer = Consumer::new("orders", "mail", move |_: Message<u32>| {
+        let blocked = Arc::clone(&blocked);
+        async move { Ok(blocked.lock().unwrap().recv()?) }
+    });
+    let worker = Worker::new(daemon.client()).consume(consumer.timeout(Duration::from_secs(1)));
+    let result = worker.run_until(std::future::pending::<()>()).await;
+    drop(unblock);
+    assert!(matches!(&result, Err(Error::Stuck(text)) if text.contains("order-1")), "{result:?}");
+    assert!(daemon.dead_letters("orders").await.unwrap()[0].to_string().contains("timed out"));
+}
+
+#[tokio::test]
+async fn a_lookup_that_returns_after_its_timeout_allows_no_second_call() {
+    let daemon = builder().start().await.unwrap();
+    daemon.client().push(Push::new("orders", 1)).await.unwrap();
+    let (started, lookups) = (Instant::now(), Arc::new(AtomicUsize::new(0)));
+    let effect = Effect::new("orders", "billing", |_: u32, key| async { Ok(key) }).lookup(move |key| {
+        // The first lookups start before the attempt's window ends, when absence does not count.
+        let gives_up = started.elapsed() < Duration::from_secs(3) || lookups.fetch_add(1, Relaxed) < 2;
+        while gives_up && Call::current().remaining() > Some(Duration::ZERO) {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        async move { Ok((!gives_up).then_some(key)) }
+    });
+    let worker = Worker::new(daemon.client()).effect(effect.timeout(Duration::from_millis(500)));
+    daemon.run_until_idle(worker, [Fault::lose_response()]).await.unwrap();
+    assert_eq!(daemon.operations("orders").await.unwrap()[0]["attempts"], 1);
+}
+
+#[tokio::test]
+async fn a_request_that_a_resend_would_repeat_is_sent_once() {
+    let mut daemon = builder().start().await.unwrap();
+    daemon.kill();
+    let client = comb_worker::Client::builder().url(daemon.url()).retry_for(Duration::MAX).build().unwrap();
+    let push = client.request::<Value>(
+        Method::POST,
+        "/api/v1/push",
+        json!({"items": [{"queue": "q", "payload": 1}]}),
+    );
+    assert!(matches!(timeout(LIMIT, push).await, Ok(Err(Error::Unavailable(_)))));
 }
 
 #[test]

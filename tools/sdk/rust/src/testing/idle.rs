@@ -146,7 +146,7 @@ impl Group {
 
     async fn has_short_delay(&self, client: &Client, limit: Duration) -> Result<bool, Error> {
         let first =
-            format!("/api/v1/timers/{}?prefix={}&limit=1000", segment(&self.queue)?, escape(DELAYED_PREFIX));
+            format!("/api/v1/timers/{}?prefix={}&limit=1000", segment(&self.queue), escape(DELAYED_PREFIX));
         let mut next = Some(first.clone());
         while let Some(path) = next {
             let Timers { rows, next_after } = client.request(Method::GET, &path, ()).await?;
@@ -162,7 +162,7 @@ impl Group {
     }
 
     async fn work_left(&self, client: &Client) -> Result<Vec<String>, Error> {
-        let (queue, group) = (segment(&self.queue)?, escape(&self.name));
+        let (queue, group) = (segment(&self.queue), escape(&self.name));
         let path = format!("/api/v1/resources/queues/{queue}/depth?group={group}");
         let Depth { ready: mut pending, mut partitions } = match client.request(Method::GET, &path, ()).await
         {
