@@ -22,6 +22,11 @@ pub(crate) fn merge(base: &mut Value, changes: Value) {
     }
 }
 
+pub(crate) fn without_nulls(mut object: Value) -> Value {
+    object.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
+    object
+}
+
 /// The options of an effect that concern its contract.
 #[derive(Default)]
 pub(crate) struct Requirements {
@@ -42,7 +47,7 @@ fn millis(duration: Duration) -> u64 {
 /// The effect as its registration describes it.
 pub(crate) fn describe_effect(effect: &Effect) -> Value {
     let Effect { subscription, requirements: wanted, .. } = effect;
-    let mut description = json!({
+    without_nulls(json!({
         "name": subscription.group,
         "timeoutMs": millis(wanted.timeout),
         "graceMs": wanted.grace.map(millis),
@@ -56,11 +61,7 @@ pub(crate) fn describe_effect(effect: &Effect) -> Value {
         "failed": effect.failed.is_some(),
         "update": wanted.update,
         "contract": wanted.fields,
-    });
-    if let Some(fields) = description.as_object_mut() {
-        fields.retain(|_, value| !value.is_null());
-    }
-    description
+    }))
 }
 
 #[derive(Deserialize)]

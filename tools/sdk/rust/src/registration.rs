@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use crate::contract::merge;
+use crate::contract::without_nulls;
 use crate::error::Error;
 use crate::lease::InHand;
 use crate::router::{Placement, Target};
@@ -44,14 +44,11 @@ struct Registered {
     effect: Value,
 }
 
-fn start_required(message: &str) -> Error {
-    Error::Configuration(format!("{message} (in Rust, start_at_first and start_at_new set the start)"))
-}
-
 fn as_configuration(error: Error) -> Error {
-    match &error {
-        Error::Rejected { message, .. } if error.has_code("start_required") => start_required(message),
-        Error::Rejected { status: 400 | 403 | 409, .. } => Error::Configuration(error.to_string()),
+    let is_about_start = error.has_code("start_required");
+    let options = if is_about_start { "; use start_at_first or start_at_new" } else { "" };
+    match error.status() {
+        Some(400 | 403 | 409) => Error::Configuration(format!("{error}{options}")),
         _ => error,
     }
 }
@@ -70,9 +67,11 @@ impl Registration {
         self.id.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn body(&self, start: Option<&str>) -> Value {
-        let start = start.or(self.subscription.start).map(|start| ("start", json!(start)));
-        Value::from_iter(start.into_iter().chain([("worker", self.subscription.description.clone())]))
+    fn body(&self, dry_run: bool) -> Value {
+        let Subscription { start, other_groups, effect, .. } = &self.subscription;
+        let worker = without_nulls(json!({"otherGroups": other_groups, "effect": effect}));
+        let start = self.start.get().map(String::as_str).or(*start);
+        without_nulls(json!({"start": start, "dryRun": dry_run.then_some(true), "worker": worker}))
     }
 
     /// Returns the terms of an effect.
@@ -80,14 +79,11 @@ impl Registration {
         let (group, queue) = (segment(self.subscription.group_name()), segment(&self.subscription.queue));
         let path = format!("/api/v1/consumer-groups/{group}/queues/{queue}/register");
         if session.placement.shards.len() > 1 {
-            self.start
-                .get_or_try_init(|| self.agree_on_start(session, &path))
-                .await
-                .map_err(as_configuration)?;
+            let agreed = self.start.get_or_try_init(|| self.agree_on_start(session, &path));
+            agreed.await.map_err(as_configuration)?;
         }
-        let body = self.body(self.start.get().map(String::as_str));
-        let registered: Registered =
-            session.request(Method::POST, &path, body).await.map_err(as_configuration)?;
+        let request = session.request::<Registered>(Method::POST, &path, self.body(false));
+        let registered = request.await.map_err(as_configuration)?;
         let _ = registered.start.map(|start| self.start.set(start));
         *self.id.lock().unwrap_or_else(PoisonError::into_inner) = registered.registration;
         Ok(registered.effect)
@@ -96,9 +92,12 @@ impl Registration {
     /// The earliest start that a reachable shard has stored, or else the one that the first of them stores now.
     async fn agree_on_start(&self, session: &Session, path: &str) -> Result<String, Error> {
         let Session { transport, placement, .. } = session;
-        let post = |shard, body: Value| async move {
+        let post = |shard, dry_run| async move {
             let part = Placement { queue: placement.queue.clone(), shard, shards: placement.shards.clone() };
-            match transport.post_once::<Registered>(Target::Queue(&part), path, body, None).await {
+            match transport
+                .post_once::<Registered>(Target::Queue(&part), path, self.body(dry_run), None)
+                .await
+            {
                 // The pool starts again on the queue's new shards.
                 Err(error) if error.is_rerouted() => Ok(None),
                 Err(error) if transport.may_resend(&error) => {
@@ -108,13 +107,11 @@ impl Registration {
                 result => result.map(Some),
             }
         };
-        let (mut dry_run, mut round) = (self.body(None), 0);
-        merge(&mut dry_run, json!({"dryRun": true}));
+        let mut round = 0;
         loop {
             let has_response = |known: &Outcomes<_>| known.values().flatten().any(Option::is_some);
-            let mut outcomes = transport
-                .ask_shards(&placement.shards, |shard| post(shard, dry_run.clone()), has_response)
-                .await;
+            let mut outcomes =
+                transport.ask_shards(&placement.shards, |shard| post(shard, true), has_response).await;
             let mut known = Vec::new();
             for &shard in &placement.shards {
                 match outcomes.remove(&shard) {
@@ -129,10 +126,10 @@ impl Registration {
                 return Ok(start.clone());
             }
             if let Some(text) = known.iter().find_map(|(_, response)| response.start_required.as_ref()) {
-                return Err(start_required(text));
+                return Err(Error::rejected(409, "start_required", text.clone()));
             }
             for (shard, _) in known {
-                if let Some(Registered { start: Some(start), .. }) = post(shard, self.body(None)).await? {
+                if let Some(Registered { start: Some(start), .. }) = post(shard, false).await? {
                     return Ok(start);
                 }
             }
@@ -151,12 +148,7 @@ impl Registration {
             tracing::warn!(queue, group, error, "the daemon has lost the group; repeating the start-up");
             self.register(session).await?;
         } else if !was_deleted {
-            tracing::error!(
-                queue,
-                group,
-                error,
-                "the group was deleted, so the worker has stopped consuming for it"
-            );
+            tracing::error!(queue, group, error, "not consuming, because the group was deleted");
         }
         sleep(if is_deleted { DELETED_INTERVAL } else { Duration::from_secs(1) }).await;
         Ok(())

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 
 use crate::breaker::Breaker;
 use crate::call::Call;
-use crate::contract::{Terms, describe_effect, merge};
+use crate::contract::{Terms, describe_effect};
 use crate::effect::{CallResult, Effect};
 use crate::error::{BoxError, EffectError, Error, Failure, NoEffect, describe};
 use crate::host::Aborted;
@@ -20,7 +20,7 @@ use crate::ledger::Ledger;
 use crate::message::{Ack, Action, Delivery, Operation, Status, time_between};
 use crate::pool::{self, Prepared};
 use crate::reconciler::{INVALID_RESULT, Reconciler};
-use crate::subscription::{Batch, Flow, Handler, Session, Subscription, Tasks};
+use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::suspension::suspension;
 use crate::telemetry::Span;
 use crate::transport::segment;
@@ -46,8 +46,7 @@ pub(crate) struct EffectRunner {
 
 impl EffectRunner {
     pub(crate) fn spawn(mut effect: Effect, session: Session, tasks: &mut Tasks) {
-        let description = json!({"effect": describe_effect(&effect)});
-        merge(&mut effect.subscription.description, description);
+        effect.subscription.effect = Some(describe_effect(&effect));
         // After a restore, the daemon holds the new work of an effect that could neither look for a result nor repeat it.
         let is_blind = effect.lookup.is_none() && !effect.requirements.repeatable;
         effect.subscription.parameters =
@@ -125,15 +124,22 @@ impl EffectRunner {
         self.terms.requires_attempt
     }
 
-    fn backoff(&self, message: &Delivery) -> Option<Duration> {
-        self.effect.subscription.options.delay_for(message)
+    /// Logs the failure of a `confirmed` or `failed` step, and returns the ack that repeats it.
+    fn step_failed(&self, step: &str, message: &Delivery, error: &BoxError) -> Ack {
+        let (reason, delay) = (format!("the {step} step failed"), self.options().delay_for(message));
+        let summary = format!("{reason} and will be repeated");
+        message.log_failure(message.delivery_attempt, &describe(error), &summary);
+        message.ack(Status::Failed).reason(&reason).delay(delay)
+    }
+
+    fn options(&self) -> &Options {
+        &self.effect.subscription.options
     }
 
     /// A delay that keeps a repeated failure from becoming a busy loop.
     fn pause(&self, message: &Delivery) -> Duration {
-        Some(self.effect.subscription.options.repeat_delay(message))
-            .filter(|delay| !delay.is_zero())
-            .unwrap_or(Duration::from_secs(1))
+        let delay = self.options().repeat_delay(message);
+        if delay.is_zero() { Duration::from_secs(1) } else { delay }
     }
 
     /// The time to wait if an attempt was declared absent sooner than this worker would have done.
@@ -223,14 +229,11 @@ impl EffectRunner {
     ) -> Flow {
         let is_due = record.local_commit_required || (self.ledger.commits && record.state != "acknowledged");
         if is_due && record.local_committed_at.is_none() {
-            if let Err(error) =
-                batch.report_during(session, self.run_confirmed(session, message, record)).await
-            {
-                let summary = "the confirmed step failed and will be repeated";
-                message.log_failure(message.delivery_attempt, &describe(&error), summary);
+            let step = self.run_confirmed(session, message, record);
+            if let Err(error) = batch.report_during(session, step).await {
+                let ack = self.step_failed("confirmed", message, &error);
                 if record.local_commit_required {
-                    let ack = message.ack(Status::Failed).reason("the confirmed step failed");
-                    return batch.end_with(ack.delay(self.backoff(message)));
+                    return batch.end_with(ack);
                 }
                 // It was confirmed before the step was registered, so the daemon accepts no failure for it.
                 session.until_stopped(sleep(self.pause(message))).await;
@@ -254,7 +257,7 @@ impl EffectRunner {
         if !batch.steps.is_empty() {
             batch.flush(session).await?;
         }
-        suspension(session, message, operation, &self.terms, self.effect.subscription.options.lease).await
+        suspension(session, message, operation, &self.terms, self.options().lease).await
     }
 
     /// Returns the steps that record the `failed` step.
@@ -306,29 +309,15 @@ impl EffectRunner {
         {
             return Ok(flow);
         }
-        let ack = self.conclude(session, batch, message, operation).await;
-        Ok(batch.end_with(ack))
-    }
-
-    /// Runs the `failed` step, and returns the ack. The daemon dead-letters the message only after `conclude`.
-    async fn conclude(
-        &self,
-        session: &Session,
-        batch: &mut Batch,
-        message: &Delivery,
-        operation: &Operation,
-    ) -> Ack {
-        match batch.report_during(session, self.run_failed(session, message, operation)).await {
+        // The daemon dead-letters the message only after `conclude`.
+        let ack = match batch.report_during(session, self.run_failed(session, message, operation)).await {
             Ok(actions) => {
                 batch.steps.extend(actions.into_iter().map(|action| operation.step(action)));
                 message.ack(Status::Failed).reason(&operation.reason)
             }
-            Err(error) => {
-                let summary = "the failed step failed and will be repeated";
-                message.log_failure(message.delivery_attempt, &describe(&error), summary);
-                message.ack(Status::Failed).reason("the failed step failed").delay(self.backoff(message))
-            }
-        }
+            Err(error) => self.step_failed("failed", message, &error),
+        };
+        Ok(batch.end_with(ack))
     }
 
     /// Calls the handler if that is allowed. After `Completed`, the batch's last step has its result.
@@ -432,7 +421,7 @@ impl EffectRunner {
         attempt: u32,
         result: Result<CallResult, Aborted>,
     ) -> Flow {
-        let (options, attempted) = (&self.effect.subscription.options, !self.effect.requirements.repeatable);
+        let (options, attempted) = (self.options(), !self.effect.requirements.repeatable);
         // The text of an error may contain payload data, so it is logged but not recorded.
         let (reason, error) = match result {
             Ok(Ok(result_id)) => match self.terms.evidence(result_id) {

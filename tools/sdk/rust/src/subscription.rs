@@ -116,8 +116,10 @@ pub(crate) struct Subscription {
     pub(crate) options: Options,
     /// Where a new group starts, if the program has chosen.
     pub(crate) start: Option<&'static str>,
-    /// The `worker` of its registration.
-    pub(crate) description: Value,
+    /// The worker's other groups on this queue.
+    pub(crate) other_groups: Vec<String>,
+    /// The description of an effect.
+    pub(crate) effect: Option<Value>,
     /// The query parameters in which consumers and effects differ.
     pub(crate) parameters: &'static str,
 }

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::sync::{Barrier, watch};
 use tokio::time::{Instant, timeout};
 
@@ -169,14 +168,12 @@ impl Worker {
     /// Groups that start together need no start, even if one of them finishes messages before another is registered.
     fn name_other_groups(&mut self) {
         let consumers = self.consumers.iter_mut().map(|consumer| &mut consumer.subscription);
-        let all =
-            Vec::from_iter(consumers.chain(self.effects.iter_mut().map(|effect| &mut effect.subscription)));
-        let groups =
-            Vec::from_iter(all.iter().map(|each| (each.queue.clone(), each.group_name().to_owned())));
-        for own in all {
-            let others =
-                groups.iter().filter(|(queue, group)| *queue == own.queue && group != own.group_name());
-            own.description = json!({"otherGroups": Vec::from_iter(others.map(|(_, group)| group))});
+        let mut all = Vec::from_iter(consumers.chain(self.effects.iter_mut().map(|it| &mut it.subscription)));
+        while let Some(own) = all.pop() {
+            for other in all.iter_mut().filter(|other| other.queue == own.queue) {
+                own.other_groups.push(other.group_name().to_owned());
+                other.other_groups.push(own.group_name().to_owned());
+            }
         }
     }
 
