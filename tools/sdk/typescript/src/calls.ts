@@ -3,13 +3,16 @@
 import { show } from "./log.js";
 import type { Message, MessageHeaders, ResultId } from "./messages.js";
 import { type Call } from "./options.js";
-import { checked, isPending, settle } from "./returns.js";
-import { type Session } from "./session.js";
-import { Job, MAX_BACKOFF_SECONDS, now, onAbort } from "./time.js";
+import { checked, checkSuccess, isPending, settle } from "./returns.js";
+import { Interrupted, type Session } from "./session.js";
+import { Job, now, onAbort } from "./time.js";
 import { handling } from "./tracing.js";
+import { type Watched } from "./watchdog.js";
 
 /** The time that a function has to react to its signal. */
 const UNWIND_SECONDS = 0.1;
+/** The same when a shutdown has timed out. */
+const LAST_UNWIND_SECONDS = 1;
 
 /** A function has exceeded its timeout and is still running. */
 export class Overdue extends Error {
@@ -28,14 +31,18 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   readonly #session: Session;
   readonly #controller = new AbortController();
   readonly #deadline: number;
+  #watched: Watched | undefined;
   #usesSignal = false;
+  /** Nothing waits for its result. */
+  #isAbandoned = false;
   /** Reading the controller's signal would create it, which most calls never need. */
   #isAborted = false;
 
   constructor(
     session: Session,
     readonly message: M,
-    timeout = Infinity,
+    timeout: number,
+    private readonly role: "handler" | "effect" | "lookup" | "confirmed step" | "failed step",
   ) {
     this.headers = message?.headers ?? {};
     this.attempt = message?.deliveryAttempt ?? 1;
@@ -50,8 +57,18 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
     return this.#controller.signal;
   }
 
-  get remainingSeconds(): number | undefined {
-    return this.#deadline === Infinity ? undefined : Math.max(0, this.#deadline - now());
+  get remainingSeconds(): number {
+    return Math.max(0, this.#deadline - now());
+  }
+
+  get label(): string {
+    const { message } = this;
+    return `the ${this.role}${message ? ` of ${show(message.queue)} for ${show(message.transactionId)}` : ""}`;
+  }
+
+  /** Describes a failure for the log. */
+  failure(error: unknown, sequel = ""): string {
+    return `${this.label} failed in attempt ${this.attempt}${sequel}: ${this.#session.run.traces.describe(error)}`;
   }
 
   readonly check = (): void => {
@@ -75,48 +92,59 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
     this.#abort(new DOMException("the call has exceeded its timeout", "TimeoutError"));
   }
 
-  /** Calls `work`. Throws `Overdue` if it is still running after its timeout. */
+  /** Calls `work`. Throws `Overdue` if it is still running after its timeout, or `Interrupted` at a shutdown. */
   async run(work: () => unknown): Promise<unknown> {
-    const cancelled = this.#session.signal;
+    const { run, signal } = this.#session;
+    const isBackground = signal === run.background.signal;
+    const cancelled = isBackground ? signal : run.interruption;
     const unlisten = onAbort(cancelled, (reason) => this.#abort(reason));
-    const job = new Job(() => this.#outcome(work));
-    try {
-      if (!(await job.ended.wait(this.#deadline - now(), cancelled))) {
-        this.#expire();
-        if (!(await job.ended.wait(UNWIND_SECONDS, cancelled))) throw new Overdue(job);
-      }
-      return await job.result;
-    } finally {
-      unlisten();
-    }
+    const watched = (this.#watched = run.watchdog.enter(this.remainingSeconds));
+    const job = new Job(() => this.#outcome(work, watched));
+    const hasEnded = await job.ended.wait(this.remainingSeconds, cancelled).catch(() => false);
+    unlisten();
+    if (hasEnded) return job.result;
+    if (cancelled.aborted) return this.#unwind(job, isBackground ? 0 : LAST_UNWIND_SECONDS);
+    this.#expire();
+    if (await job.ended.wait(UNWIND_SECONDS)) return job.result;
+    void run.watchdog.follow(watched, job, this.label);
+    throw new Overdue(job);
+  }
+
+  async #unwind(job: Job, seconds: number): Promise<unknown> {
+    this.#isAbandoned = !(await job.ended.wait(seconds, this.#session.signal).catch(() => false));
+    if (this.#isAbandoned || job.failed) throw new Interrupted(this.#isAbandoned);
+    return job.result;
   }
 
   /** Code that catches its own abort has not heard from the provider, so only an effect's result counts after it. */
-  async #outcome(work: () => unknown): Promise<unknown> {
+  async #outcome(work: () => unknown, watched: Watched): Promise<unknown> {
     const throwIfInterrupted = () => this.#usesSignal && this.#controller.signal.throwIfAborted();
-    this.check();
     let result;
     try {
+      this.check();
       result = checked(await work());
       if (isPending(result)) result = await settle(result);
     } catch (error) {
       throwIfInterrupted();
       throw error;
+    } finally {
+      this.#session.run.watchdog.leave(watched);
     }
+    if (this.role === "lookup") this.check();
+    else if (this.role !== "effect") checkSuccess(result);
     if (!this.onRecord || result === undefined || result === null) throwIfInterrupted();
-    else if (this.#session.signal.aborted) this.onRecord(result);
+    else if (this.#isAbandoned) this.onRecord(result);
     return result;
   }
 
-  /** Waits for an overdue function, and returns its outcome. */
-  async outlast(this: RunningCall, job: Job): Promise<unknown> {
-    for (let delay = 0.25; !(await job.ended.wait(delay, this.#session.signal)); delay = MAX_BACKOFF_SECONDS) {
-      this.#session.log.error(
-        `the call for ${show(this.message.transactionId)} in ${show(this.message.queue)} is still running after ` +
-          "its timeout; pass call.signal to everything that it waits for",
-      );
-    }
-    return job.result;
+  /** Waits for an overdue function, and returns its outcome. Throws `overdue` if the worker gives it up. */
+  async outlast(overdue: Overdue): Promise<unknown> {
+    const { job } = overdue;
+    const { log, run } = this.#session;
+    log.warn(`${this.label} is still running after its timeout; pass call.signal to everything that it waits for`);
+    if (await job.ended.wait(Infinity, run.watchdog.patience).catch(() => false)) return job.result;
+    this.#isAbandoned = true;
+    throw this.#watched?.isStuck ? overdue : new Interrupted(true);
   }
 
   /** Runs `work` in a span. By default, an overdue function keeps its partition until it ends. */
@@ -124,7 +152,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
     this: RunningCall,
     span: "process" | "confirm" | "conclude",
     work: () => unknown,
-    whenOverdue = (overdue: Overdue) => this.outlast(overdue.job),
+    whenOverdue = (overdue: Overdue) => this.outlast(overdue),
   ): Promise<unknown> {
     const run = () =>
       this.run(work).catch((error: unknown) => {

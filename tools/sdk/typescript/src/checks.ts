@@ -38,6 +38,11 @@ export const name = rule("a string that is not empty", (value) => typeof value =
 export const flag = rule("true or false", (value) => typeof value === "boolean");
 export const object = rule("a plain object", isObject);
 export const signal = rule("an AbortSignal", (value) => value instanceof AbortSignal);
+/** A time in the past is due at once, which would hide a timestamp in seconds. */
+export const time = rule(
+  "a valid Date that is not in 1970; pass milliseconds to new Date, and not seconds",
+  (value) => types.isDate(value) && (value.getTime() <= 0 || value.getUTCFullYear() > 1970),
+);
 export const callback = rule(
   "a function that is not a generator",
   (value) => typeof value === "function" && !types.isGeneratorFunction(value),
@@ -58,26 +63,17 @@ export function checkOptions<T extends object>(options: T, checks: Record<keyof 
   }
 }
 
-/** Finds a method of a class that resembles a missing option. It may also be a helper, so it cannot be rejected. */
-export function misspeltMethod(options: object, known: string[]): [string, string] | undefined {
-  const stem = (key: string) => key.toLowerCase().replace(/^on_?|_|(ed|ation|ure)$/g, "");
-  const missing = known.filter((key) => !(key in options));
-  let owner = Object.getPrototypeOf(options) as object | null;
-  for (; owner && owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object | null) {
-    for (const method of Object.getOwnPropertyNames(owner)) {
-      const meant = missing.find((key) => stem(key) === stem(method));
-      if (meant) return [method, meant];
-    }
-  }
-  return undefined;
+/** Rejects arguments that would be ignored. */
+export function checkCount(given: number, count: number, usage: string): void {
+  if (given > count) throw new ConfigurationError(`too many arguments; use ${usage}`);
 }
 
-/** A name as one segment of a path. */
+/** A name as one segment of a path. A name that a proxy could decode or normalize is sent in base64. */
 export function segment(value: string): string {
-  if (typeof value !== "string" || /^\.{0,2}$|\p{Cs}/u.test(value)) {
-    throw new ConfigurationError(`${show(value)} is not a usable name; pass a string other than '', '.' and '..'`);
-  }
-  return encodeURIComponent(value);
+  if (typeof value !== "string" || /^$|\p{Cs}/u.test(value))
+    throw new ConfigurationError(`${show(value)} is not a usable name; pass valid Unicode that is not empty`);
+  const isFragile = /[/\\%?#;\p{Cc}]|^\.\.?$|^~base64~/u.test(value);
+  return isFragile ? `~base64~${Buffer.from(value).toString("base64url")}` : encodeURIComponent(value);
 }
 
 /** Unlike a spread, this keeps the methods of a class instance, such as its lookup. */

@@ -1,18 +1,16 @@
 /** Individual requests to the daemon. */
 
-import { types } from "node:util";
 import * as is from "./checks.js";
 import { checkOptions, segment } from "./checks.js";
 import { Claim } from "./claim.js";
 import { isDelayed, MAX_OPERATIONS, withdraw } from "./delays.js";
 import { withDoubt } from "./doubt.js";
-import { CombError, ConfigurationError, hasCode, withResults } from "./errors.js";
+import { CombError, ConfigurationError, hasCode, Rejected, Unavailable, withResults } from "./errors.js";
 import { uuid7 } from "./ids.js";
-import { type Json } from "./json.js";
+import { type Json, stringify } from "./json.js";
 import { type Logger, show } from "./log.js";
 import { ackItem } from "./messages.js";
 import type { AckResult, AckStatus, Message, MessageHeaders, Operation, Push, PushResult } from "./messages.js";
-import { encodeData, warnOfUnit } from "./payloads.js";
 import { Popper } from "./popper.js";
 import { type Encoded, Producer } from "./producer.js";
 import { shardOfId, shardsInUse } from "./shards.js";
@@ -24,9 +22,13 @@ const FAILURES = ["failed", "retry", "dlq"];
 // With the other names that the daemon has for "completed".
 const ACK_STATUSES = [...FAILURES, "completed", "success", "acked", "ok", null];
 const WRITE_PATHS = /^\/api\/v1\/(push|transaction|kv)($|\?)/;
-const UNSAFE_REQUEST =
-  "request() resends after a lost response, which would repeat a push without a transactionId or an incr; " +
-  "give each push an id, or guard the request with a required putIfAbsent";
+
+function refuseResend(): never {
+  throw new Unavailable(
+    "the request may have been committed, and a resend would repeat a push without a transactionId or an incr; " +
+      "give each push an id, or guard the request with a required putIfAbsent",
+  );
+}
 
 /** Whether a push, a transaction or a batch of keys has a part that a resend repeats, and no guard. */
 function repeatsWhenResent(body: unknown): boolean {
@@ -79,11 +81,7 @@ export interface PopOptions extends Abortable {
   reserve?: boolean;
 }
 
-/** @internal */
-export const PUSH_CHECKS = {
-  queue: is.required(is.name),
-  data: (value: unknown) =>
-    ["undefined", "function", "symbol"].includes(typeof value) ? "a JSON value, such as null" : undefined,
+const MESSAGE_CHECKS = {
   partition: is.text,
   transactionId: is.name,
   headers: is.rule(
@@ -91,7 +89,16 @@ export const PUSH_CHECKS = {
     (value) => is.isObject(value) && Object.values(value).every((each) => typeof each === "string"),
   ),
   delaySeconds: is.rule("a finite number of seconds", Number.isFinite),
-  at: is.rule("a valid Date", (value) => types.isDate(value) && !Number.isNaN(value.getTime())),
+  at: is.time,
+};
+const PUSH_OPTION_CHECKS = { ...MESSAGE_CHECKS, signal: is.signal };
+
+/** @internal */
+export const PUSH_CHECKS = {
+  queue: is.required(is.name),
+  data: (value: unknown) =>
+    ["undefined", "function", "symbol"].includes(typeof value) ? "a JSON value, such as null" : undefined,
+  ...MESSAGE_CHECKS,
 };
 
 /** A connection pool for a daemon, a cluster or a deployment of shards. Idle connections do not keep the process alive. */
@@ -102,8 +109,6 @@ export class Client {
   readonly #producer: Producer;
   readonly #delayedProducer: Producer;
   readonly #popper: Popper;
-  #hasWarnedOfRestore = false;
-  readonly #warn = (text: string) => this.transport.warnOnce(text);
 
   constructor(urlOrOptions: string | readonly string[] | ClientOptions = {}) {
     const options = (is.isObject(urlOrOptions) ? urlOrOptions : { url: urlOrOptions }) as ClientOptions;
@@ -119,7 +124,7 @@ export class Client {
       ),
     });
     this.transport = new Transport(options);
-    if (arguments.length > 1) this.#warn("the second argument is ignored; use new Client({ url, ...options })");
+    is.checkCount(arguments.length, 1, "new Client({ url, ...options })");
     this.#retryFor = options.retryForSeconds ?? 30;
     this.#producer = new Producer(this.transport, this.#retryFor, false);
     this.#delayedProducer = new Producer(this.transport, this.#retryFor, true);
@@ -138,6 +143,7 @@ export class Client {
 
   /**
    * Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend.
+   * A push without a transaction id or an `incr` is not resent after it may have been committed.
    *
    * With shards it goes to shard 0, and from there to the shard that owns its names. A listing covers only shard 0.
    */
@@ -145,23 +151,22 @@ export class Client {
     checkOptions(options, { signal: is.signal });
     if (!/^\/[!-~]*$/.test(path))
       throw new ConfigurationError(`the path ${show(path)} must start with a slash and be URL-encoded`);
-    if (method.toUpperCase() === "POST" && WRITE_PATHS.test(path) && repeatsWhenResent(body))
-      this.transport.warnOnce(UNSAFE_REQUEST);
-    return this.transport.request(method, path, body, { retryFor: this.#retryFor, ...options });
+    const isUnsafe = method.toUpperCase() === "POST" && WRITE_PATHS.test(path) && repeatsWhenResent(body);
+    const limits = { retryFor: this.#retryFor, onDoubt: isUnsafe ? refuseResend : undefined, ...options };
+    return this.transport.request(method, path, body, limits);
   }
 
   /**
    * Stores a message durably. Concurrent calls share requests, and those for one partition keep their order.
    *
-   * It rejects `NaN`, `Infinity`, a `Map`, a `Set` and a promise, which `JSON.stringify` would silently change. A value
-   * whose contents JSON omits, such as a `Blob` or an `Error`, is rejected if nothing else is left, and logged otherwise.
+   * It rejects data that `JSON.stringify` would silently change, such as `NaN`, a `Map`, a `Blob` or an `Error`. If the
+   * transaction id is known with other data, it throws `Rejected` with the code `payload_differs`.
    * After an aborted `signal`, any part may have been stored.
    */
   async push(queue: string, data: unknown, pushOptions: PushOptions = {}): Promise<PushResult> {
-    const { signal, ...options } = this.#warnUnlessObject(pushOptions, "push(queue, data, { delaySeconds, at })");
-    if (arguments.length > 3) this.#warn("the fourth argument is ignored; use push(queue, data, options)");
-    if ("data" in options || "queue" in options)
-      this.#warn("the options data and queue are ignored; use push(queue, data, options)");
+    is.checkCount(arguments.length, 3, "push(queue, data, options)");
+    checkOptions<PushOptions>(pushOptions, PUSH_OPTION_CHECKS);
+    const { signal, ...options } = pushOptions;
     return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
   }
 
@@ -178,13 +183,8 @@ export class Client {
       const { queue, data, partition = "Default", transactionId = uuid7(), headers, delaySeconds, at } = push;
       if (at && delaySeconds !== undefined)
         throw new ConfigurationError("delaySeconds and at are both set; pass only one");
-      warnOfUnit(at, this.#warn);
       // A copy, because the caller may change its objects as soon as this function returns its promise.
-      const copies = {
-        data: encodeData(queue, data, this.#warn),
-        headers: { ...withDoubt(headers) },
-        at: at && new Date(at),
-      };
+      const copies = { data: stringify(data), headers: { ...withDoubt(headers) }, at: at && new Date(at) };
       return { queue, partition, transactionId, hasGeneratedId: !push.transactionId, delaySeconds, ...copies };
     });
     if (!pushes.length) return [];
@@ -195,20 +195,17 @@ export class Client {
     );
   }
 
-  /** A number or a date in place of the options has no property that could be rejected. */
-  #warnUnlessObject<T>(options: T, usage: string): T {
-    if (!is.isObject(options)) this.transport.warnOnce(`options that are not an object are ignored; use ${usage}`);
-    return options;
-  }
-
   async #store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
     const [immediate, delayed] = [pushes.filter((push) => !isDelayed(push)), pushes.filter(isDelayed)];
     try {
       // The immediate messages go first, to keep their position among concurrent calls.
       if (immediate.length) await this.#producer.store(immediate, context, signal);
       while (delayed.length) await this.#delayedProducer.store(delayed.splice(0, MAX_OPERATIONS), context, signal);
+      const other = pushes.find(({ result }) => result?.payloadDiffers);
+      const known = other && `${show(other.queue)} already has the transaction id ${show(other.transactionId)}`;
+      if (known) throw new Rejected(409, "payload_differs", `${known} with other data; use another id`);
     } catch (error) {
-      const results = pushes.map(({ result }) => result);
+      const results = pushes.map(({ result }) => (result?.payloadDiffers ? undefined : result));
       throw error instanceof CombError && results.some(Boolean) ? withResults(error, results) : error;
     }
     return pushes.map(({ result }) => result!);
@@ -258,9 +255,9 @@ export class Client {
     { error, ...options }: Abortable & { error?: string } = {},
   ): Promise<AckResult> {
     if (!ACK_STATUSES.includes(status))
-      this.transport.warnOnce(`the unknown ack status ${show(status)} counts as 'failed'; use 'completed' for success`);
-    else if (error && !FAILURES.includes(status))
-      this.#warn("an ack with an error still completes the message; pass the status 'failed' to report a failure");
+      throw new ConfigurationError(`the ack status ${show(status)} is unknown; use completed, failed, retry or dlq`);
+    if (error && !FAILURES.includes(status))
+      throw new ConfigurationError("an ack with an error would complete the message; pass the status 'failed'");
     const body = { consumerGroup: message.group, ...ackItem(message, status, error) };
     checkOptions(options, { signal: is.signal });
     const limits = { ...options, retryFor: this.#retryFor, route: () => shardOfId(message.partitionId) };
@@ -289,18 +286,11 @@ export class Client {
     return this.#toOperation("POST", `${segment(key)}/${segment(step)}`, fields, options);
   }
 
-  /** Takes over an operation that a worker has handed off, for 60 seconds by default. */
+  /** Takes over an operation that a worker has handed off, for 60 seconds by default. Check its `lookupFirst`. */
   async claim(key: string, claimOptions: Abortable & { seconds?: number } = {}): Promise<Claim> {
-    const { seconds = 60, ...options } = this.#warnUnlessObject(claimOptions, "claim(key, { seconds })");
-    const operation = await this.step(key, "claim", { seconds }, options);
-    if (operation.lookupFirst && !this.#hasWarnedOfRestore) {
-      this.#hasWarnedOfRestore = true;
-      this.transport.log.warn(
-        "the daemon was restored or lost power, so a relay may repeat work that it has lost; " +
-          "while a claimed operation has lookupFirst, ask the provider for its key before the attempt",
-      );
-    }
-    return new Claim(this, operation);
+    checkOptions(claimOptions, { seconds: is.count(1), signal: is.signal });
+    const { seconds = 60, ...options } = claimOptions;
+    return new Claim(this, await this.step(key, "claim", { seconds }, options));
   }
 
   /** The record of the operation with this provider key. */

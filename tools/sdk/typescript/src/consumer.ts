@@ -1,50 +1,48 @@
 /** At-least-once consumption without a contract. */
 
 import { RunningCall } from "./calls.js";
-import { ConfigurationError, Failure, Rejected } from "./errors.js";
-import { warnOfHistory } from "./history.js";
-import { show, stackOf, textOf, typeOf } from "./log.js";
-import { DEFAULT_GROUP, type Message } from "./messages.js";
-import { type ConsumerOptions } from "./options.js";
+import { ConfigurationError, Failure, Retry } from "./errors.js";
+import { type Batch } from "./lease.js";
+import { show, textOf, typeOf } from "./log.js";
+import { type Message } from "./messages.js";
+import { type ConsumerOptions, DEFAULT_CONSUMER_SECONDS } from "./options.js";
 import { rethrowInterruption } from "./session.js";
-import { registerPath } from "./spread.js";
-import { type Batch, type Source, Subscription } from "./subscription.js";
+import { type Source, Subscription } from "./subscription.js";
+import { now } from "./time.js";
+
+const MAX_REMEMBERED = 10_000;
+/** After this time, a redelivery is more likely to come from a seek than from a lost lease. */
+const REMEMBER_SECONDS = 60;
 
 export class Consumer extends Subscription<ConsumerOptions> {
+  /** The completed messages without an accepted ack, with the time until which they need not run again. */
+  readonly #unacknowledged = new Map<string, number>();
+
   constructor(source: Source, options: ConsumerOptions) {
     super(source, options, false);
   }
 
-  static async prepare(source: Source, options: ConsumerOptions): Promise<Consumer> {
-    const consumer = new Consumer(source, options);
-    const isDefault = !options.group || options.group === DEFAULT_GROUP;
-    if (options.start === "new" && !isDefault) return consumer.#register(options.group!);
-    if (options.start === "new") {
-      source.background.run.transport.warnOnce(
-        `start: 'new' has no effect on ${show(source.queue)}, because the default group always starts at the first ` +
-          "message; name a group to skip the existing messages",
-      );
+  override reported(batch: Batch, isAccepted: boolean): void {
+    for (const id of batch.done) {
+      if (isAccepted || batch.crashed) this.#unacknowledged.delete(id);
+      else this.#remember(id, now() + REMEMBER_SECONDS);
     }
-    if (options.start !== "all") {
-      // This waits for the daemon like a poll, but takes no message.
-      await source.background.request("POST", consumer.path, { acknowledgments: [], pop: false });
-      await warnOfHistory(source.background, source.queue, options.group);
-    }
-    return consumer;
   }
 
-  /** The group's first pop would register it too late, and skip what other handlers have pushed by then. */
-  async #register(group: string): Promise<this> {
-    try {
-      await this.source.background.request("POST", registerPath(this.queue, group), { start: "new" });
-    } catch (error) {
-      // The first pop reports a rejection, unless the daemon only lacks this route or a URL cannot name the group.
-      if (!(error instanceof Rejected || error instanceof ConfigurationError)) throw error;
-    }
-    return this;
+  #remember(id: string, until: number): void {
+    const known = this.#unacknowledged.set(id, until);
+    if (known.size > MAX_REMEMBERED) known.delete(known.keys().next().value!);
   }
 
   protected async handle(batch: Batch, message: Message): Promise<boolean> {
+    const isFinished = now() < (this.#unacknowledged.get(message.id) ?? 0);
+    if (!isFinished && !(await this.#call(batch, message))) return false;
+    this.#remember(message.id, Infinity);
+    batch.done.add(message.id);
+    return true;
+  }
+
+  async #call(batch: Batch, message: Message): Promise<boolean> {
     const { session, options } = this;
     if (message.operation) {
       await session.request("POST", this.path, { releaseLease: message.leaseId, pop: false });
@@ -56,21 +54,17 @@ export class Consumer extends Subscription<ConsumerOptions> {
       batch.handBack(message);
       return false;
     }
-    const call = new RunningCall(session, message, options.timeoutSeconds);
+    const call = new RunningCall(session, message, options.timeoutSeconds ?? DEFAULT_CONSUMER_SECONDS, "handler");
     try {
-      this.warnOfResult(await call.deliver("process", () => options.handler(decoded, call)));
+      await call.deliver("process", () => options.handler(decoded, call));
       return true;
     } catch (error) {
       rethrowInterruption(error, session);
-      if (error instanceof Failure) {
-        if (error.mistake) this.run.transport.warnOnce(error.mistake);
-        batch.acks.push(this.nack(message, error));
-      } else {
-        session.log.error(
-          `the handler of ${show(this.queue)} failed for ${show(message.transactionId)}: ${stackOf(error)}`,
-        );
-        batch.acks.push(this.nack(message, new Failure(`${typeOf(error)}: ${textOf(error)}`)));
-      }
+      const failure = error instanceof Failure ? error : new Retry(`${typeOf(error)}: ${textOf(error)}`);
+      const ack = this.nack(message, failure);
+      if (failure.retryAfterSeconds && !failure.permanent) ack.postpone = true;
+      session.log[failure === error ? "warn" : "error"](call.failure(error));
+      batch.acks.push(ack);
       return false;
     }
   }

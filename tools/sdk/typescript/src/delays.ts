@@ -47,7 +47,7 @@ export function delayedResult({ status, txn, messageId, deliverAt, payloadDiffer
 
 /** The start of the timer keys of the delayed messages with this transaction id, encoded for a URL. */
 export function keyPrefix(transactionId: string): string {
-  return segment(`push:${transactionId.replace(/[%:]/g, encodeURIComponent)}:`);
+  return encodeURIComponent(`push:${transactionId.replace(/[%:]/g, encodeURIComponent)}:`);
 }
 
 function ambiguous(outcome: string): Rejected {

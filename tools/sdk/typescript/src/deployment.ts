@@ -27,6 +27,8 @@ export interface Directions {
   owner?: { shard: number };
 }
 
+export type Knowledge = [map: KnownMap, original: string | undefined, isConfiguredFirst: boolean];
+
 class TokenRejection extends Error {}
 
 export class Deployment {
@@ -48,6 +50,17 @@ export class Deployment {
     readonly configured: Nodes,
     private readonly connections: Connections,
   ) {}
+
+  /** What another thread needs in order to reach the shards. */
+  get knowledge(): Knowledge {
+    return [this.map, this.#original, this.#isConfiguredFirst];
+  }
+
+  set knowledge(knowledge: Knowledge) {
+    if ((this.map?.version ?? 0) > (knowledge[0]?.version ?? 0)) return;
+    [this.map, this.#original, this.#isConfiguredFirst] = knowledge;
+    this.#nodes.clear();
+  }
 
   skipAfter(shard: number): number {
     return this.failing.has(shard) ? SKIP_FAILING_SECONDS : SKIP_SECONDS;

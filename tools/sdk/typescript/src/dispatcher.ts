@@ -10,9 +10,11 @@
 
 import { setImmediate } from "node:timers/promises";
 import { hasCode, Rerouted } from "./errors.js";
-import { type Message, parseMessages, type Step, type StepResult } from "./messages.js";
-import { type Run, STEPS_PATH } from "./session.js";
-import { Batch, type Lease, REJECTED_SECONDS, type Report, type Subscription } from "./subscription.js";
+import { Batch, type Lease, UNCOUNTED_SECONDS } from "./lease.js";
+import { allSucceeded, type Message, parseMessages, STEPS_PATH } from "./messages.js";
+import type { Report, Step, StepResult } from "./messages.js";
+import { type Run } from "./session.js";
+import { RECOVERABLE, REJECTED_SECONDS, type Subscription } from "./subscription.js";
 import { Job, Latch, now, onAbort } from "./time.js";
 
 // The daemon's default limit.
@@ -71,6 +73,8 @@ function byNeed(a: Part, b: Pick<Part, "partitions" | "poppedAt">): number {
 interface Reservation {
   part: Part;
   partitions: number;
+  /** The start of its request. */
+  sent: number;
   deadline: number;
 }
 
@@ -157,6 +161,7 @@ export class Dispatcher {
       while (!run.isStopping || this.#waiting.length || this.#parts.some((part) => part.isBusy)) {
         const time = now();
         this.#changed = new Latch();
+        run.keeper.catchUp();
         for (const subscription of this.#joining.splice(0)) {
           this.#parts.push(new Part(subscription));
           subscription.start?.();
@@ -208,7 +213,8 @@ export class Dispatcher {
         );
       } else if (time >= held.deadline || !this.run.intake.isOpen) {
         // Several polls can deliver at once, which must not count towards `maxDeliveries`.
-        held.batch.handBack(held.messages[0]!, this.#isSpread ? 0.001 : 0);
+        held.batch.handBack(held.messages[0]!, this.#isSpread ? UNCOUNTED_SECONDS : 0);
+        held.batch.hasEnded = true;
         held.part.finished.push({ ...held, deadline: time });
         held.part.hasReturned = true;
         this.#batchSeconds = START_SECONDS;
@@ -242,16 +248,9 @@ export class Dispatcher {
     const started = now();
     batch.waitFor = (request) => this.#waitFor(held, request);
     await part.subscription.handleAll(batch, messages);
+    batch.hasEnded = true;
     this.#batchSeconds += (Math.min(now() - started, START_SECONDS) - this.#batchSeconds) / 8;
     part.finished.push({ ...held, deadline: now() + ACK_SECONDS });
-    if (!batch.overdue) return;
-    // It counts as another batch until it ends.
-    this.#hold(part, 1, 0);
-    this.#count(part, 1, 0);
-    this.#changed.set();
-    await batch.overdue;
-    this.#hold(part, -1, 0);
-    this.#count(part, 0, 1);
   }
 
   #hold(part: Part, partitions: number, messages: number): void {
@@ -307,7 +306,7 @@ export class Dispatcher {
         const hasFailed = held.batch.acks.at(-1)?.status === "failed";
         isFull = hasFailed || messages >= subscription.batchSize || count === part.maxPartitions;
       }
-      // A suspect may have sent its acks already, and a pop without acks would be a long poll.
+      // Its acks may have been sent already, and a pop without acks would be a long poll.
       const { acks, steps } = finished[0].batch;
       const mayPop = (acks.length || steps.length) && this.run.intake.isOpen && !subscription.breaker?.isOpen;
       const remaining = { partitions: part.partitions - count, poppedAt: part.poppedAt };
@@ -326,25 +325,35 @@ export class Dispatcher {
     const { subscription } = part;
     const { session } = subscription;
     const steps = finished.flatMap(({ batch }) => batch.steps);
+    const acks = finished.map(({ batch }) => batch.acks);
     const path = `${subscription.popPath}&partitions=${partitions || 1}`;
-    const body = { steps, acknowledgments: finished.flatMap(({ batch }) => batch.acks), pop: partitions > 0 };
+    const body = { steps, acknowledgments: acks.flat(), pop: partitions > 0 };
     const isShared = subscription.reserve && finished.length > 1;
     const reservation = this.#reserve(part, partitions, STALL_SECONDS);
-    const sending = isShared ? session.tryOnce<Report>(path, body) : session.request<Report>("POST", path, body);
-    const report = await sending.catch((error: unknown): Report => {
-      // The queue was deleted, and a rule has given its name to other shards.
-      if (hasCode(error, "wrong_shard") && !steps.length) return { steps: [], acks: [], pop: null };
+    const limits = { ...session.target, retryFor: isShared ? 0 : Infinity, grows: true, signal: session.signal };
+    const sending = partitions
+      ? this.run.intake.pop<Report>(path, body, subscription.source.shard, limits)
+      : session.request<Report>("POST", path, body, limits);
+    const report = await sending.catch((error: unknown): Report | null => {
+      if (isShared || (partitions && hasCode(error, ...RECOVERABLE))) return null;
+      // The queue or the group was deleted. A rule may have given the queue's name to other shards.
+      if (hasCode(error, "wrong_shard", ...RECOVERABLE) && !steps.length) return { steps: [], acks: [], pop: null };
       throw error;
     });
     if (report) {
       session.logRejected(steps, report.steps);
-      for (const { batch } of finished) {
-        batch.lease.batches.delete(batch);
-        if (batch.lease.batches.size) continue;
-        this.#leases.delete(batch.lease);
-        batch.lease.stopRenewal();
+      const released = new Set<unknown>();
+      let index = 0;
+      for (const [number, { batch }] of finished.entries()) {
+        const results = report.acks.slice(index, (index += acks[number]!.length));
+        results.forEach(({ leaseReleased }, own) => leaseReleased && released.add(acks[number]![own]!.partitionId));
+        if (!subscription.reserve) subscription.reported(batch, allSucceeded(results));
+        if (!batch.isAbandoned) batch.lease.batches.delete(batch);
+        if (batch.lease.batches.size) batch.forget();
+        else if (this.#leases.delete(batch.lease)) batch.lease.stopRenewal();
       }
-      if (subscription.reserve) this.#spawn(part, "releases", this.#release(part, finished, report.acks));
+      const isAccepted = allSucceeded(report.acks);
+      if (subscription.reserve) this.#spawn(part, "releases", this.#release(part, finished, released, isAccepted));
       else this.#count(part, 0, finished.length);
     } else {
       for (const held of finished) this.#spawn(part, "reports", this.#report(part, [held], 0));
@@ -353,14 +362,12 @@ export class Dispatcher {
   }
 
   /** Frees the partitions of effects that no ack has released, as after an unknown outcome. */
-  async #release(part: Part, finished: Held[], results: Report["acks"]): Promise<void> {
+  async #release(part: Part, finished: Held[], released: Set<unknown>, isAccepted: boolean): Promise<void> {
     const { subscription } = part;
     const { session } = subscription;
-    if (results.some(({ success }) => !success)) await session.sleep(REJECTED_SECONDS);
-    let index = 0;
+    if (!isAccepted) await session.sleep(REJECTED_SECONDS);
     for (const { batch, messages } of finished) {
       const { lease } = batch;
-      const released = new Set(batch.acks.filter(() => results[index++]?.leaseReleased).map((ack) => ack.partitionId));
       for (const message of messages) {
         if (released.has(message.partitionId)) continue;
         released.add(message.partitionId);
@@ -375,7 +382,7 @@ export class Dispatcher {
         batch.lease.needsRelease = false;
         await session.request("POST", subscription.path, { releaseLease: batch.lease.id, pop: false });
       }
-      subscription.reported?.(batch);
+      subscription.reported(batch, isAccepted);
     }
     this.#count(part, 0, finished.length);
   }
@@ -398,8 +405,8 @@ export class Dispatcher {
     const polling = this.run.intake
       .poll<Report>(path, source.shard, source.background.target)
       .catch(async (error: unknown) => {
-        if (!hasCode(error, "no_contract") || !(await source.recoverContract())) throw error;
-        part.popAfter = now() + 1;
+        const delay = await part.subscription.recover(error);
+        part.popAfter = now() + delay;
         return null;
       });
     const report = await polling.catch((error: unknown) => {
@@ -412,7 +419,7 @@ export class Dispatcher {
   }
 
   #reserve(part: Part, partitions: number, seconds: number): Reservation {
-    const reservation = { part, partitions, deadline: now() + seconds };
+    const reservation = { part, partitions, sent: now(), deadline: now() + seconds };
     if (!partitions) return reservation;
     part.poppedAt = now();
     this.#reservations.add(reservation);
@@ -433,12 +440,11 @@ export class Dispatcher {
     if (!report || this.run.foreground.signal.aborted) return;
     const popped = parseMessages(report.pop, subscription.queue);
     if (popped[0]) {
-      const lease = subscription.keepLease(popped[0].leaseId, report);
+      const lease = subscription.keepLease(popped[0].leaseId, report, reservation.sent);
       // An attempt that waits for the rate limit delays its whole request.
       if (!report.limited) lease.share = (steps) => this.#share(part, steps);
       for (const messages of divide(popped)) {
-        const batch = new Batch(lease);
-        lease.batches.set(batch, messages);
+        const batch = new Batch(lease, messages);
         this.#waiting.push({ part, batch, messages, deadline: now() + START_SECONDS });
       }
       this.#leases.add(lease);

@@ -3,28 +3,28 @@
 import { type Breaker } from "./breaker.js";
 import { type Overdue, RunningCall } from "./calls.js";
 import { segment } from "./checks.js";
-import { checkProviderKeys, establish } from "./contract.js";
 import { runInDoubt } from "./doubt.js";
-import { ConfigurationError, Failure, hasCode, NoEffect, Rejected } from "./errors.js";
+import { ConfigurationError, Failure, hasCode, NoEffect, Retry, WindowLost } from "./errors.js";
 import { type Json } from "./json.js";
+import { type Batch } from "./lease.js";
 import { Ledger } from "./ledger.js";
-import { show, stackOf, textOf, typeOf } from "./log.js";
-import { ackItem, attemptId, type Message, type Operation, ownerStep, type Step } from "./messages.js";
-import { type EffectOptions } from "./options.js";
+import { show, textOf, typeOf } from "./log.js";
+import { ackItem, allSucceeded, attemptId, type Message, type Operation, ownerStep, type Step } from "./messages.js";
+import { DEFAULT_EFFECT_SECONDS, type EffectOptions } from "./options.js";
 import { INVALID_RESULT, Reconciler } from "./reconciler.js";
-import { rethrowInterruption } from "./session.js";
-import { registerPath } from "./spread.js";
-import { type Batch, type Source, Subscription } from "./subscription.js";
+import { EXIT_SECONDS } from "./renewal/protocol.js";
+import { Interrupted, rethrowInterruption } from "./session.js";
+import { type Source, Subscription } from "./subscription.js";
 import { suspension } from "./suspension.js";
-import { type Terms } from "./terms.js";
-import { now } from "./time.js";
-import { Window } from "./window.js";
+import { Terms } from "./terms.js";
+import { Job, now, secondsBetween } from "./time.js";
 
 const CONTENTION_SECONDS = 0.5;
+// The minimum interval between two notes of progress to the renewal thread.
+const PROGRESS_SECONDS = 0.05;
 
-/** The effects that have warned about a missing lookup. All shards of an effect have the same options. */
-const warned = new WeakSet<EffectOptions>();
-
+/** A recorded attempt, with times of `now`. `seconds` is the longer window that an overdue call needs. */
+type Attempt = { number: number; opened: number; callBefore: number; seconds?: number };
 type Delivery = Message & { operation: Operation };
 
 function isConfirmed(operation: Operation): boolean {
@@ -39,37 +39,19 @@ function retry(batch: Batch, message: Message, delay: number): false {
 export class Effect extends Subscription<EffectOptions> {
   readonly reconciler: Reconciler | undefined;
   readonly #startedAt = now();
-  #keysCheckedAt = now();
+  private readonly ledger: Ledger;
+  private readonly terms: Terms;
 
   /** All shards of the queue have the same `breaker`. */
-  static async prepare(source: Source, options: EffectOptions, breaker: Breaker): Promise<Effect> {
-    const { background, queue } = source;
-    const ledger = new Ledger(background, queue, options.group, !!options.confirmed, !!options.failed);
-    const terms = await establish(background, ledger, options);
-    if (options.start) {
-      // The response warns if the group keeps another start. The first pop reports a rejection.
-      await background.request("POST", registerPath(queue, options.group), { start: options.start }).catch((error) => {
-        if (!(error instanceof Rejected)) throw error;
-      });
-    }
-    const { owner } = terms.contract.indeterminate;
-    const mayReconcile = await ledger.mayReconcile(owner);
-    if (options.lookup && !mayReconcile) {
-      const flags = owner ? `--reconcile --owner ${show(owner)}` : "--reconcile";
-      throw new ConfigurationError(`a lookup needs a token that may reconcile; use \`combctl token ${flags}\``);
-    }
-    return new Effect(source, options, breaker, ledger, terms, mayReconcile);
-  }
-
-  private constructor(
+  constructor(
     source: Source,
     options: EffectOptions,
     override readonly breaker: Breaker,
-    private readonly ledger: Ledger,
-    private readonly terms: Terms,
-    private readonly mayReconcile: boolean,
   ) {
-    super(source, options, true);
+    super(source, options, true, options.lookup || options.repeatable ? undefined : false);
+    const { group, confirmed, failed, timeoutSeconds = DEFAULT_EFFECT_SECONDS } = options;
+    const ledger = (this.ledger = new Ledger(source.background, source.queue, group, !!confirmed, !!failed));
+    const terms = (this.terms = new Terms(source.registered.effect!, timeoutSeconds, options.source));
     this.run.intake.hasEffects = true;
     this.reconciler =
       options.lookup &&
@@ -94,7 +76,7 @@ export class Effect extends Subscription<EffectOptions> {
   }
 
   override async release({ partition, leaseId }: Message): Promise<void> {
-    if (!this.#canRelease || ["", ".", ".."].includes(partition)) return;
+    if (!this.#canRelease || !partition) return;
     const group = `/api/v1/consumer-groups/${segment(this.options.group)}/queues/${segment(this.queue)}`;
     await this.session.tryOnce(`${group}/partitions/${segment(partition)}/release`, { leaseId });
   }
@@ -122,7 +104,7 @@ export class Effect extends Subscription<EffectOptions> {
     if (!operation)
       throw new ConfigurationError(`the group ${show(message.group)} has lost its contract; restart the worker`);
     const { id, state } = operation;
-    if (batch.confirmed.has(id)) return true;
+    if (batch.done.has(id)) return true;
     if (isConfirmed(operation)) return this.#commit(batch, message, operation);
     if (operation.failureStepDue) return this.#fail(batch, message);
     if (state === "conflicting" || state === "terminal_failure") {
@@ -158,7 +140,7 @@ export class Effect extends Subscription<EffectOptions> {
     if (!attempting) return retry(batch, message, 0);
     if (!(await attempting)) return false;
     if (!reconciler && !this.ledger.commits) {
-      batch.confirmed.add(id);
+      batch.done.add(id);
       return true;
     }
     // The result is durable before more application code runs.
@@ -178,21 +160,12 @@ export class Effect extends Subscription<EffectOptions> {
     const { session, reconciler, terms } = this;
     const { operation } = message;
     const period = operation.lookupFirst;
-    if (!period && !repeated) return undefined;
-    if (!reconciler) {
-      this.#warnWithoutLookup();
-      return undefined;
-    }
-    const checkedAt = now();
-    if (period && checkedAt - this.#keysCheckedAt >= period.secondsSinceRestore) {
-      await checkProviderKeys(session, this.queue, this.options.group, terms);
-      this.#keysCheckedAt = checkedAt;
-    }
+    if (!reconciler || (!period && !repeated)) return undefined;
     // A crash in the lookup must neither lose the previous result nor count against its message.
-    if (batch.steps.length && !(await batch.flush(session)).every(({ success }) => success))
+    if (batch.steps.length && !allSucceeded(await batch.flush(session)))
       return retry(batch, message, CONTENTION_SECONDS);
     if (terms.contract.lease.requireProgress && operation.ownerToken)
-      batch.heartbeat = ownerStep(operation, "heartbeat");
+      batch.heartbeat(ownerStep(operation, "heartbeat"));
     let record = repeated ?? operation;
     let delay = repeated ? terms.remainingGrace(repeated) : 0;
     const found = delay ? undefined : await reconciler.look(session, record, message);
@@ -207,17 +180,7 @@ export class Effect extends Subscription<EffectOptions> {
       delay = period ? Math.max(0, terms.timeout + terms.grace - period.secondsSinceRestore) : 0;
       if (!delay && !this.run.isStopping) return undefined;
     }
-    return retry(batch, message, Math.max(delay || this.backoff(message) || 1, period ? 1 : 0));
-  }
-
-  #warnWithoutLookup(): void {
-    const { options } = this;
-    if (options.repeatable || warned.has(options)) return;
-    warned.add(options);
-    this.session.log.warn(
-      `the daemon was restored or lost power, and the effect of the group ${show(options.group)} in ` +
-        `${show(this.queue)} has no lookup, so it may repeat work that the daemon has lost; add a lookup`,
-    );
+    return retry(batch, message, Math.max(delay || this.backoff(message, 1) || 1, period ? 1 : 0));
   }
 
   #isDecodable(message: Message): boolean {
@@ -241,28 +204,28 @@ export class Effect extends Subscription<EffectOptions> {
         batch.acks.push(ack);
         return false;
       }
+      const call = new RunningCall(session, message, this.terms.timeout, "confirmed step");
       try {
         if (!options.confirmed)
           throw new ConfigurationError("the operation requires a local commit; add a confirmed step");
-        const call = new RunningCall(session, message, this.terms.timeout);
         const step = () => options.confirmed?.(this.decode(message), record.evidence?.resultId ?? "", call);
-        this.warnOfResult(await call.deliver("confirm", record.stepInDoubt ? () => runInDoubt(step) : step));
+        await call.deliver("confirm", record.stepInDoubt ? () => runInDoubt(step) : step);
       } catch (error) {
         rethrowInterruption(error, session);
-        session.log.error(`operation ${record.id}: the confirmed step failed and will be repeated: ${stackOf(error)}`);
+        session.log.error(`operation ${record.id}: ${call.failure(error, ", and will be repeated")}`);
         if (record.localCommitRequired) {
           batch.acks.push(
             ackItem(message, "failed", `the confirmed step raised ${typeOf(error)}`, this.backoff(message)),
           );
         } else {
           // It was confirmed before the step was added, so the daemon accepts no failure. A shutdown ends the delay.
-          await this.run.background.sleep(this.backoff(message) || 1).catch(() => {});
+          await this.run.background.sleep(this.backoff(message, 1) || 1).catch(() => {});
         }
         return false;
       }
-      batch.steps.push({ operationId: record.id, step: "commit" });
+      batch.finish("step", { operationId: record.id, step: "commit" });
     }
-    batch.confirmed.add(record.id);
+    batch.done.add(record.id);
     return true;
   }
 
@@ -288,36 +251,31 @@ export class Effect extends Subscription<EffectOptions> {
     const { session, options, terms } = this;
     const { id, fence, reason = "" } = message.operation;
     const step: Step = { operationId: id, step: "conclude", fence };
+    const call = new RunningCall<Message>(session, message, terms.timeout, "failed step");
     let decoded: Message | undefined;
     let result;
     try {
       decoded = this.decode(message);
       if (!options.failed) throw new ConfigurationError("the operation requires a failure step; add a failed step");
-      const call = new RunningCall<Message>(session, message, terms.timeout);
       result = await call.deliver("conclude", () => options.failed?.(decoded!, reason, call));
-      this.warnOfResult(result);
     } catch (error) {
       rethrowInterruption(error, session);
       if (decoded || !reason.startsWith("invalid payload")) {
-        session.log.error(`operation ${id}: the failed step failed and will be repeated: ${stackOf(error)}`);
+        session.log.error(`operation ${id}: ${call.failure(error, ", and will be repeated")}`);
         return ackItem(message, "failed", `the failed step raised ${typeOf(error)}`, this.backoff(message));
       }
       session.log.warn(`operation ${id}: the failed step is skipped, because the payload is invalid`);
       step.reason = terms.fit("skipped: invalid payload");
     }
-    if (result === message.transactionId) {
-      session.log.warn(
-        `operation ${id}: the failed step has returned its message's id, which gives the verdict compensated; ` +
-          "return nothing unless the step has made a compensation",
-      );
-    }
     try {
-      if (result !== undefined && result !== null) batch.steps.push({ ...step, resultId: terms.compensation(result) });
+      // A write returns a row count or the id of its row, neither of which is a compensation.
+      if (typeof result === "string" && result !== message.transactionId)
+        batch.finish("step", { ...step, resultId: terms.evidence(result).resultId });
     } catch (error) {
-      session.log.warn(`operation ${id}: the failed step's result is not recorded: ${textOf(error)}`);
+      session.log.info(`operation ${id}: the failed step's result is not recorded: ${textOf(error)}`);
     }
     // If the contract's privacy rules reject the result, this still records the step.
-    batch.steps.push(step);
+    batch.finish("step", step);
     return ackItem(message, "failed", reason);
   }
 
@@ -330,7 +288,7 @@ export class Effect extends Subscription<EffectOptions> {
       if (batch.steps.length && message.deliveryAttempt > 1) await batch.flush(session);
       if (!(await this.mayStart(batch))) return retry(batch, message, CONTENTION_SECONDS);
       // Starting a message is progress, as its attempt would be.
-      batch.heartbeat = ownerStep(operation, "heartbeat");
+      batch.heartbeat(ownerStep(operation, "heartbeat"));
       return this.#call(batch, message, data, terms.timeout);
     }
     const { attemptSeconds } = terms;
@@ -344,93 +302,86 @@ export class Effect extends Subscription<EffectOptions> {
       const timeout = terms.callTimeout(opened.operation, now() - sent);
       if (timeout === undefined) {
         session.log.warn(`operation ${operation.id}: not called, because callBefore is too close`);
-      } else if (results.every(({ success }) => success)) {
-        return this.#call(batch, message, data, timeout, new Window(opened.operation, sent));
+      } else if (allSucceeded(results)) {
+        const { attempts: number = 1, attempt } = opened.operation;
+        const callBefore = sent + secondsBetween(attempt!.openedAt, attempt!.callBefore!);
+        return this.#call(batch, message, data, timeout, { number, opened: sent, callBefore });
       }
       this.#deny(batch, operation, "the provider was not called", true);
     }
     return retry(batch, message, CONTENTION_SECONDS);
   }
 
-  async #call(batch: Batch, message: Delivery, data: unknown, timeout: number, window?: Window): Promise<boolean> {
+  async #call(batch: Batch, message: Delivery, data: unknown, timeout: number, attempt?: Attempt): Promise<boolean> {
     const { session, options } = this;
     const { operation } = message;
-    const call = new RunningCall<Message>(session, message, timeout);
-    if (window) call.attempt = window.attempt;
-    if (!options.handoff) call.onRecord = (result) => this.run.spawn(this.#recordLate(operation, result));
-    call.onProgress = () => (batch.heartbeat = ownerStep(operation, "heartbeat"));
+    const call = new RunningCall<Message>(session, message, timeout, "effect");
+    if (attempt) call.attempt = attempt.number;
+    if (!options.handoff) call.onRecord = (result) => this.run.spawn(this.#recordLate(operation, result, call));
+    let progressedAt = -Infinity;
+    call.onProgress = () => {
+      if (now() < progressedAt + PROGRESS_SECONDS) return;
+      progressedAt = now();
+      batch.heartbeat(ownerStep(operation, "heartbeat"));
+    };
     let result;
     try {
-      const whenOverdue = window && ((overdue: Overdue) => this.#contain(batch, operation, call, window, overdue));
+      const whenOverdue = attempt && ((overdue: Overdue) => this.#contain(batch, call, attempt, overdue));
       result = await call.deliver("process", () => options.handler(data, operation.providerKey, call), whenOverdue);
     } catch (error) {
-      rethrowInterruption(error, session);
+      // A call that a shutdown has cancelled may have reached the provider.
+      if (!(attempt && error instanceof Interrupted && !error.isRunning)) rethrowInterruption(error, session);
+      const advice = error instanceof Failure ? " (only NoEffect says that the provider did nothing)" : "";
+      const sequel = error instanceof NoEffect ? "" : `, and its outcome is unknown${advice}`;
+      session.log.warn(`operation ${operation.id}: ${call.failure(error, sequel)}`);
       if (error instanceof NoEffect) return this.#recordNoEffect(batch, message, error);
-      session.log.warn(
-        `operation ${operation.id}: the outcome of ${show(message.transactionId)} is unknown: ${stackOf(error)}`,
-      );
-      if (error instanceof Failure) this.run.transport.warnOnce(this.#explain(error));
       // The text of an error may contain payload data, so only its type is recorded.
-      return this.#recordUnknown(batch, message, `the handler raised ${typeOf(error)}`);
+      return this.#recordUnknown(batch, message, `the handler raised ${typeOf(error)}`, attempt);
     } finally {
       call.onProgress = undefined;
     }
-    const step = this.#confirmation(operation, result);
+    const step = this.#confirmation(operation, result, call);
     if (!step)
       return this.#recordUnknown(batch, message, `${INVALID_RESULT}: the handler returned no usable result id`);
-    if (result === 0 || result === -1) {
-      this.run.transport.warnOnce(
-        `the effect on ${show(this.queue)} returned ${result}, which confirms it; ` +
-          "throw an error to report a failure, or return such an id as a string",
-      );
-    }
     this.breaker.known();
-    batch.steps.push(step);
+    batch.finish("step", step);
     return true;
   }
 
-  /** Prevents another attempt while an overdue handler runs. */
-  async #contain(
-    batch: Batch,
-    operation: Operation,
-    call: RunningCall,
-    window: Window,
-    overdue: Overdue,
-  ): Promise<unknown> {
-    const { session, ledger, terms } = this;
-    const outcome = call.outlast(overdue.job);
-    if (!this.mayReconcile) {
-      // The window cannot be extended, but an attempt that stays open under its lease cannot be repeated either.
-      return outcome.catch(async (error: unknown) => {
-        if (!(error instanceof NoEffect) && window.remaining < terms.grace) await session.sleep(terms.grace);
-        throw error;
-      });
+  /** Waits for an overdue handler. An attempt that stays open under its lease cannot be repeated. */
+  async #contain(batch: Batch, call: RunningCall, attempt: Attempt, overdue: Overdue): Promise<unknown> {
+    const { grace, mayReconcile } = this.terms;
+    const outcome = new Job(() => call.outlast(overdue));
+    while (!(await outcome.ended.wait(0.1))) {
+      if (!batch.lease.isAtRisk || now() < attempt.callBefore - grace / 2) continue;
+      const text = `${call.label} is still running, and its lease cannot be renewed; end this process now, or the effect may happen twice`;
+      this.session.log.error(text);
+      this.run.abort(new WindowLost(text));
     }
-    batch.overdue = outcome.then(
-      (result) => this.#recordLate(operation, result),
-      (error: unknown) => {
-        rethrowInterruption(error, session);
-        session.log.warn(`operation ${operation.id}: the handler failed after its timeout: ${stackOf(error)}`);
-      },
-    );
-    this.run.spawn(batch.overdue);
-    this.run.spawn(window.keepOpen(session, ledger, terms, overdue.job));
-    throw overdue;
+    return outcome.result.catch(async (error: unknown) => {
+      if (error instanceof NoEffect) throw error;
+      const isRunning = !overdue.job.ended.isSet;
+      // The provider gets its grace from the end of the call. If the window cannot be extended, the lease must last.
+      if (mayReconcile) attempt.seconds = Math.ceil(now() - attempt.opened + (isRunning ? EXIT_SECONDS : 0) + grace);
+      else if (!isRunning) await this.session.sleep(grace);
+      else if (attempt.callBefore - now() < EXIT_SECONDS) throw new Interrupted(true);
+      throw error;
+    });
   }
 
-  #confirmation(operation: Operation, result: unknown): Step | undefined {
+  #confirmation(operation: Operation, result: unknown, call: RunningCall): Step | undefined {
     try {
       const evidence = this.terms.evidence(result);
       if (this.options.handoff) return ownerStep(operation, "handoff", { reference: evidence.resultId });
       return this.ledger.marked(ownerStep(operation, "confirm", evidence));
     } catch (error) {
-      this.session.log.error(`operation ${operation.id}: ${textOf(error)}`);
+      this.session.log.error(`operation ${operation.id}: ${call.failure(error, ", and its outcome is unknown")}`);
       return undefined;
     }
   }
 
-  async #recordLate(operation: Operation, result: unknown): Promise<void> {
-    const step = this.#confirmation(operation, result);
+  async #recordLate(operation: Operation, result: unknown, call: RunningCall): Promise<void> {
+    const step = this.#confirmation(operation, result, call);
     if (!step) return;
     await this.session.step(step).catch((error: unknown) => {
       this.session.logUnrecorded([step]);
@@ -444,7 +395,6 @@ export class Effect extends Subscription<EffectOptions> {
   }
 
   #recordNoEffect(batch: Batch, message: Delivery, failure: NoEffect): false {
-    if (failure.mistake) this.run.transport.warnOnce(failure.mistake);
     this.breaker.known();
     const attempted = !this.options.repeatable;
     if (failure.retryAfterSeconds && !failure.permanent) {
@@ -456,32 +406,20 @@ export class Effect extends Subscription<EffectOptions> {
     return false;
   }
 
-  /** `Retry` and `DeadLetter` do not say whether the provider has acted, so they are like any other error. */
-  #explain({ name, permanent }: Failure): string {
-    const sequel =
-      this.options.repeatable || this.terms.contract.retryWithinProviderWindow
-        ? "after the worker's backoff"
-        : `if ${this.reconciler ? "the lookup" : "an operator"} finds that the effect did not happen`;
-    const [ignored, option] = permanent ? ["dead-letter", "permanent: true"] : ["delay", "retryAfterSeconds"];
-    return (
-      `${name} does not ${ignored} the message in the effect on ${show(this.queue)}: the outcome is unknown, and the ` +
-      `handler is called again ${sequel}. If the provider certainly did nothing, throw new NoEffect(reason, { ${option} })`
-    );
-  }
-
-  #recordUnknown(batch: Batch, message: Delivery, reason: string): false {
+  #recordUnknown(batch: Batch, message: Delivery, reason: string, attempt?: Attempt): false {
     const { operation } = message;
     const { contract } = this.terms;
     const resolvesItself = Boolean(this.options.repeatable) || this.reconciler !== undefined;
     this.breaker.unknown(operation.id, this.#place(message), resolvesItself);
     if (this.options.repeatable) {
-      batch.acks.push(this.nack(message, new Failure(reason)));
+      batch.acks.push(this.nack(message, new Retry(reason)));
       return false;
     }
     batch.steps.push(
       ownerStep(operation, "unknown", { attemptId: attemptId(operation), reason: this.terms.fit(reason) }),
     );
+    if (attempt?.seconds) batch.steps.push(this.ledger.marked(this.terms.lookupStep(operation, 1, attempt.seconds)));
     if (!contract.retryWithinProviderWindow) return false;
-    return retry(batch, message, Math.min(this.backoff(message) ?? 0, contract.providerDedupSeconds / 8));
+    return retry(batch, message, Math.min(this.backoff(message, 1)!, contract.providerDedupSeconds / 8));
   }
 }

@@ -4,7 +4,6 @@ import type { Directions } from "./deployment.js";
 import type { PushResult } from "./messages.js";
 
 export const MAX_SECONDS = 7 * 24 * 3600;
-const FALSE = /^(|0|f|false|n|no|off|none)$/i;
 
 /** Base class of the errors that the library throws. */
 export class CombError extends Error {
@@ -79,33 +78,18 @@ export function withResults(error: CombError, results: CombError["results"]): Co
 export class Failure extends Error {
   readonly retryAfterSeconds: number | undefined;
   readonly permanent: boolean;
-  /** @internal A mistake in the options, for the log. Throwing it would replace the outcome that the handler reports. */
-  declare mistake?: string;
 
-  constructor(reason: string, retryAfterSeconds?: number, permanent = false) {
+  constructor(reason: string, options: { retryAfterSeconds?: number; permanent?: boolean }, known: string[]) {
     super(reason);
-    // Any text is truthy, but "false" from the environment must not dead-letter a message.
-    const given: unknown = permanent ?? false;
-    this.permanent = typeof given === "string" ? !FALSE.test(given.trim()) : Boolean(given);
-    if (typeof given !== "boolean" && typeof given !== "number")
-      this.mistake = `permanent has the type ${typeof given}, and is read as ${this.permanent}; pass true or false`;
+    const given: unknown = reason;
+    const isMisplaced = typeof given === "number" || given instanceof Date || given?.constructor === Object;
+    const isKnown = typeof options === "object" && Object.keys(options).every((name) => known.includes(name));
+    if (isMisplaced || !isKnown || typeof (options.permanent ?? false) !== "boolean")
+      throw new ConfigurationError(`invalid arguments; use new ${new.target.name}(reason, { ${known.join(", ")} })`);
+    this.permanent = options.permanent ?? false;
     // A missing or unparsable Retry-After header falls back to the backoff.
-    const seconds = Number(retryAfterSeconds ?? NaN);
+    const seconds = Number(options.retryAfterSeconds ?? NaN);
     this.retryAfterSeconds = Number.isNaN(seconds) ? undefined : Math.min(Math.max(0, seconds), MAX_SECONDS);
-    if (seconds > MAX_SECONDS)
-      this.mistake = "retryAfterSeconds is clamped to 7 days; pass seconds, or push a delayed message to wait longer";
-  }
-}
-
-function noteMistake(failure: Failure, reason: unknown, options: unknown, known: string[]): void {
-  const usage = `new ${failure.name}(reason, { ${known.join(", ")} })`;
-  const isPlain = (reason as object | null)?.constructor === Object;
-  if (isPlain || typeof options !== "object") failure.mistake = `an argument is ignored; use ${usage}`;
-  else if ((typeof reason === "number" || reason instanceof Date) && !failure.permanent && !failure.retryAfterSeconds)
-    failure.mistake = `the first argument is the reason, and not a delay; use ${usage}`;
-  else {
-    const unknown = Object.keys(options ?? {}).find((name) => !known.includes(name));
-    if (unknown !== undefined) failure.mistake = `the option ${JSON.stringify(unknown)} is ignored; use ${usage}`;
   }
 }
 
@@ -119,18 +103,16 @@ export class NoEffect extends Failure {
   override name = "NoEffect";
 
   constructor(reason = "no effect", options: { retryAfterSeconds?: number; permanent?: boolean } = {}) {
-    super(reason, options.retryAfterSeconds, options.permanent);
-    noteMistake(this, reason, options, ["retryAfterSeconds", "permanent"]);
+    super(reason, options, ["retryAfterSeconds", "permanent"]);
   }
 }
 
-/** Thrown by a consumer to fail its message and choose the delay before the next delivery. */
+/** Thrown by a consumer to fail its message. `retryAfterSeconds` above zero uses no retry, for a day in total. */
 export class Retry extends Failure {
   override name = "Retry";
 
   constructor(reason = "failed", options: { retryAfterSeconds?: number } = {}) {
-    super(reason, options.retryAfterSeconds);
-    noteMistake(this, reason, options, ["retryAfterSeconds"]);
+    super(reason, options, ["retryAfterSeconds"]);
   }
 }
 
@@ -139,7 +121,7 @@ export class DeadLetter extends Failure {
   override name = "DeadLetter";
 
   constructor(reason: string) {
-    super(reason, undefined, true);
+    super(String(reason), { permanent: true }, ["permanent"]);
   }
 }
 

@@ -1,13 +1,13 @@
 /**
  * Stops a worker from taking messages, at a shutdown and while a suspect runs alone.
  *
- * A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a
+ * A suspect is a batch whose lease has expired. If it kills the process, every lease of that process counts a
  * failure, so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
  */
 
 import { randomUUID } from "node:crypto";
 import { now, onAbort, sharedController, sleep } from "./time.js";
-import type { Target, Transport } from "./transport.js";
+import type { Limits, Target, Transport } from "./transport.js";
 
 export const POLL_SECONDS = 20;
 // A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
@@ -19,6 +19,8 @@ const MAX_DRAIN_FACTOR = 30;
 // The time for the daemon to notice closed connections, after which it sends nothing more to their polls.
 const DISCONNECT_SECONDS = 0.05;
 const RETURN_SECONDS = 3;
+// The time that the response to a long poll may take after its wait.
+const POLL_MARGIN_SECONDS = 5;
 
 export class Intake {
   /** The ids of the polls whose response has not been read, with their shards. */
@@ -53,33 +55,51 @@ export class Intake {
     if (!this.isOpen && !this.stopping.aborted) this.#closed = sharedController();
   }
 
-  /** Waits for messages. Returns null if it is interrupted. */
-  async poll<T>(path: string, shard: number, target: Target): Promise<T | null> {
-    while (!this.isOpen) await sleep(0.02, this.stopping);
-    const id = randomUUID();
-    const options = { ...target, retryFor: Infinity, wait: POLL_SECONDS, signal: this.#closed.signal };
-    this.#polls.set(id, shard);
-    try {
-      const response = await this.transport.request<T>("POST", `${path}&pollId=${id}`, {}, options);
+  /** Sends a pop. Each try has an id, so that the messages of a lost response can be returned. */
+  async pop<T>(path: string, body: unknown, shard: number, limits: Limits): Promise<T> {
+    let id = "";
+    const parameters = () => {
       this.#polls.delete(id);
-      return response;
-    } catch (error) {
-      if (options.signal.aborted) return null;
-      throw error;
+      id = randomUUID();
+      if (limits.wait) this.#polls.set(id, shard);
+      return `&pollId=${id}`;
+    };
+    const onDoubt = () => void (id && this.#giveBack(id, shard));
+    try {
+      return await this.transport.request<T>("POST", path, body, { ...limits, parameters, onDoubt });
+    } finally {
+      if (!limits.signal?.aborted) this.#polls.delete(id);
     }
   }
 
-  /** Returns the messages that were on their way to cancelled polls. If that fails, their leases expire. */
-  async returnPolls(): Promise<void> {
-    const giveBack = async ([id, shard]: [string, number]) => {
-      const path = `/api/v1/polls/${id}`;
-      const options = { retryFor: 0, route: () => shard, signal: AbortSignal.timeout(RETURN_SECONDS * 1000) };
+  /** Waits for messages. Returns null if it is interrupted. */
+  async poll<T>(path: string, shard: number, target: Target): Promise<T | null> {
+    while (!this.isOpen) await sleep(0.02, this.stopping);
+    const { signal } = this.#closed;
+    const limits = { ...target, retryFor: Infinity, wait: POLL_SECONDS, timeout: POLL_MARGIN_SECONDS, signal };
+    return this.pop<T>(path, {}, shard, limits).catch((error: unknown) => {
+      if (signal.aborted) return null;
+      throw error;
+    });
+  }
+
+  async #giveBack(id: string, shard: number): Promise<void> {
+    const path = `/api/v1/polls/${id}`;
+    const options = { retryFor: 0, route: () => shard, signal: AbortSignal.timeout(RETURN_SECONDS * 1000) };
+    try {
       const { leases } = await this.transport.request<{ leases: number }>("GET", path, undefined, options);
       if (leases) await this.transport.request("POST", `${path}/return`, {}, options);
-    };
-    if (this.#polls.size) await sleep(DISCONNECT_SECONDS);
-    await Promise.allSettled([...this.#polls].map(giveBack));
+    } catch {
+      // The leases expire instead.
+    }
+  }
+
+  /** Returns the messages that were on their way to cancelled polls. */
+  async returnPolls(): Promise<void> {
+    const polls = [...this.#polls];
     this.#polls.clear();
+    if (polls.length) await sleep(DISCONNECT_SECONDS);
+    await Promise.all(polls.map(([id, shard]) => this.#giveBack(id, shard)));
   }
 
   /** Gives a suspect its turn. Other messages then get as much time as they have lost, before the next suspect. */

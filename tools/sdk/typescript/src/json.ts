@@ -1,4 +1,9 @@
-/** JSON that keeps large integers exact. Producers in other languages use them as ids and amounts. */
+/**
+ * JSON that keeps integers exact, and tells a number from a bigint. Other languages read the same values.
+ *
+ * Digits outside the safe range are a bigint, so such a number is written with an exponent. A bigint inside that range
+ * is followed by a tab, which is white space to other parsers, and which the daemon delivers unchanged.
+ */
 
 import { randomUUID } from "node:crypto";
 import { types } from "node:util";
@@ -8,15 +13,15 @@ export type Json = Record<string, unknown>;
 
 // Node 20 gives revivers no source text, so such an integer passes through as a string with this random prefix.
 const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
 
-/** Integers outside the safe range become bigints. */
 export function parse(text: string): unknown {
-  if (!/[:,[\s]-?\d{16}/.test(text)) return JSON.parse(text);
+  if (!/[:,[\s]-?\d{16}/.test(text) && !text.includes("\t")) return JSON.parse(text);
   let inString = false;
-  const marked = text.replace(/\\.|"|-?\d[\d.eE+-]*/g, (token) => {
+  const marked = text.replace(/\\.|"|-?\d[\d.eE+-]*(\t(?=[,\]}]))?/g, (token, tab?: string) => {
     if (token === '"') inString = !inString;
-    return !inString && /^-?\d{16,}$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${MARK}${token}"` : token;
+    const isBig = !inString && /^-?\d+\t?$/.test(token) && (tab || !Number.isSafeInteger(Number(token)));
+    return isBig ? `"${MARK}${token.trim()}"` : token;
   });
   return JSON.parse(marked, (_, value: unknown) =>
     typeof value === "string" && value.startsWith(MARK) ? BigInt(value.slice(MARK.length)) : value,
@@ -32,36 +37,25 @@ function hiddenType(value: object): string | undefined {
   return isVisible || Object.keys(value).length ? undefined : type;
 }
 
-/** The class of an instance that has no public fields, but has getters or private fields. */
-function privateType(value: object): string | undefined {
-  let prototype = Object.getPrototypeOf(value) as object | null;
-  if (prototype === Object.prototype || Array.isArray(value) || types.isTypedArray(value)) return undefined;
-  if (Object.keys(value).length) return undefined;
-  // The last prototype is `Object.prototype`, possibly of another realm, and has a getter of its own.
-  for (; prototype && Object.getPrototypeOf(prototype); prototype = Object.getPrototypeOf(prototype) as object) {
-    const hasGetter = Object.values(Object.getOwnPropertyDescriptors(prototype)).some((each) => "get" in each);
-    if (hasGetter || String(prototype.constructor).includes("this.#")) return value.constructor.name || "object";
-  }
-  return undefined;
+/** Describes a value whose contents `JSON.stringify` would silently lose. `original` is the value before `toJSON`. */
+function lossOf(value: unknown, original: unknown): string | undefined {
+  if (typeof value === "number") return Number.isFinite(value) ? undefined : String(value);
+  if (typeof value !== "object") return undefined;
+  if (!value) return types.isDate(original) ? "an invalid Date" : undefined;
+  const type = hiddenType(value);
+  return type && `an instance of ${type}`;
 }
 
-/**
- * Accepts bigints, and rejects `NaN`, `Infinity`, maps, sets and promises, which `JSON.stringify` would turn into `null`
- * or `{}`. `onLoss` receives the type of any other value that loses its contents. That is not certain for an
- * instance of the application's own class, which may have no data to send.
- */
-export function stringify(document: unknown, onLoss?: (type: string, isCertain: boolean) => void): string {
-  return JSON.stringify(document, function (this: Json, key, value: unknown) {
-    const isOpaque = value instanceof Map || value instanceof Set || value instanceof Promise;
-    if (isOpaque || (typeof value === "number" && !Number.isFinite(value))) {
-      const what = isOpaque ? `a ${value.constructor.name}` : value;
-      throw new ConfigurationError(`${JSON.stringify(key)} is ${what}, which JSON cannot represent; convert it first`);
+export function stringify(document: unknown): string {
+  const text = JSON.stringify(document, function (this: Json, key, value: unknown) {
+    const loss = lossOf(value, this[key]);
+    if (loss) {
+      const place = key ? JSON.stringify(key) : "the data";
+      throw new ConfigurationError(`${place} is ${loss}, which JSON cannot represent; convert it first`);
     }
-    if (onLoss && typeof value === "object") {
-      const type = value ? hiddenType(value) : types.isDate(this[key]) && "invalid Date";
-      const name = type || (value && privateType(value));
-      if (name) onLoss(name, Boolean(type));
-    }
-    return typeof value === "bigint" ? `${MARK}${value}` : value;
-  }).replace(MARKED, "$1");
+    if (typeof value === "bigint") return `${MARK}${value}`;
+    const isLarge = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
+    return isLarge ? `${MARK}${value.toExponential()}` : value;
+  });
+  return text.replace(MARKED, (_, digits: string) => (Number.isSafeInteger(Number(digits)) ? `${digits}\t` : digits));
 }

@@ -1,7 +1,7 @@
 /** The operations of one consumer group, and the marks on their steps. */
 
 import { segment } from "./checks.js";
-import { ConfigurationError, Rejected } from "./errors.js";
+import { Rejected } from "./errors.js";
 import { type Message, type Operation, type Page, parseMessages, type Pop, query, type Step } from "./messages.js";
 import { type Session } from "./session.js";
 
@@ -25,15 +25,15 @@ export class Ledger {
   /** Reads a message of the operation without a lease, unless the daemon retains none. */
   async message({ id }: Operation): Promise<Message | undefined> {
     type Link = { partitionId: string; transactionId: string; messageId: string };
-    const read = <T>(path: () => string) =>
-      (async () => this.session.request<T>("GET", `/api/v1/${path()}`))().catch((error: unknown) => {
-        if (error instanceof Rejected || error instanceof ConfigurationError) return undefined;
+    const read = <T>(path: string) =>
+      this.session.request<T>("GET", `/api/v1/${path}`).catch((error: unknown) => {
+        if (error instanceof Rejected) return undefined;
         throw error;
       });
-    const operation = await read<Operation & { messages?: Link[] }>(() => `operations/${id}`);
+    const operation = await read<Operation & { messages?: Link[] }>(`operations/${id}`);
     for (const link of operation?.messages ?? []) {
       const stored = await read<NonNullable<Pop>["messages"][0]>(
-        () => `messages/${link.partitionId}/${segment(link.transactionId)}`,
+        `messages/${link.partitionId}/${segment(link.transactionId)}`,
       );
       // A later message can have the same transaction id.
       if (stored?.id !== link.messageId) continue;
@@ -41,13 +41,6 @@ export class Ledger {
       return parseMessages({ messages: [message] }, this.queue)[0];
     }
     return undefined;
-  }
-
-  async mayReconcile(owner: string): Promise<boolean> {
-    if (!this.session.run.transport.hasToken) return true;
-    type Identity = { reconcile: boolean; standalone: boolean; subject: string; owners: string[] };
-    const me = await this.session.request<Identity>("GET", "/auth/me");
-    return me.reconcile && (me.standalone || ["", me.subject, ...me.owners].includes(owner));
   }
 
   /** Makes the operation wait for the confirmed and failed steps, whatever its contract says. */

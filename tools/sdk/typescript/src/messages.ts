@@ -1,10 +1,12 @@
 /** Messages, operations and the results of requests. */
 
 import { type Json } from "./json.js";
-import { show, truncate } from "./log.js";
+import { truncate } from "./log.js";
 
 /** The group that the daemon reports for a consumer without one. */
 export const DEFAULT_GROUP = "__QUEUE_MODE__";
+
+export const STEPS_PATH = "/api/v1/operations/batch";
 
 export type MessageHeaders = Readonly<Record<string, string>>;
 export type AckStatus = "completed" | "failed" | "retry" | "dlq";
@@ -37,7 +39,7 @@ export interface PushResult {
   deliverAt?: Date;
   /** The partition already had this transaction id, so nothing was stored. */
   duplicate: boolean;
-  /** The original has different data. False if the original is gone. */
+  /** False in a result, because a push throws if the original has different data. */
   payloadDiffers: boolean;
 }
 
@@ -103,6 +105,16 @@ export type Step = Json & { operationId: string; step: string };
 export type StepResult =
   { success: true; operation: Operation } | { success: false; code: string; error: string; operation?: Operation };
 
+/** The response to an ack-and-pop. */
+export interface Report {
+  steps: StepResult[];
+  acks: (AckResult & { transactionId: string; leaseReleased?: boolean })[];
+  pop: Pop;
+  popError?: { status: number; code: string; error: string };
+  alone?: boolean;
+  limited?: boolean;
+}
+
 export function parseMessages(pop: Pop | undefined, queue: string): Message[] {
   // In Node 20, a literal that begins with a spread and then adds fields is slow to create and to read.
   return (pop?.messages ?? []).map(({ consumerGroup, headers, originalTransactionId, ...rest }) =>
@@ -122,6 +134,10 @@ export function query(parameters: Record<string, string | number | boolean | und
     .join("&");
 }
 
+export function allSucceeded(results: { success: boolean }[]): boolean {
+  return results.every(({ success }) => success);
+}
+
 export function ackItem(message: Message, status: AckStatus, error?: string, delay?: number): Json {
   const { ackId, transactionId, partitionId, leaseId } = message;
   return {
@@ -130,7 +146,7 @@ export function ackItem(message: Message, status: AckStatus, error?: string, del
     leaseId,
     status,
     error: error && truncate(error, 4096),
-    retryAfterMs: delay && Math.round(delay * 1000),
+    retryAfterMs: delay && Math.max(1, Math.round(delay * 1000)),
   };
 }
 
@@ -143,28 +159,9 @@ export function ownerStep(operation: Operation, step: string, fields: Json = {})
   return { step, operationId: operation.id, ownerToken: operation.ownerToken, fence: operation.fence, ...fields };
 }
 
-/** As in `ch_${undefined}`. Only these spellings match, because "plan-none" can be an id. */
-const PREFIXED_PLACEHOLDER = /^"*[A-Za-z]+[_:-](None|null|undefined|NaN)"*$/;
-/** "declined" and "cancelled" are left out, because an effect may end with either on purpose. */
-const FAILURE_STATUS = /^"*(failed|failure|error|not[ _-]?found|timeout|timed[ _-]out|unknown|n\/a)("*$|: )/i;
-
-/** Throws for a value that proves nothing, such as a missing field that was converted to text. */
+/** Throws for a value whose type cannot be that of an id. */
 export function resultText(result: unknown): string {
-  if (typeof result !== "string" && typeof result !== "bigint" && !Number.isSafeInteger(result)) {
-    throw new TypeError(`the result has the type ${typeof result}; return the provider's id as a string`);
-  }
-  const text = String(result);
-  const bare = text.trim();
-  if (/^"*(|none|null|undefined|false|nan|\[object \w+\])"*$|\p{Cs}/iu.test(bare) || PREFIXED_PLACEHOLDER.test(bare)) {
-    throw new TypeError(`the result ${show(text)} stands for a missing value; return the provider's id`);
-  }
-  const status = FAILURE_STATUS.exec(bare)?.[1];
-  if (status) throw new TypeError(`the result ${show(status)} is a status; return the provider's id`);
-  if (!/^\s*[{[]/.test(text)) return text;
-  try {
-    JSON.parse(text);
-  } catch {
-    return text;
-  }
-  throw new TypeError("the result is a JSON document; return only the provider's id");
+  const isText = typeof result === "string" && !/\p{Cs}/u.test(result);
+  if (isText || typeof result === "bigint" || Number.isSafeInteger(result)) return String(result);
+  throw new TypeError(`the result has the type ${typeof result}; return the provider's id as a string`);
 }

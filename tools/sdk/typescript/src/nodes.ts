@@ -24,7 +24,8 @@ export class Nodes {
   current: string;
   /** The URLs that claimed to lead in the latest probe. */
   leaders: string[] = [];
-  isCompared = false;
+  /** Whether the leaders are unrelated daemons. */
+  comparison: Promise<boolean> | undefined;
   readonly #chosen = new Latch();
   readonly #inFlight = new Map<AbortController, string>();
   #probedAt = -Infinity;

@@ -5,6 +5,10 @@ import * as is from "./checks.js";
 import { type Json } from "./json.js";
 import type { Message, MessageHeaders, ResultId } from "./messages.js";
 
+export const DEFAULT_LEASE_SECONDS = 30;
+export const DEFAULT_CONSUMER_SECONDS = 3600;
+export const DEFAULT_EFFECT_SECONDS = 30;
+
 type Awaitable<T> = T | PromiseLike<T>;
 
 /** The last argument of a handler, a lookup, and a confirmed or failed step. */
@@ -16,8 +20,8 @@ export interface Call<M extends Message | undefined = Message> {
   readonly headers: MessageHeaders;
   /** The number of the effect's attempt, or of the delivery if no attempts are recorded. The first is 1. */
   readonly attempt: number;
-  /** The time until the timeout, or undefined without one. */
-  readonly remainingSeconds: number | undefined;
+  /** The time until the timeout. */
+  readonly remainingSeconds: number;
   /** Throws after the timeout, even if the event loop was blocked. Call it before a client that takes no signal. */
   readonly check: () => void;
   /** Reports that the work is advancing, which `lease.requireProgress` needs for each lease extension. */
@@ -30,9 +34,9 @@ export interface SubscriptionOptions<T = unknown> {
   group?: string;
   /** Validates and converts the payload. If it throws, the message is dead-lettered. */
   decode?: (data: unknown) => T;
-  /** The time until `call.signal` is aborted. Default: 30 for an effect, and none for a consumer. */
+  /** The time until `call.signal` is aborted. Default: 30 for an effect, and an hour for a consumer. */
   timeoutSeconds?: number;
-  /** Whether a new group also handles the existing messages. By default it does, with a warning. */
+  /** Whether a new group also handles the existing messages. Required if another group has finished some. */
   start?: "all" | "new";
   /** Partitions processed at the same time. Default: 8. */
   concurrency?: number;
@@ -40,7 +44,7 @@ export interface SubscriptionOptions<T = unknown> {
   batch?: number;
   /** The time until the messages of a crashed worker are released. Default: 30. */
   leaseSeconds?: number;
-  /** The first retry delay, which doubles up to a minute. Default: 1. `null` uses the queue's `retryBackoff`. */
+  /** The first retry delay, which doubles up to a minute. Default: the queue's, or delays that span five minutes. */
   backoffSeconds?: number | null;
 }
 
@@ -72,11 +76,11 @@ export interface EffectOptions<T = unknown> extends SubscriptionOptions<T> {
    * be idempotent. If it returns a string, that is recorded as the id of a compensation. A number is not.
    */
   failed?: (message: Message<T>, reason: string, call: Call) => unknown;
-  /** The time after the timeout in which the provider may still act, or its search may lag. Default: 30. */
+  /** The time after the timeout in which the provider may still act, or its search may lag. Default: 120. */
   graceSeconds?: number;
   /** The system that issues the result ids. */
   source?: string;
-  /** An unknown outcome blocks its partition instead of being set aside. */
+  /** Whether an unknown outcome blocks its partition. Default: with a lookup, in partitions that the producer named. */
   ordered?: boolean;
   /** The handler is safe to run twice, so no attempt is recorded and every failure is retried. */
   repeatable?: boolean;

@@ -4,6 +4,7 @@ import { segment } from "./checks.js";
 import type { PopOptions } from "./client.js";
 import { MAP_PATH } from "./deployment.js";
 import { Rerouted } from "./errors.js";
+import { UNCOUNTED_SECONDS } from "./lease.js";
 import { ackItem, type Message, parseMessages, type Pop, query } from "./messages.js";
 import { isSpread, shardsOf } from "./shards.js";
 import { agreeOnStart, oneOf, registerPath, skip } from "./spread.js";
@@ -14,18 +15,19 @@ import { backOff, type Transport } from "./transport.js";
 const TURN_SECONDS = 0.1;
 const PROBE_SECONDS = 1;
 const MAX_GROUPS = 4096;
-/** With a delay, a returned delivery does not count towards `maxDeliveries`. */
-const RETURN_SECONDS = 0.001;
 
 /** The start of a group, and the shards that have it. */
 type Group = { path: string; start: string; shards: Set<number> };
 
-export function popQuery(
-  { group = "", batch = 1, waitSeconds, leaseSeconds = 0, reserve = false }: PopOptions,
-  start = "all",
-): string {
+export function popQuery({
+  group = "",
+  batch = 1,
+  waitSeconds,
+  leaseSeconds = 0,
+  reserve = false,
+}: PopOptions): string {
   const wait = waitSeconds ? { wait: true, timeout: Math.ceil(waitSeconds * 1000) } : {};
-  return query({ consumerGroup: group, batch, leaseSeconds, reserve, subscriptionMode: start, ...wait });
+  return query({ consumerGroup: group, batch, leaseSeconds, reserve, ...wait });
 }
 
 export class Popper {
@@ -73,7 +75,7 @@ export class Popper {
     const due = now() + (options.waitSeconds ?? 0);
     if (group && !group.shards.has(shard)) await transport.request("POST", group.path, { start: group.start }, limits);
     group?.shards.add(shard);
-    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}`;
+    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}&subscriptionMode=all`;
     const messages = parseMessages(await transport.request<Pop>("GET", path, null, limits), queue);
     this.#latency.set(shard, messages.length && Math.max(0, now() - due));
     return messages;
@@ -83,7 +85,7 @@ export class Popper {
   async #giveBack(shard: number, job: Job<Message[]>): Promise<void> {
     const [first] = await job.result;
     if (!first) return;
-    const body = { consumerGroup: first.group, ...ackItem(first, "retry", undefined, RETURN_SECONDS) };
+    const body = { consumerGroup: first.group, ...ackItem(first, "retry", undefined, UNCOUNTED_SECONDS) };
     await this.transport.request("POST", "/api/v1/ack", body, { retryFor: 0, route: () => shard });
   }
 

@@ -1,19 +1,19 @@
 /** Resolves unknown outcomes with an effect's lookup, and looks for double effects after repeated attempts. */
 
-import { Overdue, RunningCall } from "./calls.js";
+import { RunningCall } from "./calls.js";
 import { type Ledger } from "./ledger.js";
-import { show, stackOf } from "./log.js";
+import { show } from "./log.js";
 import { type Message, type Operation } from "./messages.js";
 import { type EffectOptions } from "./options.js";
-import { type Session } from "./session.js";
+import { rethrowInterruption, type Session } from "./session.js";
 import type { Evidence, Terms } from "./terms.js";
-import { type Job, Latch, nextDelay, now, secondsBetween } from "./time.js";
+import { Latch, nextDelay, now, secondsBetween } from "./time.js";
 
 export const INVALID_RESULT = "invalid_result";
 /** With these reasons the effect may exist although the provider does not know the key. */
 const OPERATOR_REASONS = [INVALID_RESULT, "ack_without_evidence", "evidence_expired", "provider_window_expired"];
 /** Another worker or an operator decided first. */
-export const LOST_RACE = [
+const LOST_RACE = [
   "not_unknown",
   "stale_attempt",
   "stale_fence",
@@ -29,7 +29,6 @@ const RECHECK_SECONDS = 900;
 /** A restore can hold thousands of operations, so one warning in this time stands for all. */
 const HELD_WARNING_SECONDS = 300;
 const MAX_RESULTS = 32;
-const MAX_OVERDUE = 32;
 
 /** The lookups of one operation. */
 interface Schedule {
@@ -49,7 +48,6 @@ function needsOperator({ attempt, anomalies, held, reason }: Operation): boolean
 export class Reconciler {
   readonly #name: string;
   #wake = new Latch();
-  #overdue: Job[] = [];
   #nextHeldWarning = -Infinity;
 
   constructor(
@@ -138,23 +136,18 @@ export class Reconciler {
 
   /** The evidence that the lookup finds, or undefined if it fails. */
   async look(session: Session, operation: Operation, delivered?: Message): Promise<Evidence[] | undefined> {
-    this.#overdue = this.#overdue.filter((job) => !job.ended.isSet);
+    const message = delivered ?? (await this.ledger.message(operation));
+    const call = new RunningCall(session, message, this.terms.timeout, "lookup");
+    call.attempt = 1;
     try {
-      if (this.#overdue.length >= MAX_OVERDUE)
-        throw new Error("too many earlier lookups are still running; pass call.signal to their requests");
-      const call = new RunningCall(session, delivered ?? (await this.ledger.message(operation)), this.terms.timeout);
-      call.attempt = 1;
       const found = await call.run(() => this.lookup(operation.providerKey, call));
       const results: unknown[] = found === null ? [] : Array.isArray(found) ? found : [found];
       // A missing `return` or a misspelt property must not allow another attempt.
-      if (results.some((result) => !result || result === -1)) {
-        throw new TypeError(`the lookup returned ${show(found)}; return null for no result, or the id as a string`);
-      }
+      if (results.includes(undefined)) throw new TypeError("the lookup returned undefined; return null for no result");
       return results.slice(0, MAX_RESULTS).map((result) => this.terms.evidence(result));
     } catch (error) {
-      session.signal.throwIfAborted();
-      if (error instanceof Overdue) this.#overdue.push(error.job);
-      session.log.warn(`operation ${operation.id}: the lookup failed and will be repeated: ${stackOf(error)}`);
+      rethrowInterruption(error, session);
+      session.log.warn(`operation ${operation.id}: ${call.failure(error, ", and will be repeated")}`);
       return undefined;
     }
   }

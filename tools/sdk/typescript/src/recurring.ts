@@ -1,22 +1,18 @@
 /** Declares the recurring schedule of a consumer. */
 
-import { isDeepStrictEqual } from "node:util";
 import * as is from "./checks.js";
 import { PUSH_CHECKS } from "./client.js";
 import { ConfigurationError, hasCode, Rejected } from "./errors.js";
 import { type Json, parse, stringify } from "./json.js";
 import { show } from "./log.js";
-import { type MessageHeaders, query } from "./messages.js";
+import { type MessageHeaders } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions } from "./options.js";
-import { encodeData, type Warn } from "./payloads.js";
 import { type Session } from "./session.js";
 import { type KnownMap, ownerOfKey, tag } from "./shards.js";
 import { secondsBetween } from "./time.js";
 
 const WATCH_SECONDS = 5;
 const LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600;
-// If one of these changes, another program or an operator may have set the previous value.
-const IDENTITY = ["cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished"];
 
 export interface ScheduleOptions<T = unknown> extends ConsumerOptions<T> {
   /** An expression such as "0 2 * * *". */
@@ -52,7 +48,6 @@ const CHECKS: Record<keyof ScheduleOptions, is.Check> = {
 
 type Declared = Json & { paused: boolean; createdAt: string; nextRuns: string[]; warnings?: string[] };
 
-/** @internal */
 export class Recurring {
   readonly #name: string;
   readonly #path: string;
@@ -60,11 +55,12 @@ export class Recurring {
   readonly #fields: Json;
   /** The creation time of the queue in which this worker has declared it. */
   #created: string | undefined;
+  /** The id of the shard on which it has declared it. */
+  #shard: string | undefined;
 
   constructor(
     private readonly queue: string,
     options: ScheduleOptions,
-    warn: Warn,
   ) {
     is.checkOptions(options, CHECKS);
     const path = `/api/v1/schedules/${is.segment(queue)}`;
@@ -77,14 +73,19 @@ export class Recurring {
     this.#name = name;
     this.#path = `${path}/${is.segment(name)}`;
     this.#label = `the schedule ${show(name)} of ${show(queue)}`;
-    const message = { payload: parse(encodeData(queue, data, warn)), headers: options.headers, partition };
+    const message = { payload: data, headers: options.headers, partition };
     this.#fields = parse(stringify({ cron, timezone, everySeconds, ...message, catchUp, skipIfUnfinished })) as Json;
   }
 
-  readonly owner = (map: KnownMap) => ownerOfKey(map, this.queue, tag(this.#name) ?? "Default");
+  readonly #owner = (map: KnownMap) => ownerOfKey(map, this.queue, tag(this.#name) ?? "Default");
 
   #atOwner(session: Session): Session {
-    return session.at(this.queue, this.owner);
+    return session.at(this.queue, this.#owner);
+  }
+
+  #ownerId({ run }: Session): string | undefined {
+    const { map } = run.transport.deployment;
+    return map?.shards[this.#owner(map)]?.id;
   }
 
   async #put(session: Session, parameters = ""): Promise<Declared> {
@@ -111,7 +112,9 @@ export class Recurring {
         seen = await this.#atOwner(session).request<Declared>("GET", this.#path);
       } catch (error) {
         if (!(error instanceof Rejected)) throw error;
-        if (seen && hasCode(error, "schedule_not_found")) seen = await this.#replace(session, seen);
+        if (!seen || !hasCode(error, "schedule_not_found")) continue;
+        const isReplaced = this.#shard && this.#shard !== this.#ownerId(session);
+        seen = await (isReplaced ? this.declare(session) : this.#replace(session, seen));
       }
     }
   }
@@ -157,42 +160,14 @@ export class Recurring {
     }
   }
 
-  /** Declares the schedule at the start of a worker. */
-  async takeOver(session: Session): Promise<Declared> {
-    const previous = await this.#atOwner(session)
-      .request<Declared>("GET", this.#path)
-      .catch((error: unknown) => {
-        if (!(error instanceof Rejected)) throw error;
-      });
-    const declared = await this.declare(session);
-    const changed = IDENTITY.filter((field) => previous && !isDeepStrictEqual(previous[field], declared[field]));
-    if (changed.length) {
-      session.log.warn(
-        `this worker has changed the ${changed.join(", ")} of ${this.#label}; if an operator had set that, set it ` +
-          "in the code too, and if another program still needs the previous schedule, give each its own queue",
-      );
-    }
-    return declared;
-  }
-
   async declare(session: Session): Promise<Declared> {
     const { log } = session;
     const declared = await this.#put(session);
     const { paused, nextRuns } = declared;
+    this.#shard = this.#ownerId(session);
     this.#created = await this.#queueCreation(session);
     if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
     else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
-    const { schedules } = await this.#atOwner(session)
-      .request<{ schedules: { name: string }[] }>("GET", `/api/v1/schedules?${query({ queue: this.queue })}`)
-      .catch((error: unknown) => {
-        if (error instanceof Rejected) return { schedules: [] };
-        throw error;
-      });
-    const others = schedules.map(({ name }) => name).filter((name) => name !== this.#name);
-    if (!others.length) return declared;
-    log.warn(
-      `the handler of ${this.#label} also runs for ${show(others)}; if they are obsolete, use \`combctl schedules delete\``,
-    );
     return declared;
   }
 }

@@ -1,8 +1,8 @@
 /** Interprets what the application's functions return, so that unfinished work or a failure does not count as success. */
 
-import { types } from "node:util";
+import { isObject } from "./checks.js";
 import { Failure } from "./errors.js";
-import { isError, typeOf } from "./log.js";
+import { isError } from "./log.js";
 
 type Class = new (reason: string) => Error;
 
@@ -14,10 +14,6 @@ function members(value: unknown): unknown[] {
 /** Includes the queries of an ORM, which run only when they are awaited. */
 function isThenable(value: unknown): boolean {
   return typeof (value as Partial<PromiseLike<unknown>> | null | undefined)?.then === "function";
-}
-
-function isClassOf(base: Class, value: unknown): value is Class {
-  return typeof value === "function" && (value === base || value.prototype instanceof base);
 }
 
 /** Whether it is a list or a set with promises, as `items.map(async ...)` returns. */
@@ -35,38 +31,27 @@ export async function settle(pending: unknown): Promise<unknown[]> {
 /** Throws a returned `Retry`, `DeadLetter` or `NoEffect`. The class itself counts like an instance. */
 export function checked(result: unknown): unknown {
   if (result instanceof Failure) throw result;
-  if (isClassOf(Failure, result)) throw new result(result.name);
+  if (typeof result === "function" && result.prototype instanceof Failure) throw new (result as Class)(result.name);
   return result;
 }
 
-/** Whether it is an error, or what `Promise.allSettled` reports for one. */
+/** Whether it is what `Promise.allSettled` reports for an error. */
 function isRejection(value: unknown): boolean {
-  if (typeof value !== "object" || !value) return false;
-  return value instanceof Error || ("reason" in value && "status" in value && value.status === "rejected");
+  return isObject(value) && value.status === "rejected" && "reason" in value;
 }
 
-/** Describes a result that counts as success, although the function may have meant something else. */
-export function doubtAbout(result: unknown): string | undefined {
-  if (!result) return undefined;
-  if (isError(result) || isClassOf(Error, result)) {
-    const type = isError(result) ? typeOf(result) : result.name;
-    return `returned the error ${type}, which counts as success; throw it to report a failure`;
-  }
-  if (typeof result === "function")
-    return "returned a function, which is not called and counts as success; do the work before returning";
-  const isGenerator = types.isGeneratorObject(result);
-  if (isGenerator || Object.prototype.toString.call(result) === "[object Iterator Helper]") {
-    const type = isGenerator ? "generator" : "lazy iterator";
-    return `returned a ${type}, which is not run and counts as success; do the work before returning`;
-  }
-  if (members(result).some(isRejection))
-    return "returned a list that contains an error, which counts as success; throw it to report a failure";
-  const parts = Object.getPrototypeOf(result) === Object.prototype ? Object.values(result) : members(result);
-  if (parts.some(isError))
-    return "returned an object that contains an error, which counts as success; throw it to report a failure";
+/** Throws if the result of a consumer or a step is a failure, or work that has not run. */
+export function checkSuccess(result: unknown): void {
+  if (!result || (typeof result !== "object" && typeof result !== "function")) return;
+  const fields = Object.getPrototypeOf(result) === Object.prototype ? Object.values(result) : [];
+  const parts: unknown[] = [result, ...members(result), ...(fields as unknown[])];
+  const failure = parts.find((part) => isError(part) || isRejection(part));
+  if (failure) throw isError(failure) ? failure : (failure as PromiseRejectedResult).reason;
   if (result instanceof Response && result.status >= 400)
-    return "returned a failed HTTP response, which counts as success; throw an error to report a failure";
+    throw new Error(`the function returned a response with the status ${result.status}`);
+  const isIterator = /Generator|Iterator Helper/.test(Object.prototype.toString.call(result));
+  if (isIterator || typeof result === "function")
+    throw new TypeError("the function returned an iterator or a function, which never runs; do the work first");
   if (parts.some((part) => part instanceof Promise || (Array.isArray(part) && part[0] instanceof Promise)))
-    return "returned nested promises, which are not awaited; return them in a flat list";
-  return undefined;
+    throw new TypeError("the function returned nested promises, which are not awaited; return them in a flat list");
 }

@@ -122,19 +122,21 @@ export function registerPath(queue: string, group: string): string {
 }
 
 /** Registers a group on the reachable shards with one start, which the others must get before their first pop. */
-export async function agreeOnStart(transport: Transport, queue: string, group: string, wanted: string) {
+export async function agreeOnStart(transport: Transport, queue: string, group: string, wanted?: string, worker?: Json) {
   const shards = shardsOf(transport.deployment.map, queue);
-  const register = (to: number[], start?: string) =>
-    post<{ start: string | null }>(
+  const register = (to: number[], start?: string, dryRun?: boolean) =>
+    post<{ start: string | null; startRequired?: string | null }>(
       transport,
       to,
-      { path: registerPath(queue, group), body: { start }, queues: [queue] },
+      { path: registerPath(queue, group), body: { start, dryRun, worker }, queues: [queue] },
       (known) => known.size > 0,
     );
-  const stored = await register(shards);
+  const stored = await (worker ? register(shards, wanted, true) : register(shards));
   const time = (start: string) => (start === "all" ? 0 : Date.parse(start));
   const first = shards[stored.findIndex(Boolean)];
   const [earliest] = stored.flatMap((each) => each?.start ?? []).sort((a, b) => time(a) - time(b));
+  const obstacle = stored.find((each) => each?.startRequired)?.startRequired;
+  if (obstacle && !earliest) throw new Rejected(409, "start_required", obstacle);
   const start = earliest ?? (first === undefined ? undefined : (await register([first], wanted))[0]?.start);
   if (!start) throw new Unavailable(`cannot register the group ${show(group)}: no shard of ${show(queue)} is ready`);
   const lacking = shards.filter((_, index) => stored[index]?.start === null);

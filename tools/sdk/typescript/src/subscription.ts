@@ -1,100 +1,33 @@
-/** What consumers and effects share: handling a batch and renewing its lease. */
+/** What consumers and effects share: the query of their pops, and running the messages of a batch. */
 
 import { setImmediate } from "node:timers/promises";
-import { DEFAULT_BACKOFF_SECONDS, overriddenOption, type QueueOptions } from "./backoff.js";
 import { segment } from "./checks.js";
-import { Cancelled, type Failure, hasCode, isTransient, Rejected } from "./errors.js";
+import { ConfigurationError, type Failure, hasCode, isTransient, Rejected } from "./errors.js";
 import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
 import { type Json } from "./json.js";
-import { show, stackOf, typeOf } from "./log.js";
-import {
-  ackItem,
-  type AckResult,
-  type Message,
-  parseMessages,
-  type Pop,
-  type Step,
-  type StepResult,
-} from "./messages.js";
-import { type SubscriptionOptions } from "./options.js";
+import { Batch, Lease, UNCOUNTED_SECONDS } from "./lease.js";
+import { show, typeOf } from "./log.js";
+import { ackItem, allSucceeded, type Message, parseMessages, query, type Report } from "./messages.js";
+import { DEFAULT_LEASE_SECONDS, type SubscriptionOptions } from "./options.js";
 import { popQuery } from "./popper.js";
-import { doubtAbout } from "./returns.js";
-import { type Run, type Session, SimulatedCrash } from "./session.js";
-import { MAX_BACKOFF_SECONDS, now } from "./time.js";
-
-// All leases share this error, because creating one captures a stack.
-const RENEWAL_STOPPED = new Cancelled();
+import type { Registered, Registrar } from "./registration.js";
+import { RATE_LIMIT_SECONDS, trySeconds } from "./renewal/protocol.js";
+import { Interrupted, rethrowInterruption, type Run, type Session, SimulatedCrash } from "./session.js";
+import { Latch, MAX_BACKOFF_SECONDS, now } from "./time.js";
 
 // Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT_SECONDS = 0.25;
 // The delay after a rejected ack, because the same batch may be rejected again.
 export const REJECTED_SECONDS = 0.1;
-export const DEFAULT_LEASE_SECONDS = 30;
+const DELETED_SECONDS = 5;
 const PREVIEW_PATH = "/api/v1/configure/preview";
 /** The daemon's limit on expired leases if `maxDeliveries` is not set. */
 const DEFAULT_DELIVERIES = 20;
-
-export interface Report {
-  steps: StepResult[];
-  acks: (AckResult & { transactionId: string; leaseReleased?: boolean })[];
-  pop: Pop;
-  popError?: { status: number; code: string; error: string };
-  alone?: boolean;
-  limited?: boolean;
-}
+/** The rejections of a pop that a long poll handles. */
+export const RECOVERABLE = ["group_deleted", "registration_lost"];
 
 function permittedUntil(limited = false): number {
   return limited ? 0 : now() + PERMIT_SECONDS;
-}
-
-/** The lease of one pop. */
-export interface Lease {
-  readonly id: string;
-  /** The batches that have not been reported, with their messages. */
-  readonly batches: Map<Batch, Message[]>;
-  /** A report has left a partition leased. */
-  needsRelease?: boolean;
-  /** Sends steps with those of other batches. Without results, the caller must send them itself. */
-  share?: (steps: Step[]) => Promise<StepResult[] | undefined>;
-  isEnding: boolean;
-  readonly isSuspect: boolean;
-  permittedUntil: number;
-  stopRenewal(): void;
-}
-
-/** What has not been reported yet about messages that run in order under one lease. */
-export class Batch {
-  steps: Step[] = [];
-  acks: Json[] = [];
-  readonly confirmed = new Set<string>();
-  /** Follows a handler that outlives the batch. It counts towards `concurrency` until it ends. */
-  overdue: Promise<void> | undefined;
-  /** Progress to report with the next renewal. */
-  heartbeat: Step | undefined;
-  crashed = false;
-  /** Awaits a request, and lets other shards use the batch's capacity if its own shard is slow. */
-  waitFor = <T>(request: Promise<T>): Promise<T> => request;
-
-  constructor(readonly lease: Lease) {}
-
-  /** Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`. */
-  handBack(first: Message, delay = 0): void {
-    this.acks.push(ackItem(first, "retry", undefined, delay));
-  }
-
-  /** Sends the steps now instead of with the acks. */
-  flush(session: Session): Promise<StepResult[]> {
-    return this.waitFor(this.#flush(session));
-  }
-
-  async #flush(session: Session): Promise<StepResult[]> {
-    const expected = ["group_paused", "rate_limited"];
-    let results = await this.lease.share?.(this.steps);
-    if (results) session.logRejected(this.steps, results, expected);
-    else results = await session.steps(this.steps, expected);
-    this.steps = [];
-    return results;
-  }
 }
 
 /** One shard's part of a queue. */
@@ -105,8 +38,8 @@ export interface Source {
   readonly shards: number;
   /** Its requests end with `Rerouted` if a new rule moves the queue. */
   readonly background: Session;
-  /** Repeats the start-up if a restore has lost the contract. Returns false if it was deleted instead. */
-  recoverContract(): Promise<boolean>;
+  readonly registrar: Registrar;
+  registered: Registered;
 }
 
 /** A handler for one queue and consumer group on one shard, during one run. */
@@ -116,38 +49,41 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   readonly queue: string;
   readonly session: Session;
   protected readonly run: Run;
-  readonly path: string;
   readonly concurrency: number;
   readonly batchSize: number;
   readonly #lease: number;
-  #mayOverrideQueue: boolean;
+  readonly #path: string;
+  /** The end of the latest batch of each partition that is running. */
+  readonly #running = new Map<string, Latch>();
+  #isDeleted = false;
 
   constructor(
     readonly source: Source,
     readonly options: Options,
     readonly reserve: boolean,
+    lookup?: false,
   ) {
     const { group, batch = 10, concurrency = 8, leaseSeconds = DEFAULT_LEASE_SECONDS } = options;
-    // The start of an effect's group is set with its contract.
-    const query = popQuery(
-      { group, batch, leaseSeconds, reserve, waitSeconds: POLL_SECONDS },
-      reserve ? "all" : options.start,
-    );
+    const pop = popQuery({ group, batch, leaseSeconds, reserve, waitSeconds: POLL_SECONDS });
+    const acks = { retryPerMessage: !reserve, acceptExpired: !reserve, longRetries: true };
     const { queue, shard, background } = source;
     this.queue = queue;
     this.run = background.run;
-    this.session = this.run.foreground.at(queue, () => shard, background.target.prepare);
-    this.path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${query}&hints=true&retryPerMessage=${!reserve}`;
+    this.session = this.run.foreground.at(queue, () => shard, trySeconds(leaseSeconds));
+    this.#path = `/api/v1/ack-and-pop/queue/${segment(queue)}?${pop}&${query({ hints: true, ...acks, lookup })}`;
     this.concurrency = concurrency;
     this.batchSize = batch;
     this.#lease = leaseSeconds;
-    this.#mayOverrideQueue = options.backoffSeconds === undefined;
+  }
+
+  get path(): string {
+    return `${this.#path}&registration=${this.source.registered.registration}`;
   }
 
   /** Processes a message and adds its outcome to the batch. Returns whether the next message may follow. */
   protected abstract handle(batch: Batch, message: Message): Promise<boolean>;
-  /** Runs when the outcomes of a batch are durable. */
-  reported?(batch: Batch): void;
+  /** Runs when the daemon has responded to the report of a batch. */
+  abstract reported(batch: Batch, isAccepted: boolean): void;
   /** Can pause the subscription. */
   readonly breaker?: { isOpen: boolean; position: number; wait(shard: number): Promise<string | undefined> };
   /** Ends a shared lease in the partition of this message only, if that is possible. */
@@ -166,10 +102,9 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const data = this.reserve ? structuredClone(message.data) : message.data;
     const decoded = decode ? decode(data) : data;
     if (decoded instanceof Promise) {
-      this.run.transport.warnOnce(
-        `decode returned a promise, which the handler of ${show(this.queue)} receives in place of the data; ` +
-          "convert the data synchronously",
-      );
+      decoded.catch(() => {});
+      this.run.fail(new ConfigurationError(`decode of ${show(this.queue)} returned a promise; make it synchronous`));
+      throw new Interrupted(false);
     }
     return { ...message, data: decoded };
   }
@@ -178,16 +113,12 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     try {
       return this.decode(message);
     } catch (error) {
-      this.session.log.error(`cannot decode the payload of ${show(message.transactionId)}: ${stackOf(error)}`);
+      rethrowInterruption(error, this.session);
+      const subject = `${show(message.transactionId)} in ${show(this.queue)}`;
+      this.session.log.error(`cannot decode the payload of ${subject}: ${this.run.traces.describe(error)}`);
       batch.acks.push(ackItem(message, "dlq", `invalid payload (${typeOf(error)})`));
       return undefined;
     }
-  }
-
-  /** Takes the result of a consumer or a step. */
-  protected warnOfResult(result: unknown): void {
-    const doubt = doubtAbout(result);
-    if (doubt) this.run.transport.warnOnce(`a handler or step of ${show(this.queue)} ${doubt}`);
   }
 
   protected nack(message: Message, failure: Failure): Json {
@@ -195,9 +126,10 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return ackItem(message, "failed", failure.message, failure.retryAfterSeconds ?? this.backoff(message));
   }
 
-  protected backoff(message: Message): number | undefined {
-    const { backoffSeconds: first = DEFAULT_BACKOFF_SECONDS } = this.options;
-    if (first === null) return undefined;
+  /** Without a delay in a failed ack, the daemon chooses it. Other delays need a `fallback` for the first one. */
+  protected backoff(message: Message, fallback?: number): number | undefined {
+    const first = this.options.backoffSeconds ?? fallback;
+    if (first === undefined) return undefined;
     return Math.min(first * 2 ** Math.min(message.deliveryAttempt - 1, 16), Math.max(first, MAX_BACKOFF_SECONDS));
   }
 
@@ -208,24 +140,25 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     let permit: { granted: boolean; limited?: boolean } = { granted: true };
     try {
       const session = this.session.until(this.run.background.signal);
-      permit = await batch.waitFor(session.request("GET", `/api/v1/lease/${lease.id}/permit`));
+      const path = `/api/v1/lease/${lease.id}/permit`;
+      permit = await batch.waitFor(session.request("GET", path, null, { wait: RATE_LIMIT_SECONDS }));
     } catch (error) {
       if (this.run.isStopping) return false;
       // The report will meet the same rejection.
       if (!(error instanceof Rejected)) throw error;
     }
     lease.permittedUntil = permittedUntil(permit.limited);
-    return permit.granted;
+    return permit.granted && lease.isCertain;
   }
 
   get popPath(): string {
     return `${this.path}&probe=${this.breaker?.position ?? 0}`;
   }
 
-  /** The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any. */
+  /** The path of a short poll for one partition. */
   #partitionPath(partition: string): string {
     const path = this.path.replace(`&timeout=${POLL_SECONDS * 1000}`, `&timeout=${BRIEF_SECONDS * 1000}`);
-    return ["", ".", ".."].includes(partition) ? path : path.replace("?", `/partition/${segment(partition)}?`);
+    return partition ? path.replace("?", `/partition/${segment(partition)}?`) : path;
   }
 
   /** Delays the next poll while the subscription is paused, and returns its path. */
@@ -234,26 +167,59 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return partition === undefined ? this.popPath : this.#partitionPath(partition);
   }
 
+  /** Handles the rejection of a long poll, and returns the time to wait. Throws a permanent one. */
+  async recover(error: unknown): Promise<number> {
+    const { source, session } = this;
+    if (hasCode(error, "contract_mismatch"))
+      throw new ConfigurationError((error as Rejected).message, { cause: error });
+    if (!hasCode(error, ...RECOVERABLE)) throw error;
+    const { code, message } = error as Rejected;
+    if (code === "group_deleted") {
+      if (!this.#isDeleted) session.log.error(`this worker stops consuming ${show(this.queue)}: ${message}`);
+      this.#isDeleted = true;
+      return DELETED_SECONDS;
+    }
+    session.log.warn(`${message}; repeating the start-up`);
+    source.registered = await source.registrar.register(source.background);
+    return REJECTED_SECONDS;
+  }
+
   /** Logs the failures in the response to a report, and returns the time to wait. Throws a permanent one. */
-  checkReport({ acks, popError }: Report): number {
+  checkReport({ acks, pop, popError }: Report): number {
     const { log } = this.session;
+    if (pop) this.#isDeleted = false;
     const rejected = acks.find((ack) => !ack.success);
     if (rejected) log.warn(`the ack of ${show(rejected.transactionId)} was rejected: ${rejected.error}`);
     if (!popError) return rejected && !this.reserve ? REJECTED_SECONDS : 0; // an effect delays only the release
     const rejection = new Rejected(popError.status, popError.code, popError.error);
-    // The next poll meets a missing queue or contract too, and handles it.
-    if (!isTransient(rejection.status) && !hasCode(rejection, "queue_not_configured", "no_contract")) throw rejection;
+    // The next poll meets these too, and handles them.
+    if (hasCode(rejection, ...RECOVERABLE, "queue_not_configured", "contract_mismatch")) return 0;
+    if (!isTransient(rejection.status)) throw rejection;
     log.warn(`cannot pop from ${show(this.queue)}: ${rejection.message}`);
     return 1;
   }
 
+  /** A partition that is still running under a lost lease can be delivered again, and must wait for that. */
   async handleAll(batch: Batch, messages: Message[]): Promise<void> {
+    const [partitions, ended] = [new Set(messages.map(({ partitionId }) => partitionId)), new Latch()];
+    const earlier = [...partitions].flatMap((id) => this.#running.get(id) ?? []);
+    for (const id of partitions) this.#running.set(id, ended);
+    try {
+      for (const each of earlier) await each.wait(Infinity, this.run.background.signal).catch(() => {});
+      await this.#handleBatch(batch, messages);
+    } finally {
+      for (const id of partitions) if (this.#running.get(id) === ended) this.#running.delete(id);
+      ended.set();
+    }
+  }
+
+  async #handleBatch(batch: Batch, messages: Message[]): Promise<void> {
     const { intake } = this.run;
     const first = messages[0]!;
     if (!batch.lease.isSuspect || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
     if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
-      `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its leases keep expiring`,
+      `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its lease has expired`,
     );
     return intake.whileClosed(() => this.#handleSuspect(batch, messages));
   }
@@ -288,10 +254,11 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       batch.lease.stopRenewal();
       await this.#sendAcks(batch);
       if (!(await this.run.intake.empty())) return;
-      const report = await this.session.request<Report>("POST", this.#partitionPath(messages[0]!.partition), {});
+      const [path, sent] = [this.#partitionPath(messages[0]!.partition), now()];
+      const report = await this.session.request<Report>("POST", path, {}, { wait: BRIEF_SECONDS });
       messages = parseMessages(report.pop, this.queue);
       if (!messages[0]) return;
-      batch = new Batch(this.keepLease(messages[0].leaseId, report));
+      batch = new Batch(this.keepLease(messages[0].leaseId, report, sent), messages);
     }
     try {
       await this.#handleEach(batch, messages, () => !this.run.isStopping);
@@ -302,79 +269,44 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   async #sendAcks(batch: Batch): Promise<void> {
-    const body = { acknowledgments: batch.acks.splice(0), pop: false };
-    this.checkReport(await this.session.request("POST", this.path, body));
+    const report = await this.session.request<Report>("POST", this.path, { acknowledgments: batch.acks, pop: false });
+    this.reported(batch, allSucceeded(report.acks));
+    batch.acks = [];
+    batch.done.clear();
+    batch.forget();
+    this.checkReport(report);
   }
 
   async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
-    try {
-      for (const message of messages) {
-        if (batch.lease.isSuspect && batch.acks.length && !this.reserve) {
-          // The next message may kill the process again, which must not repeat the finished ones.
-          await this.#sendAcks(batch);
-        }
-        if (!mayContinue() || batch.lease.isEnding) return batch.handBack(message);
-        if (!(await this.handle(batch, message))) {
-          if (this.#mayOverrideQueue && batch.acks.at(-1)?.status === "failed") await this.#warnOfQueueBackoff(batch);
-          return;
-        }
-        batch.acks.push(ackItem(message, "completed"));
-        await setImmediate(); // lets the renewal run between handlers that never wait
+    for (const message of messages) {
+      if (batch.lease.isSuspect && batch.acks.length && !this.reserve) {
+        // The next message may kill the process again, which must not repeat the finished ones.
+        await this.#sendAcks(batch);
       }
-    } catch (error) {
-      if (!(error instanceof SimulatedCrash)) throw error;
-      // Without a contract, only an ack can end the lease.
-      batch.acks = this.reserve ? [] : [ackItem(messages[0]!, "retry")];
-      batch.steps = [];
-      batch.crashed = true;
+      if (!batch.lease.isCertain) return batch.handBack(message, UNCOUNTED_SECONDS);
+      if (!mayContinue()) return batch.handBack(message);
+      try {
+        if (!(await this.handle(batch, message))) return;
+      } catch (error) {
+        if (error instanceof SimulatedCrash) {
+          // Without a contract, only an ack can end the lease.
+          [batch.acks, batch.steps, batch.crashed] = [this.reserve ? [] : [ackItem(messages[0]!, "retry")], [], true];
+        } else if (!(error instanceof Interrupted)) throw error;
+        else if (error.isRunning) batch.isAbandoned = true;
+        else batch.handBack(message, UNCOUNTED_SECONDS);
+        return;
+      }
+      batch.finish("ack", ackItem(message, "completed"));
+      await setImmediate(); // lets signals and other partitions in between handlers that never wait
     }
   }
 
-  /** Runs at the first failure, so that it costs a healthy worker nothing. */
-  async #warnOfQueueBackoff(batch: Batch): Promise<void> {
-    this.#mayOverrideQueue = false;
-    const body = { queue: this.queue, options: {} };
-    const preview = await batch.waitFor(this.session.tryOnce<{ options: QueueOptions }>(PREVIEW_PATH, body));
-    const option = preview && overriddenOption(preview.options);
-    if (!option) return;
-    this.run.transport.warnOnce(
-      `the worker's default backoff of 1 s overrides the ${option} of ${show(this.queue)}; ` +
-        "set backoffSeconds to null to use the queue's, or to a number to keep the worker's",
-    );
-  }
-
-  /** Starts to renew a lease. */
-  keepLease(id: string, { alone = false, limited }: Report): Lease {
-    const renewal = new AbortController();
-    const lease: Lease = {
-      id,
-      batches: new Map(),
-      isEnding: false,
-      isSuspect: alone,
-      permittedUntil: permittedUntil(limited),
-      stopRenewal: () => renewal.abort(RENEWAL_STOPPED),
-    };
-    this.run.spawn(this.#renew(this.session.until(renewal.signal), lease));
+  /** Starts to renew the lease of a pop that was first sent at the time `sent`. */
+  keepLease(id: string, { alone = false, limited }: Report, sent: number): Lease {
+    const { run, queue, path, source, reserve } = this;
+    const [seconds, since] = [this.#lease, Math.max(sent, run.watchdog.arrival)];
+    const lease = new Lease(run, { id, queue, shard: source.shard, seconds, since, path, reserve }, alone);
+    lease.permittedUntil = permittedUntil(limited);
     return lease;
-  }
-
-  async #renew(session: Session, lease: Lease): Promise<void> {
-    const seconds = this.#lease;
-    let result: { success: boolean; code?: string; error?: string } = { success: true };
-    try {
-      // The handler can still report progress before the lease ends.
-      while (result.success || result.code === "no_progress") {
-        await session.sleep(seconds / (result.success ? 3 : 12));
-        const heartbeats = [...lease.batches.keys()].flatMap((batch) => batch.heartbeat ?? []);
-        for (const batch of lease.batches.keys()) batch.heartbeat = undefined;
-        await Promise.all(heartbeats.map((step) => session.step(step)));
-        result = await session.request("POST", `/api/v1/lease/${lease.id}/extend`, { seconds });
-      }
-      session.log.warn(`cannot renew a lease in ${show(this.queue)}: ${result.error ?? "it has ended"}`);
-    } catch (error) {
-      // The report of the batch meets the same rejection, and throws it.
-      if (!(error instanceof Rejected)) throw error;
-    }
-    lease.isEnding = true;
   }
 }

@@ -7,8 +7,8 @@
 
 import { type Json } from "./json.js";
 import { ackItem, type Message, type Operation } from "./messages.js";
+import { DEFAULT_LEASE_SECONDS } from "./options.js";
 import { type Session } from "./session.js";
-import { DEFAULT_LEASE_SECONDS } from "./subscription.js";
 import { type Terms } from "./terms.js";
 import { MAX_BACKOFF_SECONDS, now } from "./time.js";
 

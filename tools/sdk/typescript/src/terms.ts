@@ -1,25 +1,15 @@
 /** The contract in force, and an effect's settings under it. */
 
 import { randomUUID } from "node:crypto";
-import { show, truncate } from "./log.js";
+import { truncate } from "./log.js";
 import { type Operation, resultText, type Step } from "./messages.js";
 import { secondsBetween } from "./time.js";
 
-const WRITE_STATUS = /^(ok|true|done|success|[01]|(INSERT \d+|UPDATE|DELETE|MERGE|SELECT) \d+)$/i;
-const ROW_COUNT = /\d row|rows affected|affected rows/i;
-
 export type Contract = {
-  operationKey: string;
-  operationScope: string;
   attempt: string;
-  commitBoundary: string;
-  attemptMaxSeconds: number;
   providerDedupSeconds: number;
   retryWithinProviderWindow?: boolean;
-  localCommit?: string;
-  failureStep?: string;
-  evidence: { source: string };
-  indeterminate: { owner: string; order: string };
+  indeterminate: { owner: string };
   lease: { requireProgress: boolean };
   privacy: { maxValueBytes: number };
   terminal: { afterAttempts: number };
@@ -27,25 +17,34 @@ export type Contract = {
 
 export type Evidence = { resultId: string; source?: string };
 
-/** The extra second covers the round trip that records the attempt. */
-export function windowSeconds(timeout: number, grace: number): number {
-  return Math.ceil(timeout + grace) + 1;
+/** The daemon's response to the registration of an effect. */
+export interface Agreement {
+  contract: Contract;
+  graceMs: number;
+  attemptSeconds: number;
+  mayReconcile: boolean;
+  unusableResultPattern: string;
 }
 
 export class Terms {
+  readonly contract: Contract;
+  readonly grace: number;
   /** The time from an attempt to `callBefore` that this worker needs, whatever becomes of the contract. */
   readonly attemptSeconds: number;
+  readonly mayReconcile: boolean;
   readonly lookupId: string;
+  readonly #unusable: RegExp;
 
   constructor(
-    readonly contract: Contract,
-    readonly version: number,
+    agreement: Agreement,
     readonly timeout: number,
-    readonly grace: number,
     private readonly source?: string,
   ) {
-    const [needed, allowed] = [windowSeconds(timeout, grace), contract.attemptMaxSeconds];
-    this.attemptSeconds = grace <= allowed - timeout ? Math.min(needed, allowed) : needed;
+    this.contract = agreement.contract;
+    this.grace = agreement.graceMs / 1000;
+    this.attemptSeconds = agreement.attemptSeconds;
+    this.mayReconcile = agreement.mayReconcile;
+    this.#unusable = new RegExp(agreement.unusableResultPattern, "i");
     this.lookupId = this.fit(randomUUID());
   }
 
@@ -55,15 +54,9 @@ export class Terms {
     const limit = this.contract.privacy.maxValueBytes;
     if (Buffer.byteLength(resultId) > limit)
       throw new RangeError(`the result id must have 1 to ${limit} bytes (privacy.maxValueBytes)`);
+    if (this.#unusable.test(resultId))
+      throw new TypeError("the result is a status, a placeholder or a document; return the provider's id");
     return { resultId, source: this.source };
-  }
-
-  /** The id that a failed step has returned. Throws for what a database returns for a write. */
-  compensation(result: unknown): string {
-    const isStatus = typeof result === "string" && (WRITE_STATUS.test(result) || ROW_COUNT.test(result));
-    if (isStatus || typeof result === "number" || typeof result === "bigint")
-      throw new TypeError(`${show(result)} looks like a row count or a status; return a compensation's id as a string`);
-    return this.evidence(result).resultId;
   }
 
   fit(text: string): string {

@@ -4,9 +4,10 @@ import { setMaxListeners } from "node:events";
 
 export const MAX_BACKOFF_SECONDS = 60;
 
-/** Monotonic time. */
+/** Monotonic time, which is the same on all threads. */
 export function now(): number {
-  return performance.now() / 1000;
+  const [seconds, nanoseconds] = process.hrtime();
+  return seconds + nanoseconds / 1e9;
 }
 
 /** The difference between two of the daemon's timestamps. */

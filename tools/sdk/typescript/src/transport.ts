@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 import type { ClientOptions } from "./client.js";
-import { Connections, type Exchange, UntrustedCertificate } from "./connections.js";
+import { Connections, type Credentials, type Exchange, loadCredentials, UntrustedCertificate } from "./connections.js";
 import { Deployment, type Directions, MAP_PATH } from "./deployment.js";
 import { ConfigurationError, hasCode, isTransient, Rejected, Unavailable } from "./errors.js";
 import { parse, stringify } from "./json.js";
@@ -51,25 +51,28 @@ export interface Target {
   route?: (map: KnownMap) => number;
   /** The spread queues among these are created if the shard lacks one. */
   queues?: string[];
-  /** Runs before each try, with the id that the shard has in the map. */
-  prepare?: (id: string, signal?: AbortSignal) => Promise<void>;
+  /** The time for one try, after any `wait`. At most RESPONSE_SECONDS. */
+  timeout?: number;
+  onToken?: (token: string) => void;
 }
 
 export interface Limits extends Target {
   retryFor: number;
   wait?: number;
+  /** The timeout doubles with each round of tries, so that a daemon that is only slow gets to respond. */
+  grows?: boolean;
   signal?: AbortSignal;
   /** Runs for each failure after which the request may have been committed. */
   onDoubt?: () => void;
+  /** Returns the end of the query for each try. */
+  parameters?: () => string;
 }
 
 export function backOff(round: number, signal?: AbortSignal): Promise<void> {
   return sleep(0.015 * 2 ** Math.min(round, 6) * (1 + Math.random()), signal);
 }
 
-function tokenFromEnvironment(): ClientOptions["token"] {
-  const { COMB_TOKEN: token, COMB_TOKEN_FILE: path } = process.env;
-  if (token || !path) return token;
+function tokenFromFile(path: string): () => string {
   try {
     readFileSync(path);
   } catch (error) {
@@ -102,7 +105,8 @@ function rejection(status: number, text: string, body: Body): Rejected {
       `unexpected response ${show(text.slice(0, 100))}; check that the URL leads to Comb`,
     );
   }
-  const remedy = status === 401 ? "; pass a valid token to Client, or set COMB_TOKEN" : "";
+  const detail = status === 403 && body.code && body.detail ? `: ${body.detail}` : "";
+  const remedy = status === 401 ? "; pass a valid token to Client, or set COMB_TOKEN" : detail;
   // The routes for keys, timers and locks have the code in `error`.
   const [code, message] = !body.code && body.detail ? [body.error, body.detail] : [body.code ?? "error", body.error];
   const error = new Rejected(status, code, message + remedy);
@@ -124,6 +128,8 @@ export class Transport {
   sendsPositions = false;
   readonly log: Logger;
   readonly connections: Connections;
+  readonly credentials: Credentials;
+  readonly tokenFile: string | undefined;
   readonly #deployment: Deployment;
   readonly #creating = new Map<string, Job>();
   readonly #hasUrl: boolean;
@@ -135,19 +141,18 @@ export class Transport {
   #nextWarning = 0;
   #hasReachedComb = false;
 
-  constructor(options: ClientOptions) {
+  constructor(options: ClientOptions, credentials = loadCredentials(options)) {
     const { env } = process;
     const url = options.url ?? (env.COMB_URL || "http://127.0.0.1:6632");
     this.log = options.logger ?? standardError;
-    this.connections = new Connections(
-      options.caFile || env.COMB_CA_CERT,
-      options.certFile || env.COMB_CLIENT_CERT,
-      options.keyFile || env.COMB_CLIENT_KEY,
-    );
+    this.credentials = credentials;
+    this.connections = new Connections(this.credentials);
     const nodes = new Nodes(typeof url === "string" ? url.split(",") : url, this.connections);
     this.#deployment = new Deployment(nodes, this.connections);
     this.#hasUrl = options.url !== undefined;
-    this.#token = options.token || tokenFromEnvironment();
+    const token = options.token || env.COMB_TOKEN;
+    this.tokenFile = token ? undefined : env.COMB_TOKEN_FILE;
+    this.#token = this.tokenFile ? tokenFromFile(this.tokenFile) : token;
   }
 
   get deployment(): Deployment {
@@ -163,11 +168,7 @@ export class Transport {
     return this.send(
       method,
       path,
-      document === undefined || document === null
-        ? undefined
-        : stringify(document, (type) =>
-            this.warnOnce(`JSON cannot represent the ${type} in a request, so its contents are lost; convert it first`),
-          ),
+      document === undefined || document === null ? undefined : stringify(document),
       limits,
     );
   }
@@ -177,8 +178,9 @@ export class Transport {
     method: string,
     path: string,
     body: string | undefined,
-    { retryFor, wait = 0, signal, token, onDoubt, route, queues, prepare }: Limits & { token?: string },
+    limits: Limits & { token?: string },
   ): Promise<T> {
+    const { retryFor, wait = 0, timeout = RESPONSE_SECONDS, signal, token, onDoubt, route, queues } = limits;
     const { deployment } = this;
     const deadline = now() + retryFor;
     const owners = [0];
@@ -188,14 +190,15 @@ export class Transport {
       // Shard 0 stands in for one that this map lacks, and responds with a newer map if there is one.
       const shard = isPresent(map, wanted) ? wanted : 0;
       const nodes = deployment.nodes(shard);
-      if (map && prepare) await prepare(map.shards[shard]!.id, signal);
       const url = await nodes.pick(tried, signal);
       const common: Record<string, string> = { "Content-Type": "application/json" };
       let error: unknown;
       try {
         const bearer = token ?? (await this.token(signal));
         if (bearer !== undefined) common.Authorization = `Bearer ${bearer}`;
-        if (!nodes.isCompared && nodes.leaders.length > 1) void this.#warnIfUnrelated(nodes, common);
+        if (bearer !== undefined) limits.onToken?.(bearer);
+        if (nodes.leaders.length > 1) await this.#checkRelated(nodes, common);
+        const allowed = Math.min(timeout * (limits.grows ? 2 ** (round - 1) : 1), RESPONSE_SECONDS);
         const expected = map ? `${map.shards[shard]!.id}/${map.version}` : "none";
         const headers = { ...common };
         if (path !== "/health" && path !== MAP_PATH) {
@@ -205,13 +208,13 @@ export class Transport {
         const exchange = (request: Exchange) =>
           nodes.watch(url, signal, (signal) => this.connections.exchange(url, { ...request, signal }));
         if (path !== MAP_PATH && now() >= (this.#checkedUntil.get(url) ?? -Infinity)) {
-          const health = await exchange({ method: "GET", path: "/health", headers: common, seconds: RESPONSE_SECONDS });
+          const health = await exchange({ method: "GET", path: "/health", headers: common, seconds: allowed });
           this.#checkVersion(url, health.status, health.text);
         }
         const offset = path === MAP_PATH ? undefined : this.#clockOffsets.get(url);
         if (offset !== undefined) headers["Comb-Start-By"] = ((offset + now() + START_SECONDS) * 1000).toFixed();
-        const seconds = wait + RESPONSE_SECONDS;
-        const { status, text, position = "", warnings } = await exchange({ method, path, body, headers, seconds });
+        const request = { method, path: path + (limits.parameters?.() ?? ""), body, headers, seconds: wait + allowed };
+        const { status, text, position = "", warnings } = await exchange(request);
         // Node reads the bytes of a header as Latin-1.
         for (const each of warnings) this.warnOnce(`the daemon warns: ${Buffer.from(each, "latin1").toString()}`);
         // A 421 may come from another shard.
@@ -318,11 +321,11 @@ export class Transport {
     this.log.warn(this.#warned.add(text).size < MAX_WARNINGS ? text : `${text}; further warnings are not logged`);
   }
 
-  async #warnIfUnrelated(nodes: Nodes, headers: Record<string, string>): Promise<void> {
+  async #checkRelated(nodes: Nodes, headers: Record<string, string>): Promise<void> {
     const { leaders } = nodes;
-    nodes.isCompared = true;
-    if (!(await this.deployment.areUnrelated(leaders, headers))) return;
-    this.warnOnce(
+    if (!(await (nodes.comparison ??= this.deployment.areUnrelated(leaders, headers)))) return;
+    nodes.comparison = undefined;
+    throw new ConfigurationError(
       `${leaders.join(", ")} are not one cluster or deployment, so a failover between them strands messages and can ` +
         "repeat effects; list only URLs that belong together",
     );

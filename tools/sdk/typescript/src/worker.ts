@@ -4,24 +4,23 @@ import * as is from "./checks.js";
 import { Breaker } from "./breaker.js";
 import { Client, type ClientOptions } from "./client.js";
 import { Consumer } from "./consumer.js";
-import { checkRequirements, wasDeleted } from "./contract.js";
 import { Dispatcher } from "./dispatcher.js";
 import { Effect } from "./effect.js";
 import { ConfigurationError, Rerouted } from "./errors.js";
 import { show } from "./log.js";
+import { DEFAULT_GROUP } from "./messages.js";
 import { CONSUMER_CHECKS, type ConsumerOptions, EFFECT_CHECKS, type EffectOptions } from "./options.js";
 import { Recurring, type ScheduleOptions } from "./recurring.js";
-import { Run, type Session } from "./session.js";
+import { Registrar, type Registration } from "./registration.js";
+import { Run } from "./session.js";
 import { shardsOf } from "./shards.js";
-import { agreeOnStart, oneOf, registerPath } from "./spread.js";
+import { oneOf } from "./spread.js";
 import type { Source, Subscription } from "./subscription.js";
 import { Job, now, onAbort } from "./time.js";
-import type { Target } from "./transport.js";
 
 const SIGNALS = ["SIGINT", "SIGTERM"];
 // A service manager or terminal signals every process, and a launcher such as `npm start` forwards its own copy.
 const DUPLICATE_SECONDS = 2;
-const BLOCKED_SECONDS = 1;
 // With shards, the first pop waits this long for the contracts and schedules of all handlers.
 const PREPARE_SECONDS = 2;
 
@@ -37,83 +36,24 @@ export interface RunOptions {
   processSignals?: boolean;
 }
 
-/** @internal */
-export type Registration = { queue: string; schedule?: Recurring } & (
-  { kind: "consumer"; options: ConsumerOptions } | { kind: "effect"; options: EffectOptions }
-);
-
-async function reportBlockedLoop(session: Session): Promise<never> {
-  for (;;) {
-    const due = now() + BLOCKED_SECONDS / 4;
-    await session.sleep(due - now());
-    if (now() - due < BLOCKED_SECONDS) continue;
-    session.log.warn(
-      `the event loop was blocked for ${(now() - due).toFixed(1)} s, which delays timeouts and lease renewals; ` +
-        "move long computations to a worker thread",
-    );
-    await session.sleep(60);
-  }
-}
-
-/** The start of a group on a spread queue. Waits for any of its shards. */
-async function commonStart(session: Session, queue: string, group: string, wanted: string): Promise<string> {
-  const { transport } = session.run;
-  for (; ; await session.sleep(1)) {
-    try {
-      return await agreeOnStart(transport, queue, group, wanted);
-    } catch (error) {
-      if (!transport.mayResend(error)) throw error;
-      transport.warn(error);
-    }
-  }
-}
-
-/** Runs `startUp` before further requests to a shard that was replaced, and may lack the group or the contract. */
-function whenReplaced(startUp: () => Promise<unknown>): Target["prepare"] {
-  let prepared: string | undefined;
-  let job: Job | undefined;
-  return async (id, signal) => {
-    const latest = (job = prepared && prepared !== id ? new Job(startUp) : job);
-    prepared = id;
-    if (await latest?.ended.wait(Infinity, signal)) await latest?.result;
-  };
-}
-
 /** Prepares a subscription on each shard of the queue, and passes it to `add` without waiting for the others. */
-async function join(run: Run, registration: Registration, add: (subscription: Subscription) => void): Promise<void> {
-  const { kind, queue, options, schedule } = registration;
-  const { group, start: wanted = "all" } = options;
+async function join(run: Run, registrar: Registrar, add: (subscription: Subscription) => void): Promise<void> {
+  const { kind, queue, options } = registrar.own;
   const { map } = run.transport.deployment;
   const shards = shardsOf(map, queue);
-  const start = group && shards.length > 1 && (await commonStart(run.background, queue, group, wanted));
+  if (shards.length > 1) await registrar.agree(run.background);
   let breaker: Breaker | undefined;
-  const create = (source: Source) =>
-    kind === "consumer"
-      ? Consumer.prepare(source, options)
-      : Effect.prepare(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5)));
   const prepare = async (shard: number) => {
     const route = oneOf((map) => shardsOf(map, queue), map, shard);
-    const startUp = async (background: Session): Promise<Subscription> => {
-      if (start) await background.request("POST", registerPath(queue, group), { start });
-      const recoverContract = async () => {
-        if (await wasDeleted(background, queue, group!)) return false;
-        run.transport.log.warn(
-          `the daemon has lost the contract of the group ${show(group)} in ${show(queue)}; repeating the start-up`,
-        );
-        await startUp(background);
-        return true;
-      };
-      return create({ queue, shard, shards: shards.length, background, recoverContract });
-    };
-    const repeat = whenReplaced(async () => {
-      run.transport.log.warn(`shard ${shard} was replaced; repeating the start-up there`);
-      await startUp(run.foreground.at(queue, () => shard));
-      if (schedule?.owner(map) === shard) await schedule.declare(run.foreground);
-    });
-    add(await startUp(run.background.at(queue, route, repeat)));
+    const background = run.background.at(queue, route);
+    const registered = await registrar.register(background);
+    const source: Source = { queue, shard, shards: shards.length, background, registrar, registered };
+    await run.keeper.ready.wait(Infinity, background.signal);
+    if (kind === "consumer") return add(new Consumer(source, options));
+    add(new Effect(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5))));
   };
   await Promise.all(shards.map(prepare)).catch((error: unknown) => {
-    if (error instanceof Rerouted) return join(run, registration, add);
+    if (error instanceof Rerouted) return join(run, registrar, add);
     throw error;
   });
 }
@@ -123,6 +63,7 @@ export async function subscribe(run: Run, registrations: Registration[]): Promis
   if (!registrations.length)
     throw new ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume");
   run.transport.sendsPositions ||= registrations.some(({ kind }) => kind === "effect");
+  run.keeper.start();
   const deadline = now() + PREPARE_SECONDS;
   const prepare = async (work: () => Promise<void>) => {
     const job = new Job(work);
@@ -135,10 +76,11 @@ export async function subscribe(run: Run, registrations: Registration[]): Promis
     const { schedule } = registration;
     if (schedule) {
       await prepare(async () => {
-        run.spawn(schedule.watch(run.background, await schedule.takeOver(run.background)));
+        run.spawn(schedule.watch(run.background, await schedule.declare(run.background)));
       });
     }
-    const dispatcher = new Dispatcher(run, (add) => join(run, registration, add));
+    const registrar = new Registrar(registration, registrations);
+    const dispatcher = new Dispatcher(run, (add) => join(run, registrar, add));
     await prepare(() => dispatcher.join());
     dispatchers.push(dispatcher);
   }
@@ -164,7 +106,7 @@ export class Worker {
   /** Registers a handler that receives each message at least once. */
   consume<T = unknown>(queue: string, options: ConsumerOptions<T>): this {
     is.checkOptions(options, CONSUMER_CHECKS);
-    this.#warnOfIgnored("consume", arguments.length, options, CONSUMER_CHECKS);
+    is.checkCount(arguments.length, 2, "consume(queue, { handler, ...options })");
     return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
   }
 
@@ -174,8 +116,8 @@ export class Worker {
    * The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
    */
   schedule<T = unknown>(queue: string, options: ScheduleOptions<T>): this {
-    const schedule = new Recurring(queue, options as ScheduleOptions, (text) => this.client.transport.warnOnce(text));
-    this.#warnOfIgnored("schedule", arguments.length, options, CONSUMER_CHECKS);
+    const schedule = new Recurring(queue, options as ScheduleOptions);
+    is.checkCount(arguments.length, 2, "schedule(queue, { handler, ...options })");
     const consumer = is.copy<ConsumerOptions<T>>(options, CONSUMER_CHECKS) as ConsumerOptions;
     return this.#add({ kind: "consumer", queue, options: consumer, schedule });
   }
@@ -183,27 +125,20 @@ export class Worker {
   /** Registers a handler whose call must not be repeated or skipped unnoticed. */
   effect<T = unknown>(queue: string, options: EffectOptions<T>): this {
     is.checkOptions(options, EFFECT_CHECKS);
-    this.#warnOfIgnored("effect", arguments.length, options, EFFECT_CHECKS);
+    is.checkCount(arguments.length, 2, "effect(queue, { handler, ...options })");
     const effect = is.copy(options, EFFECT_CHECKS) as EffectOptions;
     effect.repeatable ||= effect.handoff;
-    checkRequirements(effect);
+    if (effect.handoff && (effect.confirmed || effect.failed))
+      throw new ConfigurationError("with handoff, no confirmed or failed step would run; remove one of them");
     return this.#add({ kind: "effect", queue, options: effect });
-  }
-
-  #warnOfIgnored(method: string, count: number, options: object, checks: object): void {
-    const { transport } = this.client;
-    if (count > 2) transport.warnOnce(`the third argument is ignored; use ${method}(queue, { handler, ...options })`);
-    const [found, meant] = is.misspeltMethod(options, Object.keys(checks)) ?? [];
-    if (found)
-      transport.warnOnce(
-        `the worker does not use ${options.constructor.name}.${found}; if it should, name it ${meant}`,
-      );
   }
 
   #add(registration: Registration): this {
     const { queue } = registration;
-    const { group = "" } = registration.options;
-    is.segment(queue);
+    const { group = "", start } = registration.options;
+    for (const name of [queue, group || DEFAULT_GROUP]) is.segment(name);
+    if (start === "new" && ["", DEFAULT_GROUP].includes(group))
+      throw new ConfigurationError("the default group always starts at the first message; name a group to use start");
     if (this.#active) throw new ConfigurationError("the worker is running; register all handlers before starting it");
     const sharing = this.registrations.filter((other) => other.queue === queue);
     if (sharing.length && [registration, ...sharing].some((each) => each.schedule)) {
@@ -223,14 +158,15 @@ export class Worker {
   /**
    * Runs until it is stopped. Waits out daemon outages, and throws errors that a retry cannot fix.
    *
-   * A graceful stop does not abort `call.signal` before `shutdownTimeoutSeconds`. The worker logs a warning if the
-   * event loop is blocked for more than a second.
+   * A graceful stop does not abort `call.signal` before `shutdownTimeoutSeconds`. If a function is still running 10
+   * seconds after its timeout, this throws. With `processSignals`, the process then ends within 5 seconds.
    */
   async run(options: RunOptions = {}): Promise<void> {
     is.checkOptions(options, { signal: is.signal, processSignals: is.flag });
     if (this.#active)
       throw new ConfigurationError("the worker is already running; raise concurrency to process more partitions");
-    const run = (this.#active = new Run(this.client.transport));
+    const handlesSignals = options.processSignals ?? !options.signal;
+    const run = (this.#active = new Run(this.client.transport, handlesSignals));
     const restoreSignals = () => SIGNALS.forEach((name) => process.off(name, onSignal));
     let duplicates: NodeJS.Timeout | undefined;
     const onSignal = () => {
@@ -239,10 +175,9 @@ export class Worker {
       run.stop();
       run.transport.log.info(`stopping; to exit immediately, send the signal again after ${DUPLICATE_SECONDS} s`);
     };
-    if (options.processSignals ?? !options.signal) SIGNALS.forEach((name) => process.on(name, onSignal));
+    if (handlesSignals) SIGNALS.forEach((name) => process.on(name, onSignal));
     const unlisten = onAbort(options.signal, () => run.stop());
     run.spawn(subscribe(run, this.registrations));
-    run.spawn(reportBlockedLoop(run.background));
     try {
       await run.finish(this.#shutdownTimeout);
     } finally {

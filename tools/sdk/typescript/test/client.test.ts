@@ -8,7 +8,7 @@ import { shop } from "./support.js";
 test("payloads and headers arrive exactly as they were at the push", async (t) => {
   const { client } = (await shop(t)).comb;
   const data = {
-    ids: [2n ** 63n - 1n, -(2n ** 53n) - 1n, 2 ** 53 - 1, 0.1 + 0.2, 1e300],
+    ids: [2n ** 63n - 1n, -(2n ** 53n) - 1n, 2 ** 53 - 1, 0.1 + 0.2, 1e300, 1e16, -(2 ** 53), 10n ** 16n, 5n, 0n, 5],
     text: '\\": 12345678901234567890 é😀\\',
   };
   const headers = { ["__proto__"]: "kept", Tenant: "é\n" };
@@ -16,11 +16,23 @@ test("payloads and headers arrive exactly as they were at the push", async (t) =
   const pushing = client.push("a/b é", changing, { headers, transactionId: "t", partition: undefined });
   changing.text = "changed";
   assert.equal((await pushing).duplicate, false);
-  assert.equal((await client.push("a/b é", null, { transactionId: "t" })).duplicate, true);
+  assert.equal((await client.push("a/b é", data, { transactionId: "t" })).duplicate, true);
+  await assert.rejects(client.push("a/b é", null, { transactionId: "t" }), { code: "payload_differs", message: /'t'/ });
   const [message] = await client.pop("a/b é");
   assert.deepEqual([message?.data, message?.headers, message?.queue], [data, headers, "a/b é"]);
   assert.deepEqual(await client.ack(message!), { success: true, error: null });
   assert.deepEqual(await client.pop("a/b é"), []);
+});
+
+test("integers of other producers lose no digits, and numbers keep their type through a delay", async (t) => {
+  const { comb, worker } = await shop(t);
+  const body = '{"items":[{"queue":"q","payload":[\n\t12345678901234567890123,\n\t7,\n\t1e16\n]}]}';
+  await fetch(`${comb.url}/api/v1/push`, { method: "POST", body });
+  await comb.client.push("q", { small: 5n, large: 1e16 }, { delaySeconds: 0 });
+  await comb.client.push("q", 1e16, { delaySeconds: 0.1 });
+  const received: unknown[] = [];
+  await comb.runUntilIdle(worker.consume("q", { handler: ({ data }) => received.push(data) }));
+  assert.deepEqual(received, [[12345678901234567890123n, 7, 1e16], { small: 5n, large: 1e16 }, 1e16]);
 });
 
 test("values that would be changed or ignored are rejected", async (t) => {

@@ -9,8 +9,11 @@ import { shop } from "./support.js";
 test("the deadline doubles while connections get no answer, up to 30 seconds", async (t) => {
   const { worker } = await shop(t);
   let elapsed = 0;
-  const clock = performance.now.bind(performance);
-  t.mock.method(performance, "now", () => clock() + elapsed);
+  const clock = process.hrtime;
+  t.mock.method(process, "hrtime", () => {
+    const [seconds, nanoseconds] = clock();
+    return [seconds + elapsed / 1000, nanoseconds];
+  });
   const deadlines: number[] = [];
   const options = { connectionTimeoutMillis: 0 };
   const query = () => {

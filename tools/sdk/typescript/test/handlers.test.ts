@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { NoEffect } from "comb-worker";
 import { loseResponse } from "comb-worker/testing";
-import { shop, until } from "./support.js";
+import { shop } from "./support.js";
 
 test("a handler that catches its abort has an unknown outcome", async (t) => {
   const { comb, worker, operation } = await shop(t);
@@ -26,6 +26,7 @@ test("only a timely null means that the effect did not happen", async (t) => {
     () => [undefined],
     () => ({}),
     (signal: AbortSignal) => once(signal, "abort").then(() => null),
+    () => setTimeout(550, null),
   ];
   let calls = 0;
   for (const [index, lookup] of lookups.entries()) {
@@ -68,6 +69,18 @@ test("any thrown value fails only its message", async (t) => {
   assert.equal((await comb.deadLetters("orders")).length, thrown.length);
 });
 
+test("a failure is one line, and only the first of its kind has the application's stack frames", async (t) => {
+  const { comb, worker, log } = await shop(t);
+  function deliver(): never {
+    throw new RangeError("down\n    at forged");
+  }
+  await comb.runUntilIdle(worker.consume("orders", { handler: () => deliver() }));
+  const lines = log().split("\n");
+  const frames = lines.filter((line) => line.startsWith(" "));
+  assert.equal(lines.filter((line) => /'orders' for '.+' failed in attempt \d: RangeError: down/.test(line)).length, 4);
+  assert.deepEqual([lines.length, frames.filter((frame) => frame.includes("handlers.test.js")).length], [6, 2]);
+});
+
 test("the methods of a class are registered, and the confirmed step sees the original data", async (t) => {
   const { comb, worker } = await shop(t);
   const paid: string[] = [];
@@ -85,8 +98,8 @@ test("the methods of a class are registered, and the confirmed step sees the ori
   assert.deepEqual(paid, ["a", "ch_1"]);
 });
 
-test("a blocked event loop is logged, and the signal is aborted before the timer fires", async (t) => {
-  const { worker, reaches, log } = await shop(t);
+test("after a blocked event loop, the signal is aborted before the timer fires", async (t) => {
+  const { worker, reaches } = await shop(t);
   worker.effect("orders", {
     group: "g",
     timeoutSeconds: 1,
@@ -98,7 +111,6 @@ test("a blocked event loop is logged, and the signal is aborted before the timer
   });
   const running = worker.run();
   await reaches("effect_indeterminate");
-  await until(() => log().includes("the event loop was blocked"));
   worker.stop();
   await running;
 });

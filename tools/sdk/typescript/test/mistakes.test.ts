@@ -4,33 +4,28 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test } from "node:test";
-import { NoEffect, Retry } from "comb-worker";
+import { type Message, NoEffect, Retry } from "comb-worker";
 import { Relay } from "comb-worker/outbox";
 import pg from "pg";
 import { shop } from "./support.js";
 
-test("a row count is no compensation, and ignored options are logged", async (t) => {
-  const { comb, worker, operation, log } = await shop(t);
-  worker.effect("orders", {
-    group: "billing",
-    handler: () => Promise.reject(new NoEffect("declined", { permanent: true, retryAfter: 5 } as never)),
-    failed: () => 1,
-  });
-  worker.consume("mail", {
-    handler: ({ deliveryAttempt }) => deliveryAttempt > 1 || Promise.reject(new Retry("busy", 5 as never)),
-  });
-  await worker.client.push("mail", 1, 5000 as never);
-  await worker.client.ack((await worker.client.pop("orders"))[0]!, "complete" as never);
+test("a row count, a status or the message's own id is no compensation", async (t) => {
+  const { comb, worker } = await shop(t);
+  const steps = [() => 1, () => "UPDATE 1", () => "failed", ({ transactionId }: Message) => transactionId];
+  const handler = () => Promise.reject(new NoEffect("declined", { permanent: true }));
+  steps.forEach((failed, index) => worker.effect("orders", { group: `g${index}`, handler, failed }));
   await comb.runUntilIdle(worker);
-  assert.equal((await operation())?.verdict, "failed");
-  for (const text of [
-    /row count/,
-    /"retryAfter" is ignored/,
-    /ignored; use new Retry/,
-    /ignored; use push/,
-    /ack status/,
-  ])
-    assert.match(log(), text);
+  assert.deepEqual(
+    (await comb.operations("orders")).map(({ verdict }) => verdict),
+    steps.map(() => "failed"),
+  );
+});
+
+test("a failure rejects arguments that it would ignore", () => {
+  assert.throws(() => new Retry("busy", 5 as never), /use new Retry/);
+  assert.throws(() => new NoEffect(60 as never), /use new NoEffect/);
+  for (const options of [{ retryAfter: 5 }, { permanent: "false" }])
+    assert.throws(() => new NoEffect("busy", options as never), /use new NoEffect/);
 });
 
 test("the relay gives up a connection that gets no answer, and frees its place in the pool", async (t) => {

@@ -1,6 +1,6 @@
 /** Charges orders through an HTTP provider, for the tests in ../../tests. The argument is its settings. */
 
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { request } from "node:http";
 import { text as readText } from "node:stream/consumers";
 import { SpanKind, SpanStatusCode, trace } from "@opentelemetry/api";
@@ -11,10 +11,7 @@ import { crashAfterCall, Daemon, loseRequest, loseResponse } from "comb-worker/t
 
 const FAULTS = { lose_request: loseRequest, lose_response: loseResponse, crash_after_call: crashAfterCall };
 
-interface Settings extends Pick<
-  EffectOptions,
-  "group" | "concurrency" | "batch" | "source" | "ordered" | "repeatable" | "handoff" | "contract"
-> {
+interface Settings extends Pick<EffectOptions, "group" | "source" | "ordered" | "repeatable" | "handoff" | "contract"> {
   provider: string;
   queue: string;
   consume: boolean;
@@ -26,9 +23,13 @@ interface Settings extends Pick<
   failed?: boolean;
   style: keyof typeof handlers;
   push: { id: string }[];
-  lease: number;
-  timeout: number;
-  shutdown_timeout: number;
+  concurrency: number | null;
+  batch: number | null;
+  lease: number | null;
+  timeout: number | null;
+  shutdown_timeout: number | null;
+  also?: { queue: string; group: string; consume: boolean }[];
+  careless_lookup?: "catches" | "no_return";
   grace?: number;
   backoff?: number | null;
   pause_after?: number;
@@ -44,7 +45,7 @@ interface Settings extends Pick<
 }
 
 const settings = JSON.parse(process.argv[2]!) as Settings;
-const worker = new Worker({}, { shutdownTimeoutSeconds: settings.shutdown_timeout });
+const worker = new Worker({}, { shutdownTimeoutSeconds: settings.shutdown_timeout ?? undefined });
 const tracer = trace.getTracer("shop");
 
 function report(kind: string, fields: object): void {
@@ -68,6 +69,17 @@ function post(path: string, signal?: AbortSignal): Promise<{ status?: number; te
   });
 }
 
+/** What a careless handler returns. */
+const MISTAKES: Record<string, () => unknown> = {
+  exception: () => new Error("returned"),
+  *iterator() {},
+  number: () => 402,
+};
+
+function blockUntilExists(path: string): void {
+  while (!existsSync(path)) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 20);
+}
+
 async function charge(order: string, key: string, call: Call): Promise<string> {
   enter("handler", call);
   tracer.startSpan("charge").end();
@@ -75,9 +87,15 @@ async function charge(order: string, key: string, call: Call): Promise<string> {
   const { status, text } = await post(`charge/${order}/${key}`, call.signal);
   if (status === 200) return text;
   if (status === 410) process.exit(70);
-  if (status === 429) throw new (settings.consume ? Retry : NoEffect)("busy", { retryAfterSeconds: Number(text) });
-  if (status === 402)
-    throw settings.consume ? new DeadLetter("declined") : new NoEffect("declined", { permanent: true });
+  if (status === 417) return MISTAKES[text]!() as string;
+  if (status === 425) return new Promise(() => setInterval(() => {}, 1000));
+  if (status === 423) {
+    blockUntilExists(text.slice(text.indexOf(" ") + 1));
+    return text.split(" ")[0]!;
+  }
+  const isConsumer = !call.message.operation;
+  if (status === 429) throw new (isConsumer ? Retry : NoEffect)("busy", { retryAfterSeconds: Number(text) });
+  if (status === 402) throw isConsumer ? new DeadLetter("declined") : new NoEffect("declined", { permanent: true });
   throw status === 418 ? AbortSignal.abort().reason : new Error(text);
 }
 
@@ -106,6 +124,11 @@ async function find(key: string, call: Call<undefined>): Promise<string[] | null
   return status === 200 ? text.split(",") : null;
 }
 
+const carelessLookups = {
+  catches: (key: string, call: Call<undefined>) => find(key, call).catch(() => null),
+  no_return: (key: string, call: Call<undefined>) => find(key, call).then(() => undefined as never),
+};
+
 async function markPaid(message: Message<string>, chargeId: string, call: Call): Promise<void> {
   enter("confirmed", call);
   if (message.data === "instant") return;
@@ -128,25 +151,31 @@ function decode(order: unknown): string {
   return id;
 }
 
+const handler = ({ data, id }: Message<string>, call: Call) => charge(data, id, call);
+
 function register(): Worker {
-  const { queue, group, concurrency, batch, source, ordered, repeatable, handoff, contract } = settings;
+  if (settings.mail) worker.consume("mail", { group: "sender", leaseSeconds: 2, decode, handler });
+  for (const { queue, group, consume } of [settings, ...(settings.also ?? [])]) declare(queue, group, consume);
+  return worker;
+}
+
+function declare(queue: string, group: string, consume: boolean): Worker {
+  const { source, ordered, repeatable, handoff, contract } = settings;
   const common = {
     group,
-    concurrency,
-    batch,
+    concurrency: settings.concurrency ?? undefined,
+    batch: settings.batch ?? undefined,
     decode,
     start: settings.start ?? undefined,
-    leaseSeconds: settings.lease,
-    timeoutSeconds: settings.timeout,
+    leaseSeconds: settings.lease ?? undefined,
+    timeoutSeconds: settings.timeout ?? undefined,
     backoffSeconds: settings.backoff,
   };
-  const handler = ({ data, id }: Message<string>, call: Call) => charge(data, id, call);
-  if (settings.mail) worker.consume("mail", { group: "sender", leaseSeconds: 2, decode, handler });
   if (settings.schedule) {
     const { every: everySeconds, catch_up: catchUp, skip_if_unfinished: skipIfUnfinished, ...rest } = settings.schedule;
     return worker.schedule(queue, { ...rest, ...common, everySeconds, catchUp, skipIfUnfinished, handler });
   }
-  if (settings.consume) return worker.consume(queue, { ...common, handler });
+  if (consume) return worker.consume(queue, { ...common, handler });
   return worker.effect(queue, {
     ...common,
     source,
@@ -158,7 +187,7 @@ function register(): Worker {
     pauseAfter: settings.pause_after,
     updateContract: settings.update_contract,
     handler: handlers[settings.style],
-    lookup: settings.lookup ? find : undefined,
+    lookup: settings.lookup ? (settings.careless_lookup ? carelessLookups[settings.careless_lookup] : find) : undefined,
     confirmed: settings.confirmed ? markPaid : undefined,
     failed: settings.failed ? cancel : undefined,
   });

@@ -36,19 +36,6 @@ test("nothing is stored outside a transaction", async () => {
   assert.deepEqual(await outbox.status(pool), { pending: 0, rejected: 0, oldestSeconds: 0 });
 });
 
-test("a cancellation in another table is warned once", async (context) => {
-  const logged = context.mock.method(console, "error", () => {});
-  await outbox.createTable(client, { table: "reminders" });
-  await client.query("BEGIN");
-  await outbox.add(client, "two-tables", 1, { table: "reminders", transactionId: "a", delaySeconds: 60 });
-  await outbox.cancel(client, "two-tables", "a", { table: "reminders" });
-  assert.equal(logged.mock.callCount(), 0);
-  for (const id of ["a", "b"]) await outbox.cancel(client, "two-tables", id);
-  await client.query("ROLLBACK");
-  assert.equal(logged.mock.callCount(), 1);
-  assert.match(String(logged.mock.calls[0]!.arguments[0]), /pass the same table/);
-});
-
 test("a rollback between the statements of add leaves no row", async () => {
   await client.query("BEGIN");
   const interrupted: outbox.Queryable = {
@@ -85,7 +72,7 @@ test("a named table keeps large integers and the trace context", async () => {
   const options = { table: "public.Order" };
   await Promise.all([1, 2, 3].map(() => outbox.createTable(pool, options)));
   new NodeTracerProvider().register();
-  const data = { amount: 2n ** 70n, text: "\0é😀" };
+  const data = { amount: 2n ** 70n, small: 5n, float: 1e16, text: "\0é😀" };
   const { traceId } = await trace.getTracer("test").startActiveSpan("checkout", async (span) => {
     await commit(() => outbox.add(client, "traced", data, { ...options, headers: { tenant: "é" } }));
     return span.spanContext();

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { setTimeout } from "node:timers/promises";
 import { type Call, WindowLost, Worker } from "comb-worker";
 import { deferred, shop, until } from "./support.js";
 
@@ -24,24 +23,28 @@ for (const succeeds of [true, false]) {
     runs.push(
       new Worker(worker.client).effect("orders", { ...effect, lookup: () => null }).run({ signal: shutdown.signal }),
     );
-    await reaches("effect_indeterminate");
-    await setTimeout(3000);
-    assert.ok((await operation())?.attempt?.callBefore);
-    assert.match(log(), /still running after its timeout/);
+    await until(() => log().includes("still running after its timeout"));
+    const { openedAt } = (await operation())!.attempt!;
+    await until(() => Date.now() > Date.parse(openedAt) + 4000);
+    assert.equal((await operation())?.state, "attempt_open");
+    const endedAt = Date.now();
     assert.equal(calls, 1);
     response.resolve(succeeds ? "first" : Promise.reject(new Error("reset")));
     await reaches("acknowledged");
     assert.equal((await operation())?.evidence?.resultId, succeeds ? "first" : "second");
+    assert.ok(succeeds || Date.now() >= endedAt + 1500, "the second call waits for the grace");
     shutdown.abort();
     await Promise.all(runs);
   });
 }
 
-test("the worker fails if it cannot extend the window", async (t) => {
+test("the worker fails if it cannot renew the lease of an overdue effect", async (t) => {
   const { comb, worker } = await shop(t);
   const handler = () => comb.kill().then(() => deferred<string>().promise);
   await assert.rejects(
-    worker.effect("orders", { group: "g", timeoutSeconds: 0.5, graceSeconds: 0, handler }).run(),
+    worker
+      .effect("orders", { group: "g", timeoutSeconds: 0.5, graceSeconds: 0, leaseSeconds: 2, handler })
+      .run({ processSignals: false }),
     WindowLost,
   );
 });

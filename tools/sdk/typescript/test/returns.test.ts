@@ -5,8 +5,8 @@ import { test } from "node:test";
 import { DeadLetter, NoEffect, Retry } from "comb-worker";
 import { shop, until } from "./support.js";
 
-test("a returned failure or a list of promises decides the outcome, and a doubtful success is logged", async (t) => {
-  const { comb, worker, operation, log } = await shop(t);
+test("a returned failure or unfinished work fails the message", async (t) => {
+  const { comb, worker, operation } = await shop(t);
   let queries = 0;
   const handlers = {
     dead: () => Promise.reject(new Error("dead")).catch((error: Error) => new DeadLetter(error.message)),
@@ -39,29 +39,10 @@ test("a returned failure or a list of promises decides the outcome, and a doubtf
     failed: () => (++steps === 1 ? new Retry() : undefined),
   });
   await comb.runUntilIdle(worker);
-  const { messages } = await comb.client.request<{ messages: { errorMessage: string }[] }>("GET", "/api/v1/dlq");
-  assert.deepEqual(messages.map((each) => each.errorMessage).sort(), [
-    "DeadLetter",
-    "Retry",
-    "busy",
-    "dead",
-    "declined",
-    "list",
-    "query 1",
-    "set",
-  ]);
+  const { messages } = await comb.client.request<{ messages: { queue: string }[] }>("GET", "/api/v1/dlq");
+  const failing = [...Object.keys(handlers), "orders"].filter((queue) => queue !== "fulfilled");
+  assert.deepEqual([messages.map(({ queue }) => queue).sort(), queries], [failing.sort(), 1]);
   assert.deepEqual([(await operation())?.verdict, steps], ["failed", 2]);
-  assert.match(log(), /'error' returned the error RangeError/);
-  assert.match(log(), /'generator' returned a generator/);
-  assert.match(log(), /'curried' returned a function/);
-  assert.match(log(), /'errorClass' returned the error TypeError/);
-  assert.match(log(), /'settled' returned a list that contains an error/);
-  assert.match(log(), /'caught' returned a list that contains an error/);
-  assert.match(log(), /'pair' returned an object that contains an error/);
-  assert.match(log(), /'response' returned a failed HTTP response/);
-  assert.match(log(), /'nested' returned nested promises/);
-  assert.match(log(), /'lazy' returned a lazy iterator/);
-  assert.doesNotMatch(log(), /'fulfilled' returned/);
 });
 
 test("a status or a prefixed placeholder is no result id", async (t) => {
@@ -82,34 +63,17 @@ test("a status or a prefixed placeholder is no result id", async (t) => {
   assert.equal((await operation())?.verdict, "failed");
 });
 
-test("the log explains a failure that does something else than it says", async (t) => {
-  const { comb, worker, log } = await shop(t);
-  assert.equal(new NoEffect("busy", { permanent: "false" as never }).permanent, false);
-  const failures = {
-    "DeadLetter does not dead-letter .* an operator .* NoEffect": new DeadLetter("fraud"),
-    "Retry does not delay .* NoEffect": new Retry("busy", { retryAfterSeconds: 3600 }),
-    "permanent has the type string, and is read as true": new NoEffect("no", { permanent: "true" as never }),
-    "the first argument is the reason": new NoEffect(60 as never),
-  };
-  for (const [number, failure] of Object.values(failures).entries()) {
-    worker.effect(`q${number}`, { group: "billing", handler: () => Promise.reject(failure) });
-    await comb.client.push(`q${number}`, 1);
-  }
-  const running = worker.run({ processSignals: false });
-  await until(() => Object.keys(failures).every((text) => new RegExp(text).test(log())));
-  worker.stop();
-  await running;
+test("only NoEffect says that an effect did nothing", async (t) => {
+  const { comb, worker, operation, log } = await shop(t);
+  worker.effect("orders", { group: "billing", handler: () => Promise.reject(new DeadLetter("fraud")) });
+  await comb.runUntilIdle(worker);
+  assert.equal((await operation())?.state, "effect_indeterminate");
+  assert.match(log(), /only NoEffect/);
 });
 
-test("-1 from a lookup confirms nothing, and a doubtful result or a promise from decode is logged", async (t) => {
-  const { comb, worker, operation, log } = await shop(t);
-  worker.effect("orders", { group: "billing", handler: () => Promise.reject(new Error("lost")), lookup: () => -1 });
-  worker.effect("refunds", { group: "billing", decode: (data) => Promise.resolve(data), handler: () => -1 });
-  await comb.client.push("refunds", 1);
-  const running = worker.run({ processSignals: false });
-  const expected = [/the lookup returned -1/, /returned -1, which confirms it/, /decode returned a promise/];
-  await until(() => expected.every((text) => text.test(log())));
-  worker.stop();
-  await running;
-  assert.equal((await operation())?.state, "effect_indeterminate");
+test("a decode that returns a promise stops the worker, and leaves the message in its queue", async (t) => {
+  const { comb, worker } = await shop(t);
+  worker.consume("orders", { decode: (data) => Promise.resolve(data), handler: () => assert.fail() });
+  await assert.rejects(comb.runUntilIdle(worker), /returned a promise/);
+  await until(async () => (await comb.client.pop("orders")).length);
 });

@@ -30,7 +30,7 @@ const worker = new Worker();
 
 /** Returns null for 404. The provider ignores a request that arrives after its deadline. */
 async function post(path: string, call: Call<Message | undefined>): Promise<string | null> {
-  const query = `worker=${process.pid}&deadline=${Date.now() / 1000 + (call.remainingSeconds ?? 0)}`;
+  const query = `worker=${process.pid}&deadline=${Date.now() / 1000 + call.remainingSeconds}`;
   // Not `fetch`, whose first use can take longer than the timeout on a busy machine.
   const sent = request(`${settings.provider}/${path}?${query}`, { method: "POST", signal: call.signal }).end();
   const [response] = (await once(

@@ -1,17 +1,14 @@
 /** Functions that run on the application's own client, in its transaction. */
 
 import { createHash, randomBytes } from "node:crypto";
-import { types } from "node:util";
 import * as is from "../checks.js";
 import { withDoubt } from "../doubt.js";
 import { ConfigurationError } from "../errors.js";
 import { uuid7 } from "../ids.js";
-import { type Json } from "../json.js";
-import { standardError } from "../log.js";
+import { type Json, stringify } from "../json.js";
 import type { MessageHeaders } from "../messages.js";
-import { encodeData, warnOfUnit } from "../payloads.js";
 import { creating } from "../tracing.js";
-import { DEFAULT_TABLE, isPool, KEY_PREFIX, type Queryable, statements } from "./sql.js";
+import { isPool, KEY_PREFIX, type Queryable, statements } from "./sql.js";
 
 export interface TableOptions {
   /** NAME or SCHEMA.NAME. Default: comb_outbox. */
@@ -71,42 +68,9 @@ const ADD = {
     "a number of seconds, of at most 10 years",
     (value) => typeof value === "number" && value <= MAX_DELAY_SECONDS,
   ),
-  at: is.rule(
-    "a valid Date, at most 10 years from now",
-    (value) => types.isDate(value) && value.getTime() - Date.now() <= 1000 * MAX_DELAY_SECONDS,
-  ),
+  at: (value: unknown) =>
+    is.time(value) ?? (Number(value) - Date.now() > 1000 * MAX_DELAY_SECONDS ? "at most 10 years from now" : undefined),
 };
-
-const MAX_WARNINGS = 256;
-const warned = new Set<string>();
-
-/** These functions have no `Client`, and so no logger of the application. */
-function warnOnce(text: string): void {
-  if (warned.size >= MAX_WARNINGS || warned.has(text)) return;
-  warned.add(text);
-  standardError.warn(text);
-}
-
-const MAX_REMEMBERED_QUEUES = 1024;
-
-/** For each queue, the tables in which this process has delayed messages. */
-const delayTables = new Map<string, Set<string>>();
-
-function noteDelay(queue: string, table = DEFAULT_TABLE): void {
-  const tables = delayTables.get(queue);
-  if (tables) tables.add(table);
-  else if (delayTables.size < MAX_REMEMBERED_QUEUES) delayTables.set(queue, new Set([table]));
-}
-
-function warnOfOtherTable(queue: string, table = DEFAULT_TABLE): void {
-  const tables = delayTables.get(queue);
-  if (!tables || tables.has(table)) return;
-  const [name, own, other] = [queue, table, ...tables].map((text) => JSON.stringify(text));
-  warnOnce(
-    `outbox.cancel for ${name} uses the table ${own}, but outbox.add used ${other}; a message that is still there is not ` +
-      "cancelled, so pass the same table to both",
-  );
-}
 
 function checkNames(queue: string, transactionId: string, partition = "Default"): void {
   is.checkOptions({ queue, transactionId }, { queue: is.required(name), transactionId: is.required(name) });
@@ -157,8 +121,7 @@ async function insert(client: Queryable, table: string | undefined, row: Columns
 /** Adds a message to the client's transaction, and returns its transaction id. A `Relay` publishes it. */
 export async function add(client: Queryable, queue: string, data: unknown, options: AddOptions = {}): Promise<string> {
   is.checkOptions(options, ADD);
-  if (arguments.length > 4) warnOnce("the fifth argument is ignored; use add(client, queue, data, options)");
-  warnOfUnit(options.at, warnOnce);
+  is.checkCount(arguments.length, 4, "add(client, queue, data, options)");
   const { table, partition = "Default", transactionId = uuid7(), delaySeconds, at } = options;
   const headers = withDoubt(options.headers);
   checkNames(queue, transactionId, partition);
@@ -166,7 +129,7 @@ export async function add(client: Queryable, queue: string, data: unknown, optio
     throw new ConfigurationError("data must be a JSON value, such as null");
   // Python's relay sends ASCII, and the size of a message must not depend on the relay.
   const escape = (unit: string) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`;
-  const payload = encodeData(queue, data, warnOnce).replace(/[^ -~]/g, escape);
+  const payload = stringify(data).replace(/[^\t -~]/g, escape);
   let row: Columns = { queue, key: partition, transactionId, payload, headers: JSON.stringify(headers) };
   if (at || delaySeconds !== undefined) {
     if (at && delaySeconds !== undefined)
@@ -177,7 +140,6 @@ export async function add(client: Queryable, queue: string, data: unknown, optio
       );
     const timing = at ? { at: new Date(Math.max(0, +at)) } : { delayMs: Math.max(0, delaySeconds!) * 1000 };
     row = { ...row, ...timerColumns(transactionId, { op: "push", partition, headers, ...timing }) };
-    noteDelay(queue, table);
   }
   await creating({ queue, data, partition, transactionId, headers }, (context) =>
     insert(client, table, { ...row, trace: JSON.stringify(context) }),
@@ -198,7 +160,6 @@ export async function cancel(
   is.checkOptions(options, { table: is.text, partition: name });
   const { table, partition } = options;
   checkNames(queue, transactionId, partition);
-  warnOfOtherTable(queue, table);
   const columns = timerColumns(transactionId, { op: "withdraw", partition });
   await insert(client, table, { queue, transactionId, payload: "", ...columns });
 }
@@ -218,15 +179,9 @@ export async function createTable(clientOrPool: Queryable, options: TableOptions
   await run(clientOrPool, statementsFor(options).create);
 }
 
-/** Measures the backlog, for a health check or a metric. */
+/** Measures the backlog, for a health check or a metric. It counts only the rows that the role can see. */
 export async function status(clientOrPool: Queryable, options: TableOptions = {}): Promise<Status> {
   const sql = statementsFor(options);
   const [row] = await run<Json>(clientOrPool, sql.status);
-  if (row?.filtered) {
-    warnOnce(
-      `row-level security applies to ${sql.name}, so status() counts only the rows that this role sees; ` +
-        "use a role with a policy for all rows",
-    );
-  }
   return { pending: Number(row?.pending), rejected: Number(row?.rejected), oldestSeconds: Number(row?.age) };
 }

@@ -20,7 +20,6 @@ import { encode, identity, InvalidRow, isUnordered, type Key, partitionOf, type 
 
 export const MAX_RETRY_SECONDS = 30;
 export const PAUSE_SECONDS = 1;
-export const DEFAULT_NAMESPACE = "comb-outbox";
 /** Limits the timer keys that one transaction cancels, so that it fits a daemon with small files. */
 const PAGE_BYTES = 1 << 15;
 const NEVER_SECONDS = 50 * 365 * 24 * 3600;
@@ -33,7 +32,7 @@ const QUOTA_SECONDS = 5;
 
 type Version = number | bigint;
 type Verdict = { duplicate?: boolean; payloadDiffers?: boolean | null; deduplicates?: boolean; keepsOrder?: boolean };
-type Result = { version: Version; status?: string; duplicate?: boolean };
+type Result = { version: Version; status?: string; payloadDiffers?: boolean | null };
 type Committed = { success: boolean; reason: string; error: string; results: Result[] };
 
 /** The receipt has changed since the batch was read. */
@@ -215,6 +214,7 @@ export class Publisher {
   async #publish(rows: Row[], pauses: Pauses, check?: (error: Rejected) => void): Promise<boolean> {
     try {
       await this.table.markCancelled(rows);
+      rows = await this.#compareDelayed(rows);
       const identities = rows.filter((row) => !row.isTimer).map(identity);
       if (new Set(identities).size < identities.length) rows = await this.#settleDuplicates(rows);
       await this.#push(rows).catch(async (error: unknown) => {
@@ -265,6 +265,41 @@ export class Publisher {
     await this.#commit(named, page.nextAfter ? [] : [row]);
   }
 
+  async #keepDiffering(row: Row): Promise<void> {
+    const reason = `${show(row.queue)} already has the transaction id ${show(row.txn)} with different data`;
+    // A retry would publish the row as soon as the deduplication window has ended.
+    await this.table.reject([row], `${SET_ASIDE}: payload_differs: ${reason}`, NEVER_SECONDS);
+    this.transport.log.error(
+      `row ${row.id} of ${this.table.sql.name} is not published (payload_differs): ${reason}; ` +
+        "delete the row, or give it another transaction_id and set retry_at to NULL",
+    );
+  }
+
+  /**
+   * Sets the delayed rows aside whose id is known with other data, because a transaction would accept them as
+   * duplicates. One that follows another operation on its id waits for a later batch, which can compare it.
+   */
+  async #compareDelayed(batch: Row[]): Promise<Row[]> {
+    const [seen, left] = [new Map<string, Row>(), new Set<string>()];
+    const rows = batch.filter((row) => {
+      if (!row.isTimer || row.cancelled) return true;
+      const id = identity(row);
+      if (row.payload && (seen.get(id) ?? row).payload !== row.payload) left.add(id);
+      return seen.set(id, row) && !left.has(id);
+    });
+    const delayed = rows.filter((row) => row.isTimer && row.payload && !row.cancelled);
+    if (!delayed.length) return rows;
+    const items = delayed.map((row) =>
+      encode({ ...untraced(row), isTimer: false, key: partitionOf(row)!, headers: null }),
+    );
+    const verdicts = await this.#send<Verdict[]>("push/check", `{"items":[${items.join()}]}`, delayed);
+    const differing = delayed.filter((_, index) => verdicts[index]!.payloadDiffers);
+    // This throws if another relay has published rows since the batch was read.
+    if (differing.length) await this.#commit([], []);
+    for (const row of differing) await this.#keepDiffering(row);
+    return rows.filter((row) => !differing.includes(row));
+  }
+
   /** Deletes the duplicates, sets those with different data aside, and returns the rows to publish now. */
   async #settleDuplicates(batch: Row[]): Promise<Row[]> {
     const all = untilReuse(batch);
@@ -280,17 +315,9 @@ export class Publisher {
     const deleted = checked.filter((row) => row.duplicate && !row.payloadDiffers);
     if (checked.some((row) => row.duplicate)) await this.#commit([], deleted);
     if (deleted.length) {
-      log.warn(`deleted rows of ${table} whose queues already have their transaction ids: ${names(deleted)}`);
+      log.info(`deleted rows of ${table} whose queues already have their transaction ids: ${names(deleted)}`);
     }
-    for (const row of checked.filter((row) => row.duplicate && row.payloadDiffers)) {
-      const reason = `${show(row.queue)} already has the transaction id ${show(row.txn)} with different data`;
-      // A retry would publish the row as soon as the deduplication window has ended.
-      await this.table.reject([row], `${SET_ASIDE}: payload_differs: ${reason}`, NEVER_SECONDS);
-      log.error(
-        `row ${row.id} of ${table} is not published (payload_differs): ${reason}; ` +
-          "delete the row, or give it another transaction_id and set retry_at to NULL",
-      );
-    }
+    for (const row of checked) if (row.payloadDiffers) await this.#keepDiffering(row);
     // The daemon would merge a row with an earlier one of the same id. In a queue that deduplicates, a row with other
     // data is left for a later batch, which compares it. In any other queue it is published, so the batch ends there.
     const [remaining, firsts] = [all.filter((row) => row.isTimer), new Map<string, Row>()];
@@ -360,12 +387,6 @@ export class Publisher {
 
   /** Stores `pushed` together with a receipt for `finished`, and then deletes those. */
   async #commit(pushed: Row[], finished: Row[]): Promise<void> {
-    if (!this.version && !(this.table.isNew && this.namespace === DEFAULT_NAMESPACE)) {
-      this.transport.warnOnce(
-        `${this.table.sql.name} has no receipt in the namespace ${show(this.namespace)} yet; give every relay of this ` +
-          "table the same namespace, and change it only while the table is empty, or rows are published twice",
-      );
-    }
     const rows = finished.filter((row) => !row.stays).map((row): Key => [row.id, row.token]);
     const receipt = { op: "put", ns: this.namespace, key: this.#key, value: { rows }, forever: true };
     const items = pushed.filter((row) => !row.isTimer).map(encode);
@@ -374,8 +395,6 @@ export class Publisher {
     const kv = stringify({ ...receipt, expect: this.version, required: true });
     const local = this.map ? '"shardLocal":true,' : "";
     const body = `{${local}"operations":[${operations}],"kv":[${kv}],"timers":[${timers.map(encode).join()}]}`;
-    // Before the request, because its response can be lost.
-    await this.table.warnOfPassed(pushed);
     const response = await this.#send<Committed>("transaction", body, pushed);
     if (!response.success)
       throw response.reason === "kv_precondition"
@@ -383,18 +402,13 @@ export class Publisher {
         : new Rejected(200, response.reason, response.error);
     this.laggards.remove(pushed.map(pauseKey));
     for (const row of finished) if (row.stays) this.applied.add(row.id);
-    await this.table.delete(rows);
     const [stored, ...results] = response.results.slice(-1 - timers.length);
+    // A producer has used the id since the comparison. A new receipt keeps the row from being deleted.
+    const differing = timers.filter((_, index) => results[index]?.payloadDiffers);
+    for (const row of differing) await this.#keepDiffering(row);
+    await this.table.delete(rows.filter(([id]) => !differing.some((row) => row.id === id)));
     this.version = stored?.version;
-    const isRepeat = results.map((result) => result.status === "duplicate" || result.duplicate);
-    const duplicates = timers.filter((_, index) => isRepeat[index]);
-    if (duplicates.length) {
-      this.transport.log.warn(
-        `delayed rows of ${this.table.sql.name} repeat pending or stored transaction ids, and each id is delivered ` +
-          "once: " +
-          names(duplicates),
-      );
-    }
+    if (differing.length) await this.#commit([], []);
     const missed = timers.filter((row, index) => !row.payload && results[index]?.status !== "cancelled");
     for (const row of missed.filter((row) => partitionOf(row) !== undefined))
       if (!(await warnIfElsewhere(this.transport, row, [this.shard], this.signal))) break;

@@ -10,7 +10,6 @@ import type { RunOptions } from "../worker.js";
 import type { TableOptions } from "./application.js";
 import { clientsOf, Database, DatabaseFailure, disconnect } from "./database.js";
 import { Distributor } from "./distributor.js";
-import { DEFAULT_NAMESPACE } from "./publisher.js";
 import { isPool, type Queryable, type Statements, statements } from "./sql.js";
 import { Table } from "./table.js";
 
@@ -109,7 +108,7 @@ export class Relay {
 
   async #with(work: (distributor: Distributor, stopping: Latch) => Promise<void>): Promise<void> {
     if (this.#stopping) throw new ConfigurationError("the relay is already running; create another Relay");
-    const { namespace = DEFAULT_NAMESPACE, batch = 500 } = this.#options;
+    const { namespace = "comb-outbox", batch = 500 } = this.#options;
     const { transport } = this.client;
     const [stopping, abandon] = [(this.#stopping = new Latch()), new AbortController()];
     // A pool without a listener ends the process when an idle connection breaks.

@@ -13,7 +13,7 @@ export const SET_ASIDE = "set aside";
 /** The start of the `partition_key` of a delayed message or a cancellation. */
 export const KEY_PREFIX = "delayed ";
 
-export const DEFAULT_TABLE = "comb_outbox";
+const DEFAULT_TABLE = "comb_outbox";
 const BATCH_BYTES = 1 << 20;
 const NOW = "statement_timestamp()";
 // The relay's commits must be durable even if the server's default is an asynchronous commit.
@@ -70,14 +70,9 @@ export function statements(name = DEFAULT_TABLE) {
       (token, queue, partition_key, transaction_id, payload, headers, trace_context, created_at)
       SELECT $1, $2, $3, $4, $5, $6, $7, ${NOW} WHERE current_setting('comb.outbox', true) = 'entered' RETURNING 1`,
     status: `SELECT count(*) AS pending, count(error) AS rejected,
-      greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age,
-      (${hidesRows} LIMIT 1) AS filtered FROM ${table}`,
+      greatest(extract(epoch FROM ${NOW} - min(created_at)), 0) AS age FROM ${table}`,
     identity: `SELECT name FROM ${identity}`,
     hidesRows,
-    hasRejected: `SELECT 1 FROM ${table} WHERE error IS NOT NULL LIMIT 1`,
-    /** The rows before an id that have one of the given transaction ids, without their payloads. */
-    earlier: `SELECT id, queue, partition_key AS key, transaction_id AS txn, substr(payload, 1, 1) AS payload, headers
-      FROM ${table} WHERE id < $1 AND transaction_id = ANY ($2) ORDER BY id`,
     /** The ways in which a crash of the database can lose committed rows. The table may be partitioned, or a view. */
     hazards: `SELECT 'is on a server with fsync=off' AS hazard WHERE current_setting('fsync') = 'off'
       UNION SELECT 'is unlogged' FROM pg_class WHERE relpersistence <> 'p'

@@ -6,11 +6,11 @@ import { isObject } from "../checks.js";
 import type { Json } from "../json.js";
 import { type Logger, truncate } from "../log.js";
 import { isRoutedById, type KnownMap } from "../shards.js";
+import { now } from "../time.js";
 import type { Database } from "./database.js";
 import type { Statements } from "./sql.js";
 
-const POLICY_CHECK_MS = 10_000;
-
+const POLICY_CHECK_SECONDS = 10;
 const INSUFFICIENT_PRIVILEGE = "42501";
 
 /** Another relay or an operator has deleted rows of the batch. */
@@ -44,9 +44,6 @@ export interface Row {
 }
 
 export const identity = (row: Row) => JSON.stringify([row.queue, row.key, row.txn]);
-
-/** Equal for a delayed row, its cancellation, and an ordinary row with its transaction id. */
-const messageOf = (row: Row) => JSON.stringify([row.queue, row.txn]);
 
 /** Whether its id selects its shard, so that no other row need wait for it. */
 export const isUnordered = (map: KnownMap, { isTimer, queue, key, txn }: Row) =>
@@ -103,14 +100,9 @@ function noEffect(statement: string, table: string): ConfigurationError {
 const chosen = (rows: Row[]) => [rows.map((row) => String(row.id)), rows.map((row) => row.token)];
 
 export class Table {
-  /** No relay had used this outbox before this one. */
-  isNew = false;
   /** The ids and tokens of the latest flush. */
   #durable = new Map<bigint, string>();
-  /** Rows may be waiting, so that later ones can pass them. */
-  #hasRejected = false;
-  #hidesRows = false;
-  #hazards: string[] = [];
+  #hazards = new Set<string>();
   #checkAt = -Infinity;
 
   constructor(
@@ -123,49 +115,34 @@ export class Table {
   async identity(): Promise<string> {
     const { database, sql } = this;
     const read = async () => (await database.execute<{ name: string }>(sql.identity))[0]?.name;
-    const known = await read();
-    this.isNew ||= known === undefined;
-    const name = known ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
+    const name = (await read()) ?? (await database.execute(sql.setIdentity, randomUUID()).then(read));
     if (name === undefined) throw noEffect("INSERT and SELECT", `${sql.name}_identity`);
     await this.#checkPolicies();
-    // This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
-    await this.#checkRejected();
     return name;
-  }
-
-  /** An earlier process or another relay may have rejected rows. */
-  async #checkRejected(): Promise<void> {
-    this.#hasRejected = (await this.database.execute(this.sql.hasRejected)).length > 0;
   }
 
   /** Warns when row-level security begins to apply or durability ends. A migration can do that at any time. */
   async #checkPolicies(): Promise<void> {
-    if (performance.now() < this.#checkAt) return;
+    if (now() < this.#checkAt) return;
     const { database, sql } = this;
-    const hidRows = this.#hidesRows;
-    this.#hidesRows = (await database.execute(sql.hidesRows)).length > 0;
-    await this.#checkRejected();
-    this.#checkAt = performance.now() + POLICY_CHECK_MS;
-    if (this.#hidesRows && !hidRows) {
-      this.log.warn(
+    const hides = (await database.execute(sql.hidesRows)).map(
+      () =>
         `row-level security applies to ${sql.name}, so the relay neither publishes nor reports the rows that it ` +
-          "hides; the relay's role needs a policy for all rows and commands",
-      );
-    }
-    const known = this.#hazards;
-    this.#hazards = (await database.execute<{ hazard: string }>(sql.hazards)).map((row) => row.hazard);
-    for (const hazard of this.#hazards.filter((it) => !known.includes(it))) {
-      this.log.warn(
+        "hides; the relay's role needs a policy for all rows and commands",
+    );
+    const loses = (await database.execute<{ hazard: string }>(sql.hazards)).map(
+      ({ hazard }) =>
         `${sql.name} ${hazard}, so a crash can lose committed messages, or undo the transactions of published ones; ` +
-          "use a logged table and fsync=on",
-      );
-    }
+        "use a logged table and fsync=on",
+    );
+    const hazards = new Set([...hides, ...loses]);
+    for (const text of hazards) if (!this.#hazards.has(text)) this.log.warn(text);
+    [this.#hazards, this.#checkAt] = [hazards, now() + POLICY_CHECK_SECONDS];
   }
 
   /** Returns only rows that a crash of the database cannot roll back. */
   async ready(limit: number, paused: string[]): Promise<Row[]> {
     await this.#checkPolicies();
-    this.#hasRejected ||= paused.length > 0;
     for (;;) {
       const rows = await this.#rows(this.sql.ready, paused, limit);
       if (rows.every((row) => this.#durable.get(row.id) === row.token) || (await this.#flush(rows))) return rows;
@@ -217,33 +194,6 @@ export class Table {
     const before = new Map(rows.map((row) => [row.id, row.rejections]));
     const after = await this.#rows(this.sql.remaining, ...chosen(rows));
     if (after.some((row) => row.rejections === before.get(row.id))) throw noEffect("UPDATE", this.sql.name);
-    this.#hasRejected = true;
-  }
-
-  /** Warns if a row passes a waiting one with its id. That one may arrive after the deduplication window. */
-  async warnOfPassed(rows: Row[]): Promise<void> {
-    const sent = rows.filter((row) => row.payload && !row.cancelled);
-    if (!this.#hasRejected || !sent.length) return;
-    const ids = new Set(rows.map((row) => row.id));
-    const last = [...ids].reduce((highest, id) => (id > highest ? id : highest));
-    const names = sent.map((row) => row.txn);
-    const waiting = new Map<string, Row[]>();
-    for (const row of await this.#rows(this.sql.earlier, String(last), names)) {
-      let same = waiting.get(messageOf(row)) ?? [];
-      const isCancelled = (each: Row) => each.isTimer && [partitionOf(each), undefined].includes(partitionOf(row));
-      if (!row.payload) same = same.filter((each) => !isCancelled(each));
-      else if (!ids.has(row.id)) same.push(row);
-      waiting.set(messageOf(row), same);
-    }
-    for (const row of sent) {
-      const held = waiting.get(messageOf(row))?.find((it) => it.id < row.id && partitionOf(it) === partitionOf(row));
-      if (!held) continue;
-      this.log.warn(
-        `row ${row.id} of ${this.sql.name} passes the waiting row ${held.id} with its transaction id ` +
-          `${JSON.stringify(row.txn)}, so both may be delivered; if only one is wanted, ` +
-          (held.isTimer ? "call outbox.cancel" : "delete the waiting row"),
-      );
-    }
   }
 
   /** Makes the rows with these errors ready again. */

@@ -2,7 +2,7 @@
 
 import { Overdue } from "../calls.js";
 import * as is from "../checks.js";
-import { type Logger, stackOf } from "../log.js";
+import { type Logger, summaryOf } from "../log.js";
 import { type Intercept, SimulatedCrash } from "../session.js";
 
 export interface FaultOptions {
@@ -45,7 +45,7 @@ export function injector(unused: Fault[], log: Logger): Intercept {
     if (fault.kind !== "loseRequest") {
       await call().catch((error: unknown) => {
         if (error instanceof Overdue) throw error;
-        log.warn(`${fault.kind} hides this failure of the handler: ${stackOf(error)}`);
+        log.warn(`${fault.kind} hides this failure of the handler: ${summaryOf(error)}`);
       });
     }
     throw fault.kind === "crashAfterCall" ? new SimulatedCrash() : new Error(`injected by ${fault.kind}`);

@@ -1,16 +1,17 @@
 /** Runs a worker until it has nothing left to do. */
 
 import * as is from "../checks.js";
-import { DEFAULT_TIMEOUT_SECONDS } from "../contract.js";
 import { type Deployment } from "../deployment.js";
 import { Effect } from "../effect.js";
 import { CombError, ConfigurationError, Rejected } from "../errors.js";
 import { show } from "../log.js";
 import { DEFAULT_GROUP, type Operation, type Page, query } from "../messages.js";
+import { DEFAULT_EFFECT_SECONDS } from "../options.js";
+import { type Registration } from "../registration.js";
 import { Run, type Session } from "../session.js";
 import { type Subscription } from "../subscription.js";
 import { secondsBetween } from "../time.js";
-import { type Registration, subscribe, type Worker } from "../worker.js";
+import { subscribe, type Worker } from "../worker.js";
 import { Fault, injector } from "./faults.js";
 
 // The start of the timer keys of delayed pushes.
@@ -36,7 +37,7 @@ export async function listOperations(
 
 function withoutDelays({ kind, queue, options }: Registration, callTimeout: number): Registration {
   if (kind === "consumer") return { kind, queue, options: { ...options, backoffSeconds: 0, start: "all" } };
-  const timeoutSeconds = Math.min(options.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS, callTimeout);
+  const timeoutSeconds = Math.min(options.timeoutSeconds ?? DEFAULT_EFFECT_SECONDS, callTimeout);
   const changes = { timeoutSeconds, graceSeconds: 0, backoffSeconds: 0, pauseAfter: 0, start: "all" as const };
   const contract = { ...options.contract };
   delete contract.attemptMaxSeconds;
@@ -142,7 +143,7 @@ export async function runUntilIdle(deployment: Deployment, worker: Worker, optio
   if (transport.redirect)
     throw new ConfigurationError("another test is using this worker's client; give each concurrent test its own");
   const unused = faults.flatMap((fault) => Array<Fault>(fault.options.times ?? 1).fill(fault));
-  const run = new Run(transport, injector(unused, transport.log));
+  const run = new Run(transport, false, unused.length ? injector(unused, transport.log) : undefined);
   transport.redirect = deployment;
   run.spawn(stopWhenIdle(run, worker.registrations, timeoutSeconds, callTimeoutSeconds));
   await run.finish(timeoutSeconds).finally(() => (transport.redirect = undefined));

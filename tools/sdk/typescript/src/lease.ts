@@ -1,0 +1,139 @@
+/** The lease of a pop, and the outcomes of its batches until they are reported. */
+
+import { type Json } from "./json.js";
+import { show } from "./log.js";
+import { ackItem, type Message, type Step, type StepResult } from "./messages.js";
+import { type LeaseTerms } from "./renewal/protocol.js";
+import { type Run, type Session } from "./session.js";
+import { now } from "./time.js";
+
+/** With this delay, a returned delivery does not count towards `maxDeliveries`. */
+export const UNCOUNTED_SECONDS = 0.001;
+
+/** Numbers batches and finished work. */
+let counter = 0;
+
+export class Lease {
+  readonly id: string;
+  /** The batches that have not been reported, with their messages. */
+  readonly batches = new Map<Batch, Message[]>();
+  /** A report has left a partition leased. */
+  needsRelease = false;
+  /** Sends steps with those of other batches. Without results, the caller must send them itself. */
+  share: ((steps: Step[]) => Promise<StepResult[] | undefined>) | undefined;
+  permittedUntil = 0;
+  #validUntil: number;
+
+  /** Starts the renewal. */
+  constructor(
+    readonly run: Run,
+    private readonly terms: LeaseTerms,
+    readonly isSuspect: boolean,
+  ) {
+    this.id = terms.id;
+    this.#validUntil = terms.since + terms.seconds;
+    run.keeper.keep(this, terms);
+  }
+
+  /** Whether no other worker can have its messages. */
+  get isCertain(): boolean {
+    if (now() >= this.#validUntil) this.run.keeper.catchUp();
+    return now() < this.#validUntil;
+  }
+
+  /** Whether its renewal has failed for so long that it is about to expire. */
+  get isAtRisk(): boolean {
+    return !this.isCertain || this.#validUntil - now() < this.terms.seconds / 6;
+  }
+
+  stopRenewal(): void {
+    this.run.keeper.drop(this.id);
+  }
+
+  renewed(validUntil: number): void {
+    this.#validUntil = validUntil;
+  }
+
+  lost(reason: string): void {
+    this.#validUntil = 0;
+    // The acks of finished batches end the lease too.
+    if ([...this.batches.keys()].some((batch) => !batch.hasEnded))
+      this.run.transport.log.warn(`cannot renew a lease in ${show(this.terms.queue)}: ${reason}`);
+  }
+
+  sent(number: number, upTo: number): void {
+    for (const batch of this.batches.keys()) if (batch.number === number) batch.sent(upTo);
+  }
+}
+
+/** What has not been reported yet about messages that run in order under one lease. */
+export class Batch {
+  readonly number = ++counter;
+  steps: Step[] = [];
+  acks: Json[] = [];
+  /** The ids of its confirmed operations, or of a consumer's completed messages. */
+  readonly done = new Set<string>();
+  crashed = false;
+  hasEnded = false;
+  /** A function was still running when the shutdown timed out, so its partition stays leased. */
+  isAbandoned = false;
+  /** The steps and acks that the renewal thread has too, with their numbers. */
+  readonly #shared = new Map<Json, number>();
+  /** Awaits a request, and lets other shards use the batch's capacity if its own shard is slow. */
+  waitFor = <T>(request: Promise<T>): Promise<T> => request;
+
+  constructor(
+    readonly lease: Lease,
+    messages: Message[],
+  ) {
+    lease.batches.set(this, messages);
+  }
+
+  /** Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`. */
+  handBack(first: Message, delay = 0): void {
+    this.acks.push(ackItem(first, "retry", undefined, delay));
+  }
+
+  /** Adds a result that must reach the daemon soon, whatever runs next. */
+  finish(kind: "step" | "ack", work: Json): void {
+    const { run, id } = this.lease;
+    const list: Json[] = kind === "step" ? this.steps : this.acks;
+    list.push(work);
+    // A simulated crash loses the whole batch.
+    if (run.intercept) return;
+    this.#shared.set(work, ++counter);
+    run.keeper.send(kind, id, this.number, counter, work);
+  }
+
+  /** Reports progress with the next renewal. */
+  heartbeat(step: Step): void {
+    this.lease.run.keeper.send("heartbeat", this.lease.id, this.number, step);
+  }
+
+  /** Removes what the renewal thread has sent. A request in flight keeps its own lists. */
+  sent(upTo: number): void {
+    const isUnsent = (work: Json) => (this.#shared.get(work) ?? Infinity) > upTo;
+    [this.steps, this.acks] = [this.steps.filter(isUnsent), this.acks.filter(isUnsent)];
+  }
+
+  /** Runs when the worker has reported its steps, and possibly its acks. */
+  forget(onlySteps = false): void {
+    if (this.#shared.size) this.lease.run.keeper.send("forget", this.lease.id, this.number, onlySteps);
+    if (!onlySteps) this.#shared.clear();
+  }
+
+  /** Sends the steps now instead of with the acks. */
+  flush(session: Session): Promise<StepResult[]> {
+    return this.waitFor(this.#flush(session));
+  }
+
+  async #flush(session: Session): Promise<StepResult[]> {
+    const [{ steps }, expected] = [this, ["group_paused", "rate_limited"]];
+    let results = await this.lease.share?.(steps);
+    if (results) session.logRejected(steps, results, expected);
+    else results = await session.steps(steps, expected);
+    this.steps = [];
+    this.forget(true);
+    return results;
+  }
+}
