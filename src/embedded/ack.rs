@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::pop::Receipt;
 use super::{Comb, Evidence, Message, Operation, milliseconds, only};
 use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
-use crate::service::ack::AckSource;
+use crate::service::ack::{AckSource, RetryAfter};
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
@@ -85,12 +85,13 @@ impl AckSource for Ack {
         !self.proof.is_empty()
     }
 
-    fn retry_after(&self) -> Result<Option<u32>, Error> {
+    fn retry_after(&self) -> Result<Option<RetryAfter>, Error> {
         let Some(delay) = self.delay else { return Ok(None) };
         if !matches!(self.status, AckStatus::Failed | AckStatus::Retry) {
             return Err(Error::bad_option("retryAfterMs", "retry_after needs Ack::failed or Ack::retry"));
         }
-        delay_ms("retryAfterMs", &milliseconds(delay).into(), 0).map(Some)
+        delay_ms("retryAfterMs", &milliseconds(delay).into(), 0)
+            .map(|ms| Some(RetryAfter { ms, postpones: false }))
     }
 
     fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {

@@ -216,7 +216,8 @@ impl Comb {
     pub fn extend(&self, message: &Message, duration: Duration) -> Result<Extended, Error> {
         let seconds =
             extension_seconds(&seconds(duration).into(), self.service.config.limits.lease_seconds_max)?;
-        let reply = self.executor.run(self.service.extend(Reference::Id(message.receipt.lease), seconds))?;
+        let reply =
+            self.executor.run(self.service.extend(Reference::Id(message.receipt.lease), seconds, false))?;
         match (reply.refusal, reply.expires) {
             (Some(refusal), _) => Err(Error::conflict(refusal.code(), refusal.to_string())),
             (None, Some(expires)) if reply.renewed > 0 => Ok(Extended {

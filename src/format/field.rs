@@ -4,7 +4,7 @@ use super::DecodeError;
 use super::delta::StartPolicy;
 use super::envelope::KeyId;
 use super::wire::{FieldReader, put_varint};
-use crate::types::{FileNumber, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::types::{Epoch, FileNumber, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// A value that can be a field of a record. Numbers are varints, and a collection starts with its length.
 pub(super) trait Field: Sized {
@@ -36,6 +36,7 @@ converted! {
     FileNumber as u64: |number| number.0, FileNumber;
     Offset as u64: |offset| offset.0, Offset;
     WallTime as u64: |time| time.0, WallTime;
+    Epoch as u64: |epoch| epoch.0, Epoch;
     LogTime as u64: |time| time.0, LogTime;
     KeyId as u64: |key| u32::from_le_bytes(key.0).into(), |number| KeyId((number as u32).to_le_bytes());
     StartPolicy as Option<WallTime>:

@@ -17,7 +17,9 @@ use crate::broker::protocol::{AckCall, BrokerError};
 use crate::broker::runtime::handle::polls::{ReleaseLease, ReportResults, WorkerReport};
 use crate::types::LeaseId;
 
-pub(crate) use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict};
+pub(crate) use crate::broker::protocol::{
+    AckItem, AckOptions, AckRefusal, AckStatus, AckVerdict, RetryAfter,
+};
 pub(crate) use crate::broker::rules::dead_letter::UNKNOWN_STATUS_NOTE;
 
 /// How long durable results wait for a slow pop. After that, its claims are returned.
@@ -30,8 +32,8 @@ pub(crate) trait AckSource: Sync {
 
     fn has_evidence(&self) -> bool;
 
-    /// The requested redelivery delay in milliseconds.
-    fn retry_after(&self) -> Result<Option<u32>, Error>;
+    /// The requested redelivery delay.
+    fn retry_after(&self) -> Result<Option<RetryAfter>, Error>;
 
     /// Validates it and converts it for the broker. `at` is the prefix of error messages.
     fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error>;
@@ -45,8 +47,7 @@ pub(crate) struct AckAndPop<'a, A> {
     /// Also names the queue and the consumer group of the report.
     pub(crate) pop: &'a PopRequest,
     pub(crate) skip_pop: bool,
-    /// Each message has its own retry budget.
-    pub(crate) counts_per_message: bool,
+    pub(crate) options: AckOptions,
 }
 
 impl Service {
@@ -63,7 +64,11 @@ impl Service {
     }
 
     /// Validates acks. Returns the broker's call, and their redelivery delays if any has one.
-    fn ack_call(&self, group: &str, acks: &[impl AckSource]) -> Result<(AckCall, Vec<Option<u32>>), Error> {
+    fn ack_call(
+        &self,
+        group: &str,
+        acks: &[impl AckSource],
+    ) -> Result<(AckCall, Vec<Option<RetryAfter>>), Error> {
         check_names("", "", group, self.config.limits.name_bytes)?;
         let mut delays = Vec::new();
         if !acks.iter().all(|ack| matches!(ack.retry_after(), Ok(None))) {
@@ -102,10 +107,7 @@ impl Service {
     /// Validates the whole request, then applies it. The pop does not wait for messages.
     pub(crate) async fn ack_and_pop<T>(
         &self,
-        AckAndPop { mut steps, acks, release, pop, skip_pop, counts_per_message }: AckAndPop<
-            '_,
-            impl AckSource,
-        >,
+        AckAndPop { mut steps, acks, release, pop, skip_pop, options }: AckAndPop<'_, impl AckSource>,
         render: impl Fn(Claimed<'_>) -> Result<T, Error>,
     ) -> Result<(ReportResults, Result<Popped<T>, Error>), Error> {
         let handle = self.handle()?;
@@ -119,10 +121,8 @@ impl Service {
             group: pop.group.as_str().into(),
         });
         let command = (!skip_pop).then(|| Pop { wait_us: 0, ..pop.command(handle, &self.inflight) });
-        let (reporting, claiming) = handle.report_and_pop(
-            WorkerReport { steps, acks: call, delays, release, counts_per_message },
-            command,
-        )?;
+        let (reporting, claiming) =
+            handle.report_and_pop(WorkerReport { steps, acks: call, delays, release, options }, command)?;
         let reporting = pin!(reporting);
         let mut reporting = pin!(self.timed(&self.meters().requests.ack_us, reporting));
         let mut popping = pin!(async {

@@ -343,8 +343,13 @@ impl Service {
         Ok(Some(rendered))
     }
 
-    pub(crate) async fn extend(&self, lease: Reference<LeaseId>, seconds: u32) -> Result<ExtendReply, Error> {
-        self.run(ExtendLease(lease, seconds)).await
+    pub(crate) async fn extend(
+        &self,
+        lease: Reference<LeaseId>,
+        seconds: u32,
+        accepts_expired: bool,
+    ) -> Result<ExtendReply, Error> {
+        self.run(ExtendLease { lease, seconds, accepts_expired }).await
     }
 
     /// The leases that were sent in response to the polls with this id, as far as this node remembers.

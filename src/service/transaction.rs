@@ -16,7 +16,7 @@ use hashbrown::HashSet;
 use serde_json::value::RawValue;
 use tokio::time::{Instant, timeout_at};
 
-use super::ack::AckSource;
+use super::ack::{AckSource, RetryAfter};
 use super::batch::{Place, PushBatch};
 use super::json::{Count, Text, envelope, from_text, given};
 use super::names::check_names;
@@ -58,7 +58,7 @@ pub(crate) struct TransactionBatch<'a> {
     /// Leases that must be live at the commit.
     pub(crate) required: Vec<Reference<LeaseId>>,
     acks: Vec<TransactionAck>,
-    delays: Vec<Option<u32>>,
+    delays: Vec<Option<RetryAfter>>,
 }
 
 impl<'a> TransactionBatch<'a> {

@@ -138,6 +138,11 @@ impl QueueOptions {
         self.backoff.or((self.enforces_retry_delay && ms > 0).then_some(constant))
     }
 
+    /// Whether a retry delay was set, even one of 0.
+    pub(crate) fn sets_retry_delay(&self) -> bool {
+        self.effective_backoff().is_some() || self.retry_delay_ms <= 0
+    }
+
     /// The delay in microseconds after a message's n-th failure, for a uniformly distributed `random`.
     pub(crate) fn retry_delay_us(&self, failures: u32, random: impl FnOnce() -> u32) -> u64 {
         match self.effective_backoff() {

@@ -199,3 +199,58 @@ async fn a_released_lease_leaves_its_open_attempt_unknown_and_frees_the_rest() {
     }
     assert_eq!(ids(&queue.next(LONG_POLL, json!({})).await), [1, 2]);
 }
+
+/// Waits until no partition of the group is leased.
+async fn leases_expired(queue: &Queue, response: &Value) {
+    let lease = response["pop"]["leaseId"].as_str().unwrap();
+    let path = format!("/api/v1/lease/{lease}/permit");
+    testkit::wait::until(async || queue.api.get(&path).await.json()["granted"] == false).await;
+}
+
+#[tokio::test]
+async fn an_expired_lease_is_accepted_on_request_after_a_kill() {
+    let queue = Queue::new(Api::of(Arc::new(Daemon::start(SMALL_FILES))), 2).await;
+    let path = queue.path("").replace("leaseSeconds=600", "leaseSeconds=1");
+    let response = queue.api.post(&path, &json!({})).await.json();
+    leases_expired(&queue, &response).await;
+    queue.api.daemon.kill_and_restart_in_place();
+    let queue = Queue { api: Api::of(Arc::clone(&queue.api.daemon)), ..queue };
+    leases_expired(&queue, &response).await;
+
+    let mut first = acks(&response, &["completed"]);
+    first["pop"] = false.into();
+    assert_eq!(queue.next("", first.clone()).await["acks"][0]["success"], false);
+    assert_eq!(queue.next("acceptExpired=true", first).await["acks"][0]["success"], true);
+
+    leases_expired(&queue, &response).await;
+    let path = format!("/api/v1/lease/{}/extend", response["pop"]["leaseId"].as_str().unwrap());
+    for accepts in [false, true] {
+        let extended = queue.api.post(&path, &json!({"seconds": 600, "acceptExpired": accepts})).await;
+        assert_eq!(extended.json()["success"], accepts);
+    }
+    let last = queue.next("", acks(&response, &["completed", "completed"])).await;
+    assert_eq!((&last["acks"][1]["success"], &last["pop"]), (&json!(true), &Value::Null));
+}
+
+#[tokio::test]
+async fn a_postponement_uses_no_retry_and_a_long_retry_withholds_the_partition() {
+    let queue = Queue::new(Api::of(Arc::new(Daemon::start(SMALL_FILES))), 1).await;
+    let options = json!({"queue": queue.name, "options": {"retryLimit": 1}});
+    assert_eq!(queue.api.post("/api/v1/configure", &options).await.status, 200);
+    for is_in_batch in [false, false, true, true] {
+        let mut body = acks(&queue.next(LONG_POLL, json!({})).await, &["failed"]);
+        let fields = if is_in_batch { &mut body } else { &mut body["acknowledgments"][0] };
+        (fields["retryAfterMs"], fields["postpone"]) = (1.into(), true.into());
+        let result = &queue.api.post("/api/v1/ack/batch", &body).await.json()[0];
+        assert_eq!((&result["success"], &result["dlq"]), (&json!(true), &json!(false)));
+    }
+    let response = queue.next(LONG_POLL, json!({})).await;
+    let mut without_status = acks(&response, &["failed"]);
+    without_status["acknowledgments"][0]["status"] = Value::Null;
+    without_status["acknowledgments"][0]["postpone"] = true.into();
+    assert_eq!(queue.api.post(&queue.path(""), &without_status).await.status, 400);
+
+    let failed = queue.next("longRetries=true", acks(&response, &["failed"])).await;
+    assert_eq!((&failed["acks"][0]["success"], &failed["acks"][0]["dlq"]), (&json!(true), &json!(false)));
+    assert_eq!(failed["pop"], Value::Null, "the only retry waits five minutes");
+}

@@ -116,7 +116,7 @@ async fn a_byte_order_mark_before_a_body_is_ignored() {
     let mut server = start(Config::defaults()).await;
     let mut client = server.client().await;
     client.post("/api/v1/lease/l/extend", "\u{feff}{\"seconds\":600}").await;
-    assert_eq!(server.task::<ExtendLease>().await.1, 600);
+    assert_eq!(server.task::<ExtendLease>().await.seconds, 600);
     let body = format!("\u{feff}{}\r\n", items(r#"{"queue":"q","payload":1}"#));
     assert_eq!(client.push(body).await.status, 201);
 }

@@ -268,9 +268,12 @@ async fn lease_extension_is_always_200() {
         json!({"leaseId": LEASE.text(), "success": true, "renewed": 2, "newExpiresAt": time, "expiresAt": time,
             "lease_expires_at": time})
     );
-    assert!(matches!(server.task().await, ExtendLease(Reference::Id(LEASE), 60)));
+    assert!(matches!(
+        server.task().await,
+        ExtendLease { lease: Reference::Id(LEASE), seconds: 60, accepts_expired: false }
+    ));
     client.post(&path, r#"{"seconds":7}"#).await;
-    assert_eq!(server.task::<ExtendLease>().await.1, 7);
+    assert_eq!(server.task::<ExtendLease>().await.seconds, 7);
     client.post(&path, r#"{"seconds":604801}"#).await.fault(400, "bad_request");
 
     let server = scripted(Config::defaults(), |_| output::<ExtendLease>(ExtendReply::default())).await;

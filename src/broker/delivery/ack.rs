@@ -35,6 +35,9 @@
 //! An ack that names no lease is not tied to a delivery. It is rejected if it would pass a message that has failed and
 //! was not delivered since (`misdirected`).
 //!
+//! A request can ask that an expired lease be accepted. Its set is then decided as if the lease ended now
+//! (`lease::revived`).
+//!
 //! For a consumer group with a contract, `evidence` makes the decision instead, and also requires evidence for each
 //! message that the cursor passes.
 //!
@@ -45,20 +48,24 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 
 use super::Dispatcher;
+use super::lease::revived;
 use super::metering::count_acks;
 use super::misdirected::{is_for_named_group, passes_failure};
 use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::{contract_over, retry_delay, storable_error};
+use crate::broker::evidence::acks::{contract_over, long_retry_delay, retry_delay, storable_error};
 use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
 use crate::broker::evidence::judged::{Addressed, Judged};
 use crate::broker::evidence::lane::stage_lane;
 use crate::broker::evidence::stage::{Ahead, stage_operations};
 use crate::broker::evidence::view::{batch_bytes, record_bytes};
 use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference};
+use crate::broker::protocol::{
+    AckCall, AckItem, AckOptions, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference, RetryAfter,
+};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
 use crate::broker::rules::failures::{Failure, HISTORY_BYTES};
+use crate::broker::rules::postponement::postpone;
 use crate::broker::rules::retry::{Budget, Nack, stage_nack};
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::{Copy, Fetched};
@@ -90,11 +97,10 @@ pub(in crate::broker) struct AckSet {
     /// The positions of these acks in the request, in ascending order.
     pub(in crate::broker) items: Vec<usize>,
     /// The `retryAfterMs` of every ack in the request, if any ack has one.
-    pub(in crate::broker) retry_after_ms: Option<Arc<[Option<u32>]>>,
+    delays: Option<Arc<[Option<RetryAfter>]>>,
     /// Whether the request also reports a failure in another set.
     fails_elsewhere: bool,
-    /// Whether the worker says that each failed message has failed by itself, and not with its batch.
-    counts_per_message: bool,
+    options: AckOptions,
 }
 
 impl AckSet {
@@ -103,9 +109,9 @@ impl AckSet {
             partition,
             lease,
             items: vec![first],
-            retry_after_ms: None,
+            delays: None,
             fails_elsewhere: false,
-            counts_per_message: false,
+            options: AckOptions::default(),
         }
     }
 
@@ -125,7 +131,7 @@ impl AckSet {
     fn budget(&self, cx: &Staging<'_>, key: CursorKey, items: &[Item<'_>]) -> Budget {
         let failed = items.iter().filter(|item| item.status == AckStatus::Failed);
         let mut found = failed.map(|item| item.found).filter(|found| matches!(found, Found::In(_)));
-        let is_batch = !self.counts_per_message
+        let is_batch = !self.options.counts_per_message
             && found.next().is_some_and(|first| self.fails_elsewhere || found.any(|other| other != first))
             && cx.state.ledger().contract(key.1).is_none()
             && cx.state.attributes().get::<Isolation>(cursor_owner(key)).is_none();
@@ -133,9 +139,9 @@ impl AckSet {
     }
 
     /// Gives each set the `retryAfterMs` values of the whole request.
-    pub(in crate::broker) fn share_delays(sets: &mut [AckSet], retry_after_ms: &[Option<u32>]) {
-        let shared = retry_after_ms.iter().any(Option::is_some).then(|| Arc::from(retry_after_ms));
-        sets.iter_mut().for_each(|set| set.retry_after_ms.clone_from(&shared));
+    pub(in crate::broker) fn share_delays(sets: &mut [AckSet], delays: &[Option<RetryAfter>]) {
+        let shared = delays.iter().any(Option::is_some).then(|| Arc::from(delays));
+        sets.iter_mut().for_each(|set| set.delays.clone_from(&shared));
     }
 
     /// Copies the verdicts of this set to the positions of its items among the verdicts of the whole request.
@@ -152,8 +158,16 @@ impl AckSet {
     }
 
     /// The `retryAfterMs` of the ack at this position within the set.
-    fn delay_of(&self, item: usize) -> Option<u32> {
-        *self.retry_after_ms.as_ref()?.get(*self.items.get(item)?)?
+    fn delay_of(&self, item: usize) -> Option<RetryAfter> {
+        *self.delays.as_ref()?.get(*self.items.get(item)?)?
+    }
+
+    /// The cursor as these acks see it: with their lease live, if it has expired and they ask to accept that.
+    fn sees(&self, cx: &Staging<'_>, key: CursorKey, cursor: CursorState) -> CursorState {
+        match self.lease {
+            Reference::Id(lease) if self.options.accepts_expired => revived(cx, key, cursor, lease),
+            _ => cursor,
+        }
     }
 }
 
@@ -182,9 +196,9 @@ pub struct AckWork {
 
 impl AckWork {
     /// Divides the acks of a request by partition and lease, in order of first appearance.
-    /// `retry_after_ms` holds the redelivery delay of each ack, or is empty.
+    /// `delays` holds the redelivery delay of each ack, or is empty.
     #[must_use]
-    pub fn new(call: AckCall, retry_after_ms: &[Option<u32>]) -> AckWork {
+    pub fn new(call: AckCall, delays: &[Option<RetryAfter>]) -> AckWork {
         let mut verdicts = vec![AckVerdict::default(); call.items.len()];
         let mut sets: Vec<AckSet> = Vec::with_capacity(1);
         let mut known: HashMap<(PartitionId, Reference<LeaseId>), usize> = HashMap::new();
@@ -207,12 +221,12 @@ impl AckWork {
             }
         }
         AckSet::share_failures(&mut sets, |index| call.items.get(index).map(|item| item.status));
-        AckSet::share_delays(&mut sets, retry_after_ms);
+        AckSet::share_delays(&mut sets, delays);
         AckWork { call, sets, done: 0, verdicts }
     }
 
-    pub(in crate::broker) fn counting_per_message(mut self, is_wanted: bool) -> Self {
-        self.sets.iter_mut().for_each(|set| set.counts_per_message = is_wanted);
+    pub(in crate::broker) fn with_options(mut self, options: AckOptions) -> Self {
+        self.sets.iter_mut().for_each(|set| set.options = options);
         self
     }
 }
@@ -453,7 +467,7 @@ pub(in crate::broker) fn merge_leaseless<'a>(
     for at in 0..sets.len() {
         let other = sets.get(at).filter(|set| !is_leaseless(set)).and_then(|set| {
             let other = leaseless.get(&(set.partition, consumer(set)))?;
-            let live = plain_lease(cx, set.partition, consumer(set))?;
+            let live = plain_lease(cx, set, consumer(set))?;
             (set.lease == Reference::Id(live)).then_some(*other)
         });
         let items = other.and_then(|other| sets.get_mut(other)).map(|other| std::mem::take(&mut other.items));
@@ -465,16 +479,12 @@ pub(in crate::broker) fn merge_leaseless<'a>(
     sets.retain(|set| !set.items.is_empty());
 }
 
-/// Returns the live lease of a consumer group in a partition. Returns `None` if the group has a contract, or if it is
-/// conflating, because under a conflating lease every id refers to the newest message.
-pub(in crate::broker) fn plain_lease(
-    cx: &Staging<'_>,
-    partition: PartitionId,
-    consumer: &str,
-) -> Option<LeaseId> {
-    let queue = cx.state.loaded(partition)?.queue;
-    let key = (partition, *cx.state.queues().get(&queue)?.groups.get(consumer)?);
-    let cursor = cx.state.cursor(key)?;
+/// Returns the live lease of a consumer group in a set's partition. Returns `None` if the group has a contract, or if it
+/// is conflating, because under a conflating lease every id refers to the newest message.
+pub(in crate::broker) fn plain_lease(cx: &Staging<'_>, set: &AckSet, consumer: &str) -> Option<LeaseId> {
+    let queue = cx.state.loaded(set.partition)?.queue;
+    let key = (set.partition, *cx.state.queues().get(&queue)?.groups.get(consumer)?);
+    let cursor = set.sees(cx, key, cx.state.cursor(key)?);
     let lease = live_lease(&cursor, cx.now)?;
     let is_plain =
         contract_over(cx.view(), key, &cursor).is_none() && !cx.state.groups().get(&key.1)?.conflating;
@@ -508,6 +518,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     let Some(before) = overlay.cursors.get(&key).copied().or_else(|| cx.state.cursor(key)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
+    let before = set.sees(cx, key, before);
     let rules = Rules {
         retry_limit: queue.options.retry_limit,
         dead_letters: queue.options.dead_letters(),
@@ -539,8 +550,11 @@ pub(in crate::broker) fn plan_ack<'a>(
         let failed = items.iter_mut().filter(|item| item.status == AckStatus::Failed);
         failed.for_each(|item| item.status = AckStatus::Retry);
     }
+    let contract = contract_over(cx.view(), key, &before);
+    let may_postpone = contract.is_none() && set.delays.is_some();
+    let postponed = may_postpone.then(|| postpone(cx, key, &mut items, |item| set.delay_of(item))).flatten();
     let budget = set.budget(cx, key, &items);
-    let judged = match contract_over(cx.view(), key, &before) {
+    let judged = match contract {
         None => {
             // A batch without a retry left is isolated, and none of its messages is given up.
             let rules =
@@ -565,16 +579,16 @@ pub(in crate::broker) fn plan_ack<'a>(
         Err(block) => return AckOutcome::Load(block),
     };
     let fate = decision.fate;
-    let delay_of = |item| {
-        let delay = set.delay_of(item).or(was_rejected.then_some(REJECTED_RETRY_MS));
-        retry_delay(
-            cx.state,
-            (key, &operations),
-            items.get(item)?,
-            (delay, queue.options.effective_backoff().is_some()),
-        )
+    let is_long = set.options.long_retries && !queue.options.sets_retry_delay();
+    let has_backoff = set.options.long_retries || queue.options.effective_backoff().is_some();
+    let delay_of = |index| {
+        let (item, changed) = (items.get(index)?, (key, &operations));
+        let asked = set.delay_of(index).map(|delay| delay.ms).or(was_rejected.then_some(REJECTED_RETRY_MS));
+        let delay = asked.or_else(|| is_long.then(|| long_retry_delay(cx.state, changed, item)).flatten());
+        retry_delay(cx.state, changed, item, (delay, has_backoff))
     };
-    let nack = Nack::find((&queue.options, budget), &before, &items, &decision, delay_of);
+    let nack = Nack::find((&queue.options, budget), &before, &items, &decision, delay_of)
+        .map(|nack| nack.with_long_retries(is_long).with_postponement(postponed));
     let mut failure = Failure::find(&items, &decision);
     if let Some(failure) = &mut failure
         && let Some(def) = cx.state.ledger().current(key.1)

@@ -35,7 +35,7 @@ use smallvec::SmallVec;
 
 use super::Dispatcher;
 use super::audience::skip_foreign;
-use super::poison::{is_suspect, note_single_delivery};
+use super::poison::{is_suspect, mark_suspects, note_single_delivery};
 use super::pop::PopGroups;
 use super::read_ahead::ReadAheadPass;
 use super::ready::deferred::SLICE;
@@ -505,6 +505,9 @@ impl Dispatcher {
         self.ready.set(partition, group, Visibility::Never);
         self.excuse_held_back(cx, (partition, group), &cursor);
         stage_expiry(cx, (partition, group), &cursor);
+        if runs_alone {
+            mark_suspects(cx, (partition, group), &cursor);
+        }
         cx.stage_cursor((partition, group), cause, state);
         self.controls.spend(cx, (partition, group), span.messages);
         self.note_delivery(cx, (partition, group), &state, isolation);

@@ -2,17 +2,18 @@
 //!
 //! A lease covers all claims of one pop, so it can span several cursors. Each function here stages one record for each
 //! cursor that it changes, and none of them moves a cursor's offset. Only a live lease can be changed: one that has
-//! expired or was fully acknowledged is treated as unknown.
+//! expired or was fully acknowledged is treated as unknown, unless the request asks to accept an expired one.
 
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
+use super::tasks::ExtendLease;
 use crate::broker::evidence::extend::judge_extension;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::protocol::{ExtendReply, Reference};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::live_lease;
+use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Cause, CursorState, Delta, Lease};
 use crate::format::ledger::LedgerDelta;
@@ -21,8 +22,28 @@ use crate::types::{GroupId, LeaseId, PartitionId};
 /// A cursor with a live lease: its key, its state and that lease.
 pub(super) type LeasedCursor = ((PartitionId, GroupId), CursorState, Lease);
 
+/// Returns a cursor with this lease ending now, if it still carries the lease although that has expired.
+///
+/// This is safe because an expiry by itself changes nothing. Whatever claims the partition or moves its cursor
+/// replaces the lease, and only then is the expiry counted. Under a contract an expiry puts operations in doubt, so it is
+/// final. It also is if all messages of the lease have been removed.
+pub(super) fn revived(cx: &Staging<'_>, key: CursorKey, cursor: CursorState, id: LeaseId) -> CursorState {
+    let expired = cursor.lease.filter(|lease| {
+        lease.id == id
+            && lease.expires < cx.now
+            && cx.state.ledger().contract(key.1).is_none()
+            && cx.state.loaded(key.0).is_some_and(|partition| partition.start <= lease.end)
+    });
+    expired.map_or(cursor, |lease| CursorState { lease: Some(Lease { expires: cx.now, ..lease }), ..cursor })
+}
+
 /// Returns the cursors in which this lease is live.
 pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCursor; 4]> {
+    cursors_of(cx, lease, false)
+}
+
+/// Like `held_by`. With `accepts_expired`, it includes the cursors in memory in which the lease can be `revived`.
+fn cursors_of(cx: &Staging<'_>, lease: LeaseId, accepts_expired: bool) -> SmallVec<[LeasedCursor; 4]> {
     // A lease is changed as a whole, so the caller's token must allow all of its queues that still exist.
     let is_allowed =
         |key: &(PartitionId, GroupId)| cx.sees_partition(key.0) || !cx.state.groups().contains_key(&key.1);
@@ -32,6 +53,7 @@ pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCurso
     let held = holders.iter().filter_map(|key| {
         cx.state.groups().get(&key.1)?; // a cursor can outlive its deleted group and queue
         let cursor = cx.state.cursor(*key)?;
+        let cursor = if accepts_expired { revived(cx, *key, cursor, lease) } else { cursor };
         let live = live_lease(&cursor, cx.now).filter(|live| live.id == lease)?;
         Some((*key, cursor, live))
     });
@@ -41,11 +63,10 @@ pub(super) fn held_by(cx: &Staging<'_>, lease: LeaseId) -> SmallVec<[LeasedCurso
 /// Extends a lease in all its partitions to `seconds` from now. A lease that already lasts longer is not shortened.
 pub(in crate::broker) fn extend(
     cx: &mut Staging<'_>,
-    lease: Reference<LeaseId>,
-    seconds: u32,
+    &ExtendLease { lease, seconds, accepts_expired }: &ExtendLease,
 ) -> Result<ExtendReply, Interrupt> {
     let held = match lease {
-        Reference::Id(lease) => held_by(cx, lease),
+        Reference::Id(lease) => cursors_of(cx, lease, accepts_expired),
         Reference::Absent | Reference::Malformed => SmallVec::new(),
     };
     let judged = match held.first() {

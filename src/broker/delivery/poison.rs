@@ -27,7 +27,7 @@ use crate::broker::state::{Group, Partition, State};
 use crate::encryption::stored_text_bytes;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Gate;
-use crate::format::attribute::policy::Isolation;
+use crate::format::attribute::policy::{Isolation, Suspects};
 use crate::format::delta::{Cause, CursorState};
 use crate::meters::Event;
 use crate::types::{DeadLetterId, LeaseId, LogTime, Offset};
@@ -155,9 +155,9 @@ impl Dispatcher {
 /// Whether a message is suspected of crashing its worker, so that its next delivery should be the only one that the
 /// worker's process handles at that time.
 ///
-/// A crash lets all leases of the process expire, and the same messages tend to be delivered together again. A single
-/// expiry is usually an ordinary restart, and does not justify the lost concurrency unless the message has only one
-/// delivery left.
+/// A crash lets all leases of the process expire, and the same messages tend to be delivered together again. All
+/// messages of an expired lease are therefore suspects, so that the others lose only that one lease. A message that
+/// has failed in the ordinary way since then is cleared, unless its lease has expired twice or it has one delivery left.
 pub(super) fn is_suspect(
     state: &State,
     partition: &Partition,
@@ -166,20 +166,33 @@ pub(super) fn is_suspect(
     isolation: Option<Isolation>,
 ) -> bool {
     let key = (partition.id, group.id);
-    let recorded =
-        state.attributes().get::<FailureHistory>(cursor_owner(key)).map_or(0, |it| it.expired_leases);
-    let expiries = recorded.saturating_add(cursor.lease.is_some().into());
+    let history = state.attributes().get::<FailureHistory>(cursor_owner(key));
+    let is_marked = || state.attributes().get::<Suspects>(cursor_owner(key)).is_some();
+    if cursor.lease.is_some() || history.map_or_else(is_marked, |history| history.last_expired) {
+        return true;
+    }
     let is_last = isolation.is_some_and(|isolation| {
         let isolated = state.counted_attempts(key, cursor).saturating_sub(isolation.attempts_before);
         let deliveries = isolation.earlier_deliveries.saturating_add(isolated);
         state.max_deliveries(group).is_some_and(|limit| deliveries >= limit - 1)
     });
-    match expiries {
+    match history.map_or(0, |history| history.expired_leases) {
         // An expiry is recorded only for the first message of a batch, so the later messages have a count of 0.
         0 => is_last && cursor.retries_used == 0,
         // A message in the review queue has a new cursor, which does not include the expiry before its move there.
         1 => is_last || partition.lane_of().is_some(),
         _ => true,
+    }
+}
+
+/// Records the end of an expired lease with several messages, because the failure history covers only the first. The
+/// record fits in the `DELTA_BYTES` that were checked for the next claim.
+pub(super) fn mark_suspects(cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
+    let known = cx.state.attributes().get::<Suspects>(cursor_owner(key)).map_or(cursor.next, |it| it.end);
+    if let Some(lease) = cursor.lease.filter(|lease| lease.end > known)
+        && cx.state.allows_format(7)
+    {
+        cx.set_attribute(cursor_owner(key), Suspects { end: lease.end });
     }
 }
 

@@ -14,8 +14,23 @@ use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::task::{LIGHT_ITEMS, Wakeup, tasks};
 use crate::types::{LeaseId, PartitionId};
 
-/// Extends a lease to this many seconds from now.
-pub struct ExtendLease(pub Reference<LeaseId>, pub u32);
+/// Extends a lease.
+pub struct ExtendLease {
+    /// The lease.
+    pub lease: Reference<LeaseId>,
+    /// Its new duration, counted from now.
+    pub seconds: u32,
+    /// Whether it counts as live where it has expired and its cursor is unchanged.
+    pub accepts_expired: bool,
+}
+
+impl ExtendLease {
+    /// Extends a live lease to this many seconds from now.
+    #[must_use]
+    pub fn new(lease: Reference<LeaseId>, seconds: u32) -> ExtendLease {
+        ExtendLease { lease, seconds, accepts_expired: false }
+    }
+}
 
 /// Returns the claims of a lease that did not reach their worker, without counting an attempt. It applies to the listed
 /// partitions, or to all if there is no list.
@@ -43,7 +58,7 @@ tasks! {
         |work, cx, dispatcher: Dispatcher, keeper: EvidenceKeeper| dispatcher.change_groups(cx, keeper, work);
     }
     impl Task for ExtendLease => ExtendReply {
-        |ExtendLease(lease, seconds), cx| extend(cx, *lease, *seconds);
+        |task, cx| extend(cx, task);
     }
     impl Task for ReturnLease => () {
         |ReturnLease(lease, only), cx| return_lease(cx, *lease, only.as_deref());

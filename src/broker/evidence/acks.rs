@@ -34,6 +34,7 @@ use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
 use crate::broker::rules::dead_letter::client_reason;
 use crate::broker::rules::decide::{Decision, Fate, Found, Item};
+use crate::broker::rules::long_retries;
 use crate::broker::staging::stamps::minted_at;
 use crate::broker::staging::{Staging, View};
 use crate::broker::state::State;
@@ -43,7 +44,7 @@ use crate::format::delta::{Cause, CursorState};
 use crate::format::ledger::event::{Event, EventKind};
 use crate::format::ledger::parts::CountedDelivery;
 use crate::format::ledger::{Operation, Place, Settlement};
-use crate::types::{LeaseId, Offset, OperationId, PartitionId};
+use crate::types::{LeaseId, Offset, OperationId, PartitionId, UNLIMITED};
 
 /// The reason of a failure that nobody gave one.
 const NO_REASON: &str = "failed";
@@ -77,6 +78,34 @@ pub(in crate::broker) fn retry_delay(
         Some(_) if item.status != AckStatus::Retry && !has_backoff => asked.or(Some(FAILURE_STEP_RETRY_MS)),
         _ => asked,
     }
+}
+
+/// The delay that `long_retries` chooses for a `failed` ack, by the failures of its operation. The local commit and the
+/// failure step have their own counts and no limit.
+pub(in crate::broker) fn long_retry_delay(
+    state: &State,
+    ((partition, group), changed): (CursorKey, &Ahead),
+    item: &Item<'_>,
+) -> Option<u32> {
+    let (Found::In(offset), AckStatus::Failed) = (item.found, item.status) else { return None };
+    let contract = &state.ledger().current(group)?.contract;
+    let known = state.ledger().at(group, partition, offset)?;
+    let operation = changed.get(&known.id).unwrap_or(known);
+    let unlimited = |failures| long_retries::delay_ms(u32::try_from(failures).unwrap_or(u32::MAX), UNLIMITED);
+    Some(if failure_step::is_missing(operation) {
+        unlimited(failure_step::failures(operation))
+    } else if local_commit::is_awaited(operation) {
+        unlimited(local_commit::failures(operation))
+    } else {
+        let ms = long_retries::delay_ms(operation.failures, contract.terminal_after.saturating_sub(1));
+        let is_in_doubt =
+            Standing::of(operation) == Standing::Indeterminate || unresolved::is_retrying(operation);
+        // A repeat of the call must reach the provider while that still recognises it.
+        match contract.retry_within_provider_window && is_in_doubt {
+            true => ms.min(contract.provider_dedup_seconds.saturating_mul(1000) / 8),
+            false => ms,
+        }
+    })
 }
 
 /// The operations of a partition and group, over what is known of them.

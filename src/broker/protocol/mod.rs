@@ -214,6 +214,26 @@ pub struct AckCall {
     pub items: Vec<AckItem>,
 }
 
+/// The delay before redelivery that an ack asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetryAfter {
+    /// The delay in milliseconds.
+    pub ms: u32,
+    /// Whether a `failed` ack asks to use no retry.
+    pub postpones: bool,
+}
+
+/// How a worker wants all acks of a request to be treated.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AckOptions {
+    /// Each failed message has failed by itself, and not with its batch.
+    pub(crate) counts_per_message: bool,
+    /// An expired lease counts as live if its cursor is unchanged.
+    pub(crate) accepts_expired: bool,
+    /// If neither the ack nor the queue sets a delay, `rules::long_retries` does.
+    pub(crate) long_retries: bool,
+}
+
 /// Why an acknowledgement cannot act. The texts hold the words that the published clients' tests look for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum AckRefusal {

@@ -41,8 +41,8 @@ use crate::broker::operation::unproven::lease;
 use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::protocol::{
-    AckItem, AckRefusal, AckStatus, AckVerdict, BrokerError, PushGroup, Reference, RollbackReason,
-    Transaction, TransactionAck, TransactionReply,
+    AckItem, AckRefusal, AckStatus, AckVerdict, BrokerError, PushGroup, Reference, RetryAfter,
+    RollbackReason, Transaction, TransactionAck, TransactionReply,
 };
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::staging::Staging;
@@ -68,9 +68,9 @@ pub struct TransactionWork {
 
 impl TransactionWork {
     /// Groups the acks. An ack without a lease gets the lease that the rest of the transaction names, if there is just
-    /// one. `retry_after_ms` holds the redelivery delay of each ack, or is empty.
+    /// one. `delays` holds the redelivery delay of each ack, or is empty.
     #[must_use]
-    pub fn new(transaction: Transaction, retry_after_ms: &[Option<u32>]) -> TransactionWork {
+    pub fn new(transaction: Transaction, delays: &[Option<RetryAfter>]) -> TransactionWork {
         let common = common_lease(&transaction);
         let mut groups: Vec<AckSet> = Vec::new();
         let mut malformed = None;
@@ -93,7 +93,7 @@ impl TransactionWork {
         }
         drop(known);
         AckSet::share_failures(&mut groups, |index| transaction.acks.get(index).map(|ack| ack.item.status));
-        AckSet::share_delays(&mut groups, retry_after_ms);
+        AckSet::share_delays(&mut groups, delays);
         TransactionWork {
             transaction,
             ack_groups: groups,
@@ -269,7 +269,7 @@ fn excuse_deliveries(
     let held = groups.iter().map(|group| match group.lease {
         Reference::Absent => {
             let ack = transaction.acks.get(*group.items.first()?)?;
-            ack::plain_lease(cx, group.partition, &ack.group).map(Reference::Id)
+            ack::plain_lease(cx, group, &ack.group).map(Reference::Id)
         }
         named => Some(named),
     });

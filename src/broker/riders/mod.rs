@@ -6,8 +6,8 @@ use crate::broker::delivery::Dispatcher;
 use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::kv;
-use crate::broker::protocol::Transaction;
 use crate::broker::protocol::step::Interrupt;
+use crate::broker::protocol::{RetryAfter, Transaction};
 use crate::broker::queue::transaction::rider::{Decided, Rider, RiderFootprint};
 use crate::broker::queue::transaction::{TransactionWork, transaction};
 use crate::broker::reclaim::retention::Retention;
@@ -64,10 +64,10 @@ pub(crate) struct RiderTransaction {
 impl RiderTransaction {
     pub(crate) fn new(
         transaction: Transaction,
-        retry_after_ms: &[Option<u32>],
+        delays: &[Option<RetryAfter>],
         riders: Riders,
     ) -> RiderTransaction {
-        RiderTransaction { work: TransactionWork::new(transaction, retry_after_ms), riders }
+        RiderTransaction { work: TransactionWork::new(transaction, delays), riders }
     }
 }
 

@@ -7,6 +7,7 @@
 //! A delay withholds the whole partition from the consumer group, which preserves order.
 
 use super::decide::{Decision, Fate, Found, Item};
+use super::long_retries;
 use crate::broker::protocol::AckStatus;
 use crate::broker::protocol::step::Interrupt;
 use crate::broker::staging::Staging;
@@ -16,7 +17,7 @@ use crate::broker::state::cursors::CursorKey;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::broker::state::policies::{attempts, cursor_owner};
 use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Isolation, Retries};
+use crate::format::attribute::policy::{Isolation, Postponed, Retries};
 use crate::format::delta::{Cause, CursorState};
 use crate::types::{Backoff, LeaseId, LogTime, Offset, PartitionId, QueueOptions, UNLIMITED};
 
@@ -80,17 +81,39 @@ pub(in crate::broker) struct Nack {
     excused: Option<LeaseId>,
     /// The last of the messages that are delivered alone from now on.
     suspects_end: Option<Offset>,
+    /// Whether `long_retries` chooses the delay of a failure.
+    is_long: bool,
+    /// Set if this is the message's first postponement.
+    postponed: Option<Postponed>,
 }
 
 impl Nack {
     /// The maximum size of its records.
     pub(in crate::broker) fn bytes(self) -> u64 {
-        DELTA_BYTES * (1 + u64::from(self.excused.is_some()))
+        DELTA_BYTES * (1 + u64::from(self.excused.is_some() || self.postponed.is_some()))
     }
 
     /// A delay that is not a failure.
     pub(in crate::broker) fn delay(offset: Offset, ms: u32) -> Nack {
-        Nack { offset, charged: None, retry_after_ms: Some(ms), excused: None, suspects_end: None }
+        Nack {
+            offset,
+            charged: None,
+            retry_after_ms: Some(ms),
+            excused: None,
+            suspects_end: None,
+            is_long: false,
+            postponed: None,
+        }
+    }
+
+    /// Lets `long_retries` choose the delay of a failure whose ack has none.
+    pub(in crate::broker) fn with_long_retries(self, is_long: bool) -> Nack {
+        Nack { is_long, ..self }
+    }
+
+    /// Adds the record of a first postponement, if it is about this message.
+    pub(in crate::broker) fn with_postponement(self, postponed: Option<Postponed>) -> Nack {
+        Nack { postponed: postponed.filter(|postponed| postponed.offset == self.offset), ..self }
     }
 
     /// The lowest such nack in a decision, if it has to be recorded. `retry_after_ms` gives the delay that an item
@@ -122,6 +145,8 @@ impl Nack {
             retry_after_ms,
             excused: before.lease.map(|lease| lease.id).filter(|_| is_returned && is_excused),
             suspects_end: failed.max().filter(|_| is_spent),
+            is_long: false,
+            postponed: None,
         })
     }
 }
@@ -141,7 +166,13 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: 
             Budget::Message => retries.count_failure(nack.offset),
             Budget::Batch => cursor.retries_used,
         };
-        delay_us = queue.options.retry_delay_us(failures, || cx.ids.random_u64() as u32);
+        delay_us = if nack.is_long {
+            // The messages of a batch that is being isolated begin their own retries.
+            let failures = if nack.suspects_end.is_some() { 1 } else { failures };
+            u64::from(long_retries::delay_ms(failures, queue.options.retry_limit)) * 1000
+        } else {
+            queue.options.retry_delay_us(failures, || cx.ids.random_u64() as u32)
+        };
     }
     let mut delay_us = nack.retry_after_ms.map_or(delay_us, |ms| u64::from(ms) * 1000);
     // Otherwise an expired message would withhold newer ones until the next sweep. A contract keeps its messages.
@@ -162,6 +193,9 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: 
         let excused = stage_excuse(cx, key, &cursor, lease, false).filter(|_| is_unlimited);
         let plain = excused.unwrap_or(0).saturating_sub(cursor.retries_used);
         cx.meters.all.policies.repeated_deliveries.add((plain >= REPORTED_RETRIES).into());
+    }
+    if let Some(postponed) = nack.postponed {
+        cx.set_attribute(cursor_owner(key), postponed);
     }
     if let Some(end) = nack.suspects_end {
         let attempts_before = cx.state.counted_attempts(key, &cursor);

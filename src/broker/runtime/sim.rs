@@ -21,7 +21,8 @@ use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::protocol::evidence::{ContractRefusal, StepRequest, StepVerdict};
 use crate::broker::protocol::pop::{Pop, StartRequest};
 use crate::broker::protocol::{
-    AckCall, AckVerdict, BrokerError, PushGroup, PushVerdict, Transaction, TransactionReply,
+    AckCall, AckOptions, AckVerdict, BrokerError, PushGroup, PushVerdict, RetryAfter, Transaction,
+    TransactionReply,
 };
 use crate::broker::query::segments::FindSegment;
 use crate::broker::queue::push::combined::CombinedPush;
@@ -69,8 +70,12 @@ pub fn push(handle: &Handle, groups: Vec<PushGroup>) -> impl TaskFuture<Vec<Vec<
     async { Ok(storing.await?.verdicts) }
 }
 
-/// Runs acks. `delays` holds the redelivery delay of each ack in milliseconds, or is empty.
-pub fn ack(handle: &Handle, call: AckCall, delays: &[Option<u32>]) -> impl TaskFuture<Vec<AckVerdict>> {
+/// Runs acks. `delays` holds the redelivery delay of each ack, or is empty.
+pub fn ack(
+    handle: &Handle,
+    call: AckCall,
+    delays: &[Option<RetryAfter>],
+) -> impl TaskFuture<Vec<AckVerdict>> {
     handle.acknowledge(call, delays)
 }
 
@@ -107,7 +112,7 @@ pub fn ack_and_pop(
         acks,
         delays: Vec::new(),
         release: None,
-        counts_per_message: false,
+        options: AckOptions::default(),
     };
     let (reported, popped) = handle.report_and_pop(report, Some(pop))?;
     let acked = async { Ok(reported.await?.acks) };

@@ -15,7 +15,7 @@ use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Audience, Isolation, Retries};
+use crate::format::attribute::policy::{Audience, Isolation, Postponed, Retries, Suspects};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::LedgerDelta;
@@ -192,29 +192,20 @@ impl Staging<'_> {
 
     /// Removes the state of messages that a cursor passes. The removals fit the `DELTA_BYTES` of the cursor record.
     fn clear_passed(&mut self, delta: &CursorDelta) {
+        self.clear_if_passed(delta, Retries::last_offset);
+        self.clear_if_passed(delta, |isolation: &Isolation| isolation.end);
+        self.clear_if_passed(delta, |excused: &Excused| excused.next);
+        self.clear_if_passed(delta, |history: &FailureHistory| history.offset);
+        self.clear_if_passed(delta, |postponed: &Postponed| postponed.offset);
+        self.clear_if_passed(delta, |suspects: &Suspects| suspects.end);
+    }
+
+    /// Removes an attribute of a cursor that seeks, or that passes the last message to which the attribute applies.
+    fn clear_if_passed<A: Attribute>(&mut self, delta: &CursorDelta, last: impl Fn(&A) -> Offset) {
         let owner = Owner::Cursor(delta.partition, delta.group);
-        let is_passed = |offset| delta.cause == Cause::Seek || offset < delta.state.next;
-        if self
-            .state
-            .attributes()
-            .get(owner)
-            .is_some_and(|retries: &Retries| is_passed(retries.last_offset()))
-        {
-            self.remove_attribute::<Retries>(owner);
-        }
-        if self.state.attributes().get(owner).is_some_and(|isolation: &Isolation| is_passed(isolation.end)) {
-            self.remove_attribute::<Isolation>(owner);
-        }
-        if self.state.attributes().get(owner).is_some_and(|excused: &Excused| is_passed(excused.next)) {
-            self.remove_attribute::<Excused>(owner);
-        }
-        if self
-            .state
-            .attributes()
-            .get(owner)
-            .is_some_and(|history: &FailureHistory| is_passed(history.offset))
-        {
-            self.remove_attribute::<FailureHistory>(owner);
+        let is_passed = |value| delta.cause == Cause::Seek || last(value) < delta.state.next;
+        if self.state.attributes().get(owner).is_some_and(is_passed) {
+            self.remove_attribute::<A>(owner);
         }
     }
 

@@ -134,7 +134,7 @@ impl AgeClock {
     }
 
     /// The same for a delay that began during the process start `epoch`.
-    pub(super) fn deadline_in(
+    pub(in crate::broker) fn deadline_in(
         &self,
         epoch: Epoch,
         logged: LogTime,

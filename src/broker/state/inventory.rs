@@ -216,7 +216,9 @@ mod tests {
                 "queuePolicy dispatchOptions completedBytes partitionIdle ownOptions keyRequired suspendedExpiry"
             }
             QueuePart::Policies => "teamPolicy",
-            QueuePart::Groups => "retries isolation excused failureHistory positionMetadata",
+            QueuePart::Groups => {
+                "retries isolation postponed suspects excused failureHistory positionMetadata"
+            }
             QueuePart::Subscriptions => "subscriber",
             QueuePart::Pauses => "groupControls",
             QueuePart::Limits => "rateUsed",

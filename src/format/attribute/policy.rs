@@ -69,6 +69,27 @@ attribute!(Isolation = 66, "isolation" {
     attempts_before: varint32("attempts"),
 });
 
+/// The first postponement of a message that a cursor has not passed yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Postponed {
+    pub(crate) offset: Offset,
+    /// The process start in which the ack arrived. `logged` and `wall` are its times.
+    pub(crate) epoch: Epoch,
+    pub(crate) logged: LogTime,
+    pub(crate) wall: WallTime,
+}
+
+attribute!(Postponed = 68, "postponed" { offset, epoch, logged, wall });
+
+/// Marks the messages of an expired lease, any of which may have killed its worker, until the cursor has passed them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Suspects {
+    /// The offset of the last one.
+    pub(crate) end: Offset,
+}
+
+attribute!(Suspects = 69, "suspects" { end });
+
 /// Restricts consecutive replayed messages to one consumer group. The id in the attribute's key is their first offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Audience {
@@ -102,6 +123,11 @@ mod tests {
             Isolation { head: Offset(1), end: Offset(2), earlier_deliveries: 3, attempts_before: 4 },
             &[1, 2, 3, 4],
         );
+        check(
+            Postponed { offset: Offset(1), epoch: Epoch(2), logged: LogTime(3), wall: WallTime(4) },
+            &[1, 2, 3, 4],
+        );
+        check(Suspects { end: Offset(1) }, &[1]);
         check(Audience { end: Offset(5), group: "g".into() }, &[5, 1, b'g']);
     }
 }

@@ -96,7 +96,8 @@ pub(crate) struct AckAndPopResponse {
     pop: Option<PopResponse>,
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     pop_error: Option<PopFailure>,
-    /// With `hints`: the leases of these messages keep expiring, so run nothing else in the process beside them.
+    /// With `hints`: a lease of these messages has expired, and they may have killed their worker,
+    /// so run nothing else in the process beside them.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     alone: Option<bool>,
     /// With `hints`: the group has a rate limit, so each message needs an attempt or a permit.

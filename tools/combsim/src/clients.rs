@@ -408,7 +408,7 @@ impl World {
         let id = self.next_command();
         let seconds = self.chance.pick(&[1, 10, 200]);
         self.note(format_args!("{id}: extend {} by {seconds}", holding.lease));
-        let request = Request::task(ExtendLease(Reference::Id(holding.lease), seconds), Reply::Extend);
+        let request = Request::task(ExtendLease::new(Reference::Id(holding.lease), seconds), Reply::Extend);
         self.send(request, Asked::Extend { lease: holding.lease, seconds }, id)
     }
 

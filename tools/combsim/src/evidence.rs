@@ -335,7 +335,7 @@ impl Desk {
                 Request::Ack(AckCall { group: GROUP.to_owned(), items: vec![item] })
             }
             Deed::Extend(lease) => {
-                Request::task(ExtendLease(Reference::Id(*lease), lease_seconds), Reply::Extend)
+                Request::task(ExtendLease::new(Reference::Id(*lease), lease_seconds), Reply::Extend)
             }
             Deed::Trace(number) => Request::task(
                 NewTrace {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use comb::broker::protocol::pop::Claim;
 use comb::broker::protocol::{
-    AckCall, AckItem, AckStatus, BrokerError, Configure, OptionsPatch, Patch, PushGroup, Transaction,
-    TransactionAck,
+    AckCall, AckItem, AckStatus, BrokerError, Configure, OptionsPatch, Patch, PushGroup, RetryAfter,
+    Transaction, TransactionAck,
 };
 use comb::broker::query::dead_letters::LetterFilter;
 use comb::broker::query::dead_letters::list::ListWork;
@@ -151,6 +151,7 @@ impl Simulation {
     }
 
     fn ack(&mut self, group: &str, items: Vec<AckItem>, delay: Option<u32>) -> Result<(), Failure> {
+        let delay = delay.map(|ms| RetryAfter { ms, postpones: false });
         let (delays, call) = (vec![delay; items.len()], AckCall { group: group.to_owned(), items });
         let verdicts =
             self.call(async |handle| sim::ack(&handle, call, &delays).await).map_err(unexpected)?;

@@ -4,7 +4,9 @@ use super::policies::queue;
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::{AckCall, AckItem, AckStatus, BrokerError, Patch, Transaction, TransactionAck};
+use crate::broker::protocol::{
+    AckCall, AckItem, AckStatus, BrokerError, Patch, RetryAfter, Transaction, TransactionAck,
+};
 use crate::broker::queue::transaction::TransactionWork;
 use crate::broker::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
 use crate::format::attribute::excuse::Excused;
@@ -12,7 +14,7 @@ use crate::format::attribute::policy::Isolation;
 use crate::types::{BacklogLimit, Offset, UNLIMITED};
 
 /// An ack for every message of a pop.
-fn items(reply: &PopReply, status: AckStatus) -> Vec<AckItem> {
+pub(super) fn items(reply: &PopReply, status: AckStatus) -> Vec<AckItem> {
     let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().map(move |piece| (claim, piece)));
     let of_piece = pieces.flat_map(|(claim, piece)| {
         (piece.first.0..=piece.last.0).map(move |offset| {
@@ -44,7 +46,7 @@ impl Bench {
 
     fn postpone(&mut self, reply: &PopReply) {
         let call = AckCall { group: GROUP.to_owned(), items: items(reply, Retry) };
-        let delays = vec![Some(5); call.items.len()];
+        let delays = vec![Some(RetryAfter { ms: 5, postpones: false }); call.items.len()];
         self.run_task(AckWork::new(call, &delays));
         self.pass_ms(5);
         self.run_spawned();

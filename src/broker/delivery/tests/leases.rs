@@ -12,7 +12,7 @@ use crate::types::{LeaseId, WallTime};
 const NOT_RENEWED: ExtendReply = ExtendReply { renewed: 0, expires: None, left: None, refusal: None };
 
 fn extend(bench: &mut Bench, lease: Reference<LeaseId>, seconds: u32) -> ExtendReply {
-    bench.run_task(ExtendLease(lease, seconds))
+    bench.run_task(ExtendLease::new(lease, seconds))
 }
 
 fn id(reply: &PopReply) -> Reference<LeaseId> {
@@ -166,7 +166,7 @@ fn extensions_and_returns_wait_for_room() {
         bench.core.run_step(&mut task).unwrap();
         assert_eq!(bench.core.journal.room, Some(0));
     }
-    needs_one_record(&mut bench, ExtendLease(Reference::Id(lease), 100));
+    needs_one_record(&mut bench, ExtendLease::new(Reference::Id(lease), 100));
     needs_one_record(&mut bench, ReturnLease(lease, None));
     assert!(bench.core.state.leases.is_empty());
     assert!(bench.core.run_step(&mut ReturnLease(lease, None)).is_ok(), "nothing to do needs no room");

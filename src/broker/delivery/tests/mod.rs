@@ -19,3 +19,4 @@ mod starts;
 mod subscriptions;
 mod visibility;
 mod wakes;
+mod workers;

@@ -6,7 +6,7 @@ use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
 use crate::broker::protocol::pop::{Pop, PopReply};
 use crate::broker::protocol::step::Wait;
 use crate::broker::protocol::{
-    AckCall, BrokerError, OptionsPatch, Patch, SeekTo, Transaction, TransactionAck,
+    AckCall, BrokerError, OptionsPatch, Patch, RetryAfter, SeekTo, Transaction, TransactionAck,
 };
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
@@ -36,7 +36,7 @@ fn limited(ids: &[&str], messages: u64, bytes: u64) -> Bench {
 
 impl Bench {
     /// Pops after exactly this delay, and checks that nothing was available before.
-    fn pop_after_ms(&mut self, ms: u64) -> PopReply {
+    pub(super) fn pop_after_ms(&mut self, ms: u64) -> PopReply {
         self.park(waiting(pop("q")));
         self.pass_us(ms * 1000 - 1);
         assert!(self.served().is_empty());
@@ -120,7 +120,12 @@ fn retry_after_overrides_the_backoff_unless_the_nack_is_rejected() {
     let mut reply = bench.pop(pop("q"));
     for (status, ms) in [(Failed, 7), (Retry, 5000)] {
         let items = vec![ack_item(reply.claims[0].partition, "a", status, reply.lease)];
-        let nack = |ms| AckWork::new(AckCall { group: GROUP.to_owned(), items: items.clone() }, &[Some(ms)]);
+        let nack = |ms| {
+            AckWork::new(
+                AckCall { group: GROUP.to_owned(), items: items.clone() },
+                &[Some(RetryAfter { ms, postpones: false })],
+            )
+        };
         assert!(bench.run_task(nack(ms))[0].success());
         assert!(!bench.run_task(nack(9999))[0].success(), "the lease is gone");
         reply = bench.pop_after_ms(ms.into());

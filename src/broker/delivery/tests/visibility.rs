@@ -142,7 +142,7 @@ fn a_pair_has_one_timer_whatever_happens_to_it() {
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (2, 2, 0));
     let reply = bench.pop(Pop { batch: 100, ..pop("q") });
     for seconds in 1..50 {
-        bench.run_task(ExtendLease(Reference::Id(reply.lease.unwrap()), 100 + seconds));
+        bench.run_task(ExtendLease::new(Reference::Id(reply.lease.unwrap()), 100 + seconds));
     }
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (2, 2, 1));
     bench.complete(GROUP, &reply);

@@ -96,7 +96,7 @@ const PATHS: [Path; 15] = [
         bench.pass_us(1);
     }),
     ("the end of an extended lease", held, |bench, held| {
-        bench.run_task(ExtendLease(Reference::Id(held.reply.lease.unwrap()), 5));
+        bench.run_task(ExtendLease::new(Reference::Id(held.reply.lease.unwrap()), 5));
         bench.pass_us(5_000_000);
         assert!(bench.answers().is_empty(), "too early");
         bench.pass_us(1);

@@ -233,7 +233,7 @@ impl World {
     fn extend(&mut self) {
         let Some(held) = self.pick(&self.held.clone()) else { return };
         let seconds = 1 + u32::try_from(self.chance.below(20)).unwrap();
-        let reply = self.bench.try_task(ExtendLease(Reference::Id(held.lease), seconds));
+        let reply = self.bench.try_task(ExtendLease::new(Reference::Id(held.lease), seconds));
         self.tell(|| format!("extend {:?} by {seconds}: {reply:?}", held.lease));
     }
 

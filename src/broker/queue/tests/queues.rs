@@ -235,7 +235,7 @@ fn a_lease_on_a_deleted_queue_is_gone_before_its_cursor_is() {
     let lease = bench.lease(p, "g", 0);
     assert!(delete(&mut bench, "q"));
     assert!(bench.core.state.has_remains() && bench.core.state.leases.contains_key(&lease));
-    assert_eq!(bench.run_task(ExtendLease(Reference::Id(lease), 60)).renewed, 0);
+    assert_eq!(bench.run_task(ExtendLease::new(Reference::Id(lease), 60)).renewed, 0);
     let stale = bench.ack("g", vec![with(lease, item(p, "1", AckStatus::Completed))])[0];
     assert!(!stale.success());
     while bench.core.state.free_some(1) {}

@@ -24,7 +24,7 @@ use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::deliveries::Deliveries;
 use crate::broker::evidence::attempts::RepeatAttempts;
 use crate::broker::protocol::{
-    AckCall, AckVerdict, BrokerError, PushGroup, Pushed, Transaction, TransactionReply,
+    AckCall, AckVerdict, BrokerError, PushGroup, Pushed, RetryAfter, Transaction, TransactionReply,
 };
 use crate::broker::query::scoped_traces::{ScanTraces, count_names};
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
@@ -222,12 +222,12 @@ impl Handle {
         Ok(async move { typed(result.await.map_err(|_| handle.dropped())?) })
     }
 
-    /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack in
-    /// milliseconds, or is empty.
+    /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack,
+    /// or is empty.
     pub(crate) async fn acknowledge(
         &self,
         mut call: AckCall,
-        delays: &[Option<u32>],
+        delays: &[Option<RetryAfter>],
     ) -> Result<Vec<AckVerdict>, BrokerError> {
         let leases = self.deliveries().locate(call.items.iter_mut());
         let acked = self.run(AckWork::new(call, delays)).await?;
@@ -240,7 +240,7 @@ impl Handle {
     pub(crate) fn transact(
         &self,
         mut transaction: Transaction,
-        delays: &[Option<u32>],
+        delays: &[Option<RetryAfter>],
     ) -> impl TaskFuture<TransactionReply> {
         self.deliveries().locate(transaction.acks.iter_mut().map(|ack| &mut ack.item));
         let attempts = RepeatAttempts::among(&transaction.steps);

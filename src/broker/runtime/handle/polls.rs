@@ -20,7 +20,7 @@ use crate::broker::evidence::perform::TakeSteps;
 use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
 use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence};
 use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{AckCall, AckVerdict, BrokerError};
+use crate::broker::protocol::{AckCall, AckOptions, AckVerdict, BrokerError, RetryAfter};
 use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::runtime::task_queue::QueuedTask;
@@ -72,10 +72,9 @@ pub(crate) struct WorkerReport {
     pub(crate) steps: Vec<StepRequest>,
     pub(crate) acks: AckCall,
     /// The redelivery delay of each ack, or empty.
-    pub(crate) delays: Vec<Option<u32>>,
+    pub(crate) delays: Vec<Option<RetryAfter>>,
     pub(crate) release: Option<ReleaseLease>,
-    /// Whether each failed message has failed by itself, and not with its batch.
-    pub(crate) counts_per_message: bool,
+    pub(crate) options: AckOptions,
 }
 
 /// The durable results of a [`WorkerReport`].
@@ -109,12 +108,12 @@ impl<'a> TaskSequence<'a> {
     }
 
     fn report(&mut self, report: WorkerReport) -> impl TaskFuture<ReportResults> + use<'a> {
-        let WorkerReport { steps, acks: mut call, delays, release, counts_per_message } = report;
+        let WorkerReport { steps, acks: mut call, delays, release, options } = report;
         let deliveries = self.handle.deliveries();
         let leases = deliveries.locate(call.items.iter_mut());
         let steps = (!steps.is_empty()).then(|| self.task(TakeSteps::new(steps)));
-        let acks = (!call.items.is_empty())
-            .then(|| self.task(AckWork::new(call, &delays).counting_per_message(counts_per_message)));
+        let acks =
+            (!call.items.is_empty()).then(|| self.task(AckWork::new(call, &delays).with_options(options)));
         let release = release.map(|release| self.task(release));
         async move {
             let mut reported = ReportResults::default();

@@ -9,7 +9,9 @@ use crate::http::App;
 use crate::http::codec::response::{Reply, json_response_in};
 use crate::http::model::rendered::AckResult;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
-use crate::service::ack::{AckItem, AckRefusal, AckSource, AckStatus, AckVerdict, UNKNOWN_STATUS_NOTE};
+use crate::service::ack::{
+    AckItem, AckRefusal, AckSource, AckStatus, AckVerdict, RetryAfter, UNKNOWN_STATUS_NOTE,
+};
 use crate::service::configure::delay_ms;
 use crate::service::error::clip;
 use crate::service::evidence::proof::Proof;
@@ -57,7 +59,7 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 const ACK_EXAMPLE: &str = r#"{"consumerGroup":"billing","acknowledgments":[{"transactionId":"order-4711","partitionId":"17",
-    "leaseId":"0193aaaa-0000-7000-8000-000000000001","retryAfterMs":null,"status":"failed","error":"no such customer"}]}"#;
+    "leaseId":"0193aaaa-0000-7000-8000-000000000001","retryAfterMs":null,"postpone":false,"status":"failed","error":"no such customer"}]}"#;
 
 envelope!(
     /// One acknowledgement.
@@ -74,6 +76,8 @@ envelope!(
         "error" error: &'a RawValue,
         /// With `failed` or `retry`: the delay before redelivery.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// With `failed` and `retryAfterMs`: use no retry, for up to a day in total.
+        "postpone" postpone: Option<bool>,
         /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Proof<'a>>,
         /// It selects no group. If it names one, the request must name its group too.
@@ -101,6 +105,10 @@ envelope!(
         /// With `failed` or `retry`: the delay before redelivery. From 0 to 7 days. At the top level of a batch it
         /// applies to every failure without its own, and the longest delay of a partition wins.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// With `failed` and a `retryAfterMs` above 0: use no retry and no delivery, if the delay ends within a day of the
+        /// message's first postponement. It has no effect under a contract. At the top level of a batch it applies to
+        /// every failure without its own.
+        "postpone" postpone: Option<bool>,
         /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Proof<'a>>,
     }
@@ -109,6 +117,10 @@ envelope!(
 impl Acknowledgement<'_> {
     fn word(&self) -> Option<&str> {
         self.status.as_ref().and_then(Option::as_ref).map(Text::as_str)
+    }
+
+    fn postpones(&self) -> bool {
+        self.postpone.flatten() == Some(true)
     }
 
     fn has_error(&self) -> bool {
@@ -146,6 +158,11 @@ impl Acknowledgement<'_> {
             None if self.retry_after_ms.flatten().is_some() && is_final() => {
                 "retryAfterMs applies only to the statuses failed and retry".to_owned()
             }
+            None if self.postpones()
+                && (self.word() != Some("failed") || self.retry_after_ms.flatten().is_none()) =>
+            {
+                "postpone applies only to the status failed with retryAfterMs".to_owned()
+            }
             None => return,
         };
         out.extend_from_slice(b",\"warning\":");
@@ -162,14 +179,18 @@ impl AckSource for Acknowledgement<'_> {
         self.evidence.as_ref().is_some_and(Option::is_some)
     }
 
-    fn retry_after(&self) -> Result<Option<u32>, Error> {
+    fn retry_after(&self) -> Result<Option<RetryAfter>, Error> {
+        if self.postpones() && self.word().is_none() {
+            return Err(Error::bad_option("postpone", "postpone needs the status failed and retryAfterMs"));
+        }
         let Some(raw) = self.retry_after_ms.flatten() else { return Ok(None) };
         if self.word().is_none() {
             // The default status would complete a message that the client wants to see again.
             return Err(Error::bad_option("retryAfterMs", "retryAfterMs needs the status failed or retry"));
         }
         let text = clip(raw.get(), 100);
-        delay_ms("retryAfterMs", &serde_json::from_str(text).unwrap_or_else(|_| text.into()), 0).map(Some)
+        let ms = delay_ms("retryAfterMs", &serde_json::from_str(text).unwrap_or_else(|_| text.into()), 0)?;
+        Ok(Some(RetryAfter { ms, postpones: self.postpones() }))
     }
 
     fn item(&self, service: &Service, at: std::fmt::Arguments<'_>) -> Result<AckItem, Error> {
@@ -230,11 +251,12 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
         lease_id: body.lease_id,
         error: body.error,
         retry_after_ms: body.retry_after_ms,
+        postpone: body.postpone,
         evidence: body.evidence,
         group: None,
     };
     // In a batch, a top-level delay applies to every nack that has none.
-    let shared_delay = single.retry_after_ms.flatten();
+    let (shared_delay, postpones) = (single.retry_after_ms.flatten(), single.postpones());
     let mut list = match body.acknowledgments.flatten() {
         Some(Items(list)) if !list.is_empty() || single.transaction_id.is_none() => {
             let is_lost = |field: for<'a> fn(&'a Acknowledgement<'a>) -> Option<&'a str>| {
@@ -257,10 +279,11 @@ pub(super) async fn acknowledge(app: &App, body: AckRequest<'_>) -> Result<Vec<u
         }
         _ => vec![single],
     };
-    if shared_delay.is_some() {
+    if shared_delay.is_some() || postpones {
         for item in &mut list {
             if matches!(status(item.word()), AckStatus::Failed | AckStatus::Retry) {
                 item.retry_after_ms = Some(item.retry_after_ms.flatten().or(shared_delay));
+                item.postpone = Some(item.postpone.flatten().or(Some(postpones)));
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::http::model::rendered::AckAndPopResponse;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness, mistakes};
 use crate::http::wire::body::ResponseBody;
 use crate::service::Error;
-use crate::service::ack::AckAndPop;
+use crate::service::ack::{AckAndPop, AckOptions};
 use crate::service::evidence::steps;
 use crate::service::inflight::account::{grow, keep_only};
 use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_json};
@@ -48,11 +48,18 @@ pub(super) fn routes() -> Vec<Route> {
 
 const QUERY_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30\
     &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false&lookup=true\
-    &retryPerMessage=true&hints=true&probe=0&pollId=0193aaaa-0000-4000-8000-000000000004";
+    &retryPerMessage=true&acceptExpired=true&longRetries=true\
+    &hints=true&probe=0&pollId=0193aaaa-0000-4000-8000-000000000004";
 
 parameters!(WorkerQuery<'a> {
     /// Each failed message of this request has failed by itself. Without it, several failures count as one of their batch.
     "retryPerMessage" retry_per_message: bool,
+    /// An expired lease counts as live in each partition that has not been claimed since, and whose cursor has not moved.
+    /// It has no effect under a contract.
+    "acceptExpired" accept_expired: bool,
+    /// If neither a `failed` ack nor its queue sets a delay, the delays begin at one second and grow so that the allowed
+    /// retries span five minutes. Unlimited retries double up to a minute.
+    "longRetries" long_retries: bool,
     /// Add `alone` and `limited` to the response.
     "hints" hints: bool,
     /// False if the effect has no lookup and must not be repeated. During the lookup period after a restore, new work is then
@@ -88,14 +95,15 @@ envelope!(
     }
 );
 
-/// Returns the pop, and `retryPerMessage`.
-fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
+/// Returns the pop, and the options of the acks.
+fn read_query(request: &Request) -> Result<(Asked, AckOptions), ApiError> {
     let query = request.query()?;
     let mut asked = Asked::parse(target(request, &query)?, &query, &request.app.config)?;
     if asked.pop.auto_ack || asked.frames {
         return Err(ApiError::bad_request("autoAck and frames are not supported here; use GET /api/v1/pop"));
     }
-    let WorkerQuery { retry_per_message, hints, lookup, probe, poll_id } = WorkerQuery::read(&query)?;
+    let WorkerQuery { retry_per_message, accept_expired, long_retries, hints, lookup, probe, poll_id } =
+        WorkerQuery::read(&query)?;
     mistakes::check_query(request, &query)?;
     super::subscription::check_time(&request.app, asked.pop.start);
     let Ok(probe @ ..=100) = u8::try_from(probe.unwrap_or(0)) else {
@@ -106,15 +114,17 @@ fn read_query(request: &Request) -> Result<(Asked, bool), ApiError> {
     asked.pop.poll = poll_id
         .map(|id| uuid(id).ok_or_else(|| ApiError::bad_request("pollId must be a UUID")))
         .transpose()?;
+    let options =
+        AckOptions { counts_per_message: retry_per_message, accepts_expired: accept_expired, long_retries };
     match &asked.pop.start_error {
         Some(error) => Err(ApiError::bad_request(&**error)),
-        None => Ok((asked, retry_per_message)),
+        None => Ok((asked, options)),
     }
 }
 
 async fn ack_and_pop(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    let (mut asked, counts_per_message) = read_query(request)?;
+    let (mut asked, options) = read_query(request)?;
     asked.pop.peer = request.audit.peer;
     request.forget_head();
     let (app, limits) = (&*request.app, &request.app.config.limits);
@@ -141,7 +151,7 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
         let popped = app.pop(&asked.pop, |claimed| render(&asked, claimed)).await?;
         return respond(&asked, br#"{"steps":[],"acks":[]"#.to_vec(), Ok(popped));
     }
-    let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop, counts_per_message };
+    let call = AckAndPop { steps, acks: &acks, release, pop: &asked.pop, skip_pop, options };
     let (reported, popped) = app.ack_and_pop(call, |claimed| render(&asked, claimed)).await?;
     // `respond` adds the space for the messages, and charges it to the request.
     let mut out = Vec::with_capacity(64 + results_bytes(&acks));

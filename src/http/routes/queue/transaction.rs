@@ -125,6 +125,8 @@ envelope!(
         "error" error: &'a RawValue,
         /// With `failed` or `retry`: the delay before redelivery.
         "retryAfterMs" retry_after_ms: Option<&'a RawValue> as Option<NumberOrDuration>,
+        /// With `failed` and `retryAfterMs`: use no retry, for up to a day in total.
+        "postpone" postpone: Option<bool>,
         /// Under a contract: the evidence of the message's effect.
         "evidence" evidence: Option<Proof<'a>>,
     }
@@ -195,6 +197,7 @@ impl<'a> TransactionOperation<'a> {
                     lease_id: self.lease_id,
                     error: self.error,
                     retry_after_ms: self.retry_after_ms,
+                    postpone: self.postpone,
                     evidence: self.evidence,
                     group: None,
                 },

@@ -65,7 +65,7 @@ pub fn ack(handle: &Handle, group: &str, partition: PartitionId, lease: LeaseId,
 /// Extends a lease.
 #[must_use]
 pub fn extend(lease: LeaseId, seconds: u32) -> Request {
-    Request::task(ExtendLease(Reference::Id(lease), seconds), Reply::Extend)
+    Request::task(ExtendLease::new(Reference::Id(lease), seconds), Reply::Extend)
 }
 
 /// Makes a queue's messages expire after a second, so that segments are compacted and dropped.

@@ -7,6 +7,7 @@ mod repeats;
 mod restored;
 mod retention;
 mod wide;
+mod workers;
 
 use std::collections::BTreeSet;
 

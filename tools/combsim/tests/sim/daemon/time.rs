@@ -36,7 +36,7 @@ fn a_lease_that_ended_stays_ended_after_a_start() {
         let lease = bench.take(Some(2)).lease.unwrap();
         bench.rest(3);
         for restarted in [false, true] {
-            let extend = Request::task(ExtendLease(Reference::Id(lease), 60), Reply::Extend);
+            let extend = Request::task(ExtendLease::new(Reference::Id(lease), 60), Reply::Extend);
             let Reply::Extend(reply) = bench.call(extend) else { panic!("an extension is answered by one") };
             assert_eq!(reply.renewed, 0, "cleanly {cleanly}, restarted {restarted}");
             if !restarted {
