@@ -5,6 +5,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::percent_decode;
 
 use crate::config::parse::duration_in;
@@ -128,6 +130,19 @@ fn decode_form(text: &str) -> Result<Cow<'_, str>, ApiError> {
         return Ok(Cow::Owned(decode(&spaced)?.into_owned()));
     }
     decode(text)
+}
+
+/// Decodes a name in a path. It is percent-encoded, or it is `~base64~` and its bytes in base64url, a form that proxies and
+/// browsers do not rewrite. They may escape a tilde, so the prefix counts in either spelling.
+pub(crate) fn decode_name(segment: &str) -> Result<String, ApiError> {
+    let text = decode(segment)?;
+    let Some(encoded) = text.strip_prefix("~base64~") else { return Ok(text.into_owned()) };
+    let name = URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    name.filter(|name| !name.is_empty()).ok_or_else(|| {
+        ApiError::bad_request(
+            "in a path, ~base64~ must be followed by the UTF-8 of a name, in base64url without padding",
+        )
+    })
 }
 
 /// Decodes the escapes of a path segment or of one part of a query.

@@ -13,7 +13,7 @@ use super::router::{Router, find_route};
 use super::{ApiError, Level, Limit, Route};
 use crate::http::App;
 use crate::http::codec::binary::{Kind, is_binary};
-use crate::http::codec::query::{Query, decode, split_at_byte};
+use crate::http::codec::query::{Query, decode_name, split_at_byte};
 use crate::http::routing::audit::AuditState;
 use crate::http::wire::body::{ReceivedBody, receive};
 use crate::service::inflight::Priority;
@@ -91,7 +91,7 @@ impl Request {
     /// Like `param`, for a handler that serves paths with and without the parameter.
     pub(crate) fn optional_param(&self, name: &str) -> Result<Option<String>, ApiError> {
         let raw = self.route.and_then(|route| raw_param(route.path, self.parts.uri.path(), name));
-        raw.map(|raw| Ok(decode(raw)?.into_owned())).transpose()
+        raw.map(|raw| decode_name(raw)).transpose()
     }
 
     /// Reads a body that must be JSON.

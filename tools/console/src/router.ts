@@ -1,6 +1,6 @@
 // Navigation. The URL holds the page, its filters and the selected item, so that every view can be linked.
 import { useLayoutEffect, useState } from "preact/hooks";
-import { isDotSegment, withQuery, type Params } from "./api/client";
+import { isPlainSegment, withQuery, type Params } from "./api/client";
 
 export const params = (): Record<string, string | undefined> =>
   Object.fromEntries(new URLSearchParams(location.search));
@@ -15,7 +15,7 @@ export function navigate(url: string) {
 
 export const links = {
   queue: (name: string) =>
-    isDotSegment(name) ? withQuery("/queues", { name }) : `/queues/${encodeURIComponent(name)}`,
+    isPlainSegment(name) ? `/queues/${encodeURIComponent(name)}` : withQuery("/queues", { name }),
   group: (queue: string, group: string) => withQuery("/consumers", { queue, group }),
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),

@@ -269,13 +269,14 @@ test("markup in names, errors and payloads stays text", async () => {
   assert.equal(await field("Payload").innerText(), JSON.stringify(text));
 });
 
-test("a name that a browser would resolve as a path does not address another resource", async () => {
+test("a name that a browser would resolve as a path addresses its own resource", async () => {
   await daemon.call("push", { items: [{ queue: "..", payload: 1 }] });
   await signIn("/queues");
   await follow("..");
   await click("Delete queue");
   await dialog().getByRole("textbox").fill("..");
-  await confirm("Delete", "A browser cannot address");
+  await confirm("Delete", "Deleted queue ...");
+  await assert.rejects(daemon.call("resources/queues/~base64~Li4"), /status 404/);
 });
 
 test("the keyboard reaches pages, search, rows and dialogs", async () => {

@@ -9,6 +9,8 @@ use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
@@ -29,6 +31,9 @@ use crate::failure::{Code, Failure};
 use crate::output::warn;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+
+/// Starts a path segment that has its name in base64url.
+const BASE64_PREFIX: &str = "~base64~";
 
 /// Retries of a request that the daemon rejected because it is overloaded.
 const RETRIES: u32 = 5;
@@ -53,6 +58,7 @@ impl Route {
         let encode = |segment: &&str| match *segment {
             // Unencoded, a consumer group with this name would select the route that lists lagging partitions.
             "lagging" => "%6Cagging".to_owned(),
+            name if needs_base64(name) => format!("{BASE64_PREFIX}{}", URL_SAFE_NO_PAD.encode(name)),
             _ => utf8_percent_encode(segment, ESCAPED).to_string(),
         };
         Route(format!("/api/v1/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/")))
@@ -77,7 +83,7 @@ impl Route {
 
     /// The decoded path below `/api/v1`.
     pub(super) fn segments(&self) -> Vec<String> {
-        self.0.split('?').take(1).flat_map(|path| path.split('/').skip(3)).map(decode).collect()
+        self.0.split('?').take(1).flat_map(|path| path.split('/').skip(3)).map(decode_segment).collect()
     }
 
     pub(super) fn parameter(&self, key: &str) -> Option<String> {
@@ -93,6 +99,18 @@ impl Route {
             self.0.split(['?', '&']).filter(|pair| pair.split_once('=').is_none_or(|pair| pair.0 != key));
         Route(kept.collect::<Vec<_>>().join("&").replacen('&', "?", 1))
     }
+}
+
+/// Whether a proxy might rewrite a percent-encoded name, or the daemon would take it for the other form.
+fn needs_base64(name: &str) -> bool {
+    matches!(name, "." | "..")
+        || name.starts_with(BASE64_PREFIX)
+        || name.contains(|it: char| it.is_control() || "/\\%?#;".contains(it))
+}
+
+fn decode_segment(segment: &str) -> String {
+    let bytes = segment.strip_prefix(BASE64_PREFIX).and_then(|rest| URL_SAFE_NO_PAD.decode(rest).ok());
+    bytes.map_or_else(|| decode(segment), |bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn decode(text: &str) -> String {

@@ -40,14 +40,19 @@ export function withQuery(path: string, params: Params): string {
   return pairs.length ? `${path}?${pairs.join("&")}` : path;
 }
 
-/** Browsers resolve these in a path even if they are escaped, which would address a different resource. */
-export const isDotSegment = (name: string) => name === "." || name === "..";
-export const DOT_SEGMENT_ERROR = 'A browser cannot address the names "." and "..". Use curl --path-as-is.';
+/** A name as a path segment. A browser or a proxy can rewrite some names even if they are escaped. */
+function segment(name: string): string {
+  if (!/[/\\%?#;\p{Cc}]|^\.\.?$|^~base64~/u.test(name)) return encodeURIComponent(name);
+  const base64 = btoa(String.fromCharCode(...new TextEncoder().encode(name)));
+  return `~base64~${base64.replace(/\+/g, "-").replace(/\//g, "_").replace(/=/g, "")}`;
+}
+
+/** Whether a name can be a segment of a page's URL. */
+export const isPlainSegment = (name: string) => segment(name) === encodeURIComponent(name);
 
 /** An API path from unescaped segments. */
 export function api(segments: string[], params: Params = {}): string {
-  if (segments.some(isDotSegment)) throw new ApiError(DOT_SEGMENT_ERROR);
-  return withQuery(`/api/v1/${segments.map(encodeURIComponent).join("/")}`, params);
+  return withQuery(`/api/v1/${segments.map(segment).join("/")}`, params);
 }
 
 function rejection(status: number, text: string): ApiError {

@@ -1,10 +1,10 @@
 // Pending timers, by destination queue.
-import { api, DOT_SEGMENT_ERROR, get, isDotSegment, send, withQuery } from "../api/client";
+import { api, get, send, withQuery } from "../api/client";
 import { useResource } from "../api/resource";
 import { Action, Confirm, Modal } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList } from "../components/keyed";
-import { Empty, Facts, Loaded, Notice, Page } from "../components/layout";
+import { Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import type { Column } from "../components/table";
 import { Badge, Code, Link, Text, Time } from "../components/text";
@@ -134,17 +134,13 @@ export function Timers() {
       <Filters keep={{ queue }}>
         <Field label="Timer key starts with" name="prefix" />
       </Filters>
-      {isDotSegment(queue) ? (
-        <Notice tone="bad">{DOT_SEGMENT_ERROR}</Notice>
-      ) : (
-        <KeyedList
-          title="Pending timers"
-          from={{ url: api(["timers", queue]), field: "rows", filter: { prefix } }}
-          columns={TIMERS}
-          id={(row) => row.timerKey}
-          empty={empty}
-        />
-      )}
+      <KeyedList
+        title="Pending timers"
+        from={{ url: api(["timers", queue]), field: "rows", filter: { prefix } }}
+        columns={TIMERS}
+        id={(row) => row.timerKey}
+        empty={empty}
+      />
       {key && <Drawer queue={queue} name={key} />}
     </Page>
   );
