@@ -265,6 +265,7 @@ impl From<BrokerError> for Error {
             BrokerError::Ambiguous(_) => (ErrorKind::InvalidInput, "ambiguous", None),
             BrokerError::PayloadDiffers(_) => (ErrorKind::Conflict, "payload_differs", None),
             BrokerError::TimerConflict(_) => (ErrorKind::Conflict, "timer_conflict", None),
+            BrokerError::StaleRegistration { cause, .. } => (ErrorKind::Conflict, cause.code(), None),
             BrokerError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),
         };
         Error::new(kind, code, error.to_string()).retry_in(retry_seconds)

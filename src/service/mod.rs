@@ -45,6 +45,7 @@ pub(crate) mod time;
 pub(crate) mod timers;
 pub(crate) mod traces;
 pub(crate) mod transaction;
+pub(crate) mod workers;
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};

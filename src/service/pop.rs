@@ -19,6 +19,7 @@ use super::evidence::admission::{Operations, admit};
 use super::headers::add_aliases;
 use super::inflight::{Charge, Pool, Priority};
 use super::names::check_names;
+use super::workers::Registration;
 use super::{Error, Service, read};
 use crate::broker::delivery::deliveries::LeaseHolder;
 use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
@@ -77,6 +78,7 @@ pub(crate) struct PopRequest {
     pub(crate) start: StartRequest,
     /// Why the requested start is invalid. That matters only if this pop could register the group.
     pub(crate) start_error: Option<Arc<str>>,
+    pub(crate) registration: Option<Arc<Registration>>,
     /// Take ownership of the messages' operations.
     pub(crate) reserve: bool,
     /// The worker can neither look an effect up nor repeat it safely.
@@ -136,6 +138,7 @@ impl PopRequest {
                 .map_err(Error::bad_request)?,
             start,
             start_error,
+            registration: None,
             reserve,
             lacks_lookup: false,
             peer: None,
@@ -169,6 +172,7 @@ impl PopRequest {
             lease_seconds,
             start,
             start_error: self.start_error.clone(),
+            registration: self.registration.clone(),
             scope: handle.scope().cloned(),
             memory: Some(Arc::<Pool>::clone(pool)),
             hints: self.hints,

@@ -30,3 +30,4 @@ mod single_pushes;
 mod streams;
 mod timers;
 mod traces;
+mod workers;

@@ -257,3 +257,27 @@ async fn a_new_leader_reads_long_reasons_from_its_own_files() {
     transfer(follower, leader).await;
     letters::assert_whole(&through(leader, &queue), "", 0..400).await;
 }
+
+#[tokio::test]
+async fn the_registration_of_a_worker_survives_the_loss_of_the_leader() {
+    let cluster = start(3, &[]).await;
+    let [leader, follower, _] = cluster.roles().await;
+    // The queue is "a/b".
+    let (api, queue) = (follower.api(), "~base64~YS9i");
+    let effect = json!({"worker": {"effect": {"name": "charge", "timeoutMs": 1000}}});
+    let mut pops = Vec::new();
+    for group in ["kept", "deleted"] {
+        let started =
+            api.post(&format!("/api/v1/consumer-groups/{group}/queues/{queue}/register"), &effect).await;
+        let registration = started.json()["registration"].as_str().unwrap().to_owned();
+        pops.push(format!(
+            "/api/v1/ack-and-pop/queue/a%2Fb?consumerGroup={group}&registration={registration}"
+        ));
+    }
+    assert_eq!(api.delete(&format!("/api/v1/consumer-groups/deleted/queues/{queue}")).await.status, 200);
+
+    leader.daemon.kill();
+    cluster.leader().await;
+    assert_eq!(api.post(&pops[0], &json!({})).await.status, 200);
+    assert_eq!(api.post(&pops[1], &json!({})).await.json()["code"], "group_deleted");
+}

@@ -304,6 +304,7 @@ impl Dispatcher {
         if forget {
             cx.remove_attribute::<GroupControls>(GroupControls::key(group.queue, &group.name));
             resubscribe(cx, &group.name, group.queue);
+            self.reject_stale_polls(cx, group.queue);
         } else {
             let (fresh, created) = (cx.state.next_group(), cx.stamp());
             cx.stage(&Delta::Group(def(&group, fresh, group.start, false, created)));

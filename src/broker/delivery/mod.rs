@@ -59,6 +59,8 @@ mod starts;
 pub(crate) mod subscriptions;
 pub mod tasks;
 pub(crate) mod unreadable;
+mod worker_checks;
+pub(crate) mod workers;
 
 use hashbrown::{HashMap, HashSet};
 

@@ -31,6 +31,7 @@ use hashbrown::{Equivalent, HashMap};
 use super::claim::PopStop;
 use super::metering::{count_pop, named_queue};
 use super::ready::deferred::SLICE;
+use super::worker_checks::check_pop;
 use super::{Dispatcher, PollResult};
 use crate::auth::QueueScope;
 use crate::broker::evidence::EvidenceKeeper;
@@ -520,6 +521,23 @@ impl Dispatcher {
                     cx.wake(poll.caller, PollResult::Ok(PopReply { waited: true, ..reply }));
                 }
                 ServeOutcome::Again
+            }
+        }
+    }
+
+    /// Ends the polls of a queue whose worker must learn that its registration is stale.
+    pub(super) fn reject_stale_polls(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
+        let Some(queue) = cx.state.queues().get(&queue) else { return };
+        let indexes = [&self.parked.open, &self.parked.closing];
+        let groups = indexes.into_iter().filter_map(|index| index.queues.get(&*queue.name)).flatten();
+        let arrivals =
+            groups.flat_map(|(_, polls)| polls.pinned.values().chain([&polls.any]).flat_map(SortedSet::iter));
+        let error = |arrival: &Arrival| check_pop(cx.state, &self.parked.polls.get(arrival)?.pop).err();
+        let stale: SortedMap<_, _> =
+            arrivals.filter_map(|arrival| Some((*arrival, error(arrival)?))).collect();
+        for (arrival, error) in stale {
+            if let Some(poll) = self.unpark(cx, arrival) {
+                cx.wake(poll.caller, PollResult::Err(error));
             }
         }
     }

@@ -30,6 +30,7 @@ use super::metering::count_pop;
 use super::ready::deferred::{Freshness, SLICE};
 use super::starts::has_started_group;
 use super::subscriptions::{start_in, subscribe_to_wanted};
+use super::worker_checks::check_pop;
 use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
@@ -326,6 +327,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         pop: &Pop,
     ) -> Result<PopGroups, PopStop> {
+        check_pop(cx.state, pop).map_err(PopStop::Rejected)?;
         if let Some(error) = &pop.start_error
             && let PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } = &pop.target
             && cx.state.queue_named(queue).is_none_or(|queue| !queue.groups.contains_key(pop.group.as_str()))
@@ -439,6 +441,7 @@ impl Dispatcher {
     /// Registers the consumer groups of parked long polls in matching queues that were just created or changed.
     fn register_parked(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) -> Result<(), NoRoom> {
         while let Some(queue) = self.parked.unregistered.front().copied() {
+            self.reject_stale_polls(cx, queue);
             let pops = cx.state.queues().get(&queue).map(|queue| self.parked.first_by_group(queue));
             for pop in pops.into_iter().flatten() {
                 // If the registration is rejected, for example for lack of memory, the group stays subscribed, and its

@@ -5,6 +5,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::registration::StaleRegistration;
 use crate::encryption::EncryptionError;
 use crate::format::attribute::policy_definition::Quota;
 use crate::shards::Assignment;
@@ -94,6 +95,8 @@ pub enum BrokerError {
     /// The request uses the old name of a renamed consumer group.
     #[error("{0}")]
     GroupRenamed(String),
+    #[error("group {group:?} of queue {queue:?} {cause}")]
+    StaleRegistration { queue: Box<str>, group: Box<str>, cause: StaleRegistration },
     #[error("{0}")]
     InvalidStart(String),
     /// The options of a queue or a replay would lose messages, or have no effect.

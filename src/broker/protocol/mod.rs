@@ -8,6 +8,7 @@
 pub mod error;
 pub mod evidence;
 pub mod pop;
+pub mod registration;
 pub mod settings;
 pub mod step;
 

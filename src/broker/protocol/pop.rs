@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use smol_str::SmolStr;
 
 use super::evidence::Contracted;
+use super::registration::Registration;
 use crate::auth::QueueScope;
 pub use crate::engine::staging::Source;
 use crate::format::packed::Inflated;
@@ -84,6 +85,8 @@ pub struct Pop {
     pub start: StartRequest,
     /// Why the requested start is invalid. Such a pop is rejected unless its group is registered.
     pub start_error: Option<Arc<str>>,
+    /// What the worker has registered. Such a pop creates neither its queue nor its group.
+    pub registration: Option<Arc<Registration>>,
     /// The queues that a pop by namespace or task may match. `None` allows all.
     pub scope: Option<QueueScope>,
     /// Bounds the claims when they are made, which for a long poll is long after the request.
@@ -113,6 +116,7 @@ impl Pop {
             lease_seconds: None,
             start: StartRequest::All,
             start_error: None,
+            registration: None,
             scope: None,
             memory: None,
             hints: None,

@@ -1,4 +1,4 @@
-//! The map of a sharded deployment, and the registration of a consumer group with a given start.
+//! The map of a sharded deployment.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use crate::auth::Role;
 use crate::auth::certificates::certificates;
 use crate::format::attribute::lost_interval::Position;
 use crate::format::attribute::shards::Activity;
-use crate::format::delta::StartPolicy;
 use crate::http::App;
 use crate::http::app::profile;
 use crate::http::codec::parameters::parameters;
@@ -19,15 +18,10 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::configure::effect::ValueChange;
-use crate::service::error::clip;
-use crate::service::json::{Count, Items, Text, envelope, exact_time, parse};
-use crate::service::shards::{Assign, PeerRequest, PeerResponse, RegisterGroup, StartRequest, Verdict};
-use crate::service::time::{bad_time, instant};
+use crate::service::json::{Count, Items, Text, envelope, parse};
+use crate::service::shards::{Assign, PeerRequest, PeerResponse, Verdict};
 use crate::shards::{Assignment, Rule, Shard, ShardMap};
 use crate::types::WallTime;
-
-/// Longer than any valid time.
-const TIME_BYTES_MAX: usize = 100;
 
 /// Maximum size of the certificates that a shard trusts.
 const AUTHORITIES_BYTES_MAX: usize = 16 << 10;
@@ -89,18 +83,6 @@ pub(super) fn routes() -> Vec<Route> {
             .query::<PeerQuery>()
             .returns::<PeerResponse>()
             .example_query("deployment=0193aaaa-0000-7000-8000-000000000001&from=1&to=0&version=1"),
-        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/register", register)
-            .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
-            .id("registerGroup")
-            .summary("Register a consumer group unless it is registered, and return its start")
-            .details(
-                "`start` is `all`, `new` or a time. It registers the group unless it is registered, and \
-                 returns the stored start; with `{}` it only reads. Register a new group on one shard, \
-                 and pass the result to the others.",
-            )
-            .body::<RegistrationRequest>()
-            .returns::<Registration>()
-            .example_body(r#"{"start":null}"#),
     ]
 }
 
@@ -316,49 +298,4 @@ async fn assign(request: &mut Request) -> Reply {
         [ValueChange { key: "map".into(), from, to }].into_iter().chain(decision),
     ));
     status(&request.app).await
-}
-
-envelope!(
-    /// Where a new consumer group starts.
-    strict RegistrationRequest {
-        /// `all`, `new` or a time. Without it, the request only reads.
-        "start" start: Option<Text<'a>>,
-    }
-);
-
-/// Where a consumer group starts.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-struct Registration {
-    /// `all` or a time. Null if the group is not registered.
-    start: Option<String>,
-}
-
-async fn register(request: &mut Request) -> Reply {
-    let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let received = request.json_body().await?;
-    let RegistrationRequest { start } =
-        parse(&received.bytes, request.app.config.limits.json_depth, "registration")?;
-    let start = match start.flatten().as_ref().map(Text::as_str) {
-        None => None,
-        Some("all") => Some(StartRequest::All),
-        Some(_) if group == crate::types::QUEUE_MODE_GROUP => {
-            return Err(ApiError::bad_request(
-                "queue mode always starts at the first message; name a consumer group",
-            ));
-        }
-        Some("new") => Some(StartRequest::New),
-        Some(text) => Some(StartRequest::From(
-            instant(clip(text, TIME_BYTES_MAX)).ok_or_else(|| bad_time("start", text))?,
-        )),
-    };
-    if let Some(StartRequest::From(time)) = start {
-        super::queue::subscription::check_future(&request.app, "start", time);
-    }
-    let start = request.app.register_group(RegisterGroup { queue, group, start }).await?;
-    let start = start.map(|start| match start {
-        StartPolicy::All => "all".to_owned(),
-        StartPolicy::From(time) => exact_time(time),
-    });
-    Ok(json_value(&Registration { start }))
 }

@@ -55,7 +55,6 @@ impl Router {
         Router { routes, paths, literal }
     }
 
-    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn routes(&self) -> &[Route] {
         &self.routes
     }

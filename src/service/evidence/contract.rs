@@ -29,7 +29,7 @@ use crate::sorted::SharedSort as _;
 /// Longest name, source, scope or pointer in bytes.
 const NAME_BYTES: usize = 255;
 /// Longest text for people in bytes.
-const PROSE_BYTES: usize = 1024;
+pub(super) const PROSE_BYTES: usize = 1024;
 /// Most elements of a list.
 const LIST_MAX: usize = 32;
 /// Longest value that any contract lets into the ledger, in bytes.

@@ -7,6 +7,7 @@ use crate::broker::evidence::catalog::Versions;
 use crate::broker::evidence::tasks::DeleteContract;
 use crate::broker::protocol::evidence::ContractRefusal;
 pub(crate) use crate::broker::protocol::evidence::{ContractQuery, ContractView};
+use crate::broker::protocol::pop::StartRequest;
 use crate::broker::shards::CheckContract;
 pub(crate) use crate::broker::state::ledger::report::RetainedVersion;
 use crate::service::names::check_names;
@@ -40,7 +41,18 @@ impl Service {
         if let Some(text) = &warning {
             tracing::warn!(queue = ?view.queue, group = ?view.group, messages = history, "{text}");
         }
-        let mut warnings = Vec::from_iter(warning);
+        let further = self.contract_warnings(&view, changes_provider_keys, start).await;
+        Ok((view, warning.into_iter().chain(further).collect()))
+    }
+
+    /// The warnings about a contract that was just stored: changed provider keys, and what a restore has left in doubt.
+    pub(crate) async fn contract_warnings(
+        &self,
+        view: &ContractView,
+        changes_provider_keys: bool,
+        start: StartRequest,
+    ) -> Vec<String> {
+        let mut warnings = Vec::new();
         if changes_provider_keys {
             let text = format!(
                 "the provider keys of group {:?} have changed, so finished work counts as new: a message that is resent after \
@@ -52,8 +64,17 @@ impl Service {
             tracing::warn!(queue = ?view.queue, group = ?view.group, "{text}");
             warnings.push(text);
         }
-        warnings.extend(self.warning_after_restore(&view, start).await);
-        Ok((view, warnings))
+        warnings.extend(self.warning_after_restore(view, start).await);
+        let query =
+            ContractQuery { queue: Some(view.queue.to_string()), group: Some(view.group.to_string()) };
+        let held = self.lost_interval(query).await.ok().and_then(|mut report| report.groups.pop());
+        if let Some(messages @ 1..) = held.map(|held| held.undelivered) {
+            warnings.push(format!(
+                "up to {messages} message(s) may have been processed in the interval that a restore lost; each is held until a \
+                 lookup finds its result, or until you run `combctl contracts release`"
+            ));
+        }
+        warnings
     }
 
     /// Validates a document, and returns the contract as `put_contract` would store it.
@@ -111,7 +132,7 @@ impl Service {
     }
 }
 
-fn refused(refusal: ContractRefusal) -> Error {
+pub(crate) fn refused(refusal: ContractRefusal) -> Error {
     let text = refusal.to_string();
     match refusal {
         ContractRefusal::HorizonTooShort { horizon_seconds, redelivery_seconds } => {

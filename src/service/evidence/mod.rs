@@ -12,6 +12,7 @@ pub(crate) mod admission;
 pub(crate) mod canonical;
 pub(crate) mod contract;
 pub(crate) mod contracts;
+pub(crate) mod declaration;
 pub(crate) mod differing;
 mod hashing;
 mod identity;

@@ -16,6 +16,7 @@ mod scopes;
 mod streams;
 mod tls;
 mod tokens;
+mod workers;
 
 use std::time::{Duration, Instant};
 

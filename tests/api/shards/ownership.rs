@@ -60,6 +60,8 @@ async fn a_misdirected_request_names_the_owner_and_changes_nothing() {
     ] {
         misdirected(zero.get(&format!("/api/v1/{path}")).await, 1);
     }
+    // The partition is "ca".
+    misdirected(zero.get("/api/v1/pop/queue/orders/partition/~base64~Y2E").await, 1);
     misdirected(push(one, "plain", "p", "1").await, 0);
     misdirected(one.put("/api/v1/kv/orders/untagged", &json!({"value": 1, "forever": true})).await, 0);
     let queues = ok(zero.get("/api/v1/resources/queues").await);
@@ -80,6 +82,7 @@ async fn a_spread_queue_is_never_created_implicitly() {
         .await,
         zero.post("/api/v1/timers", &timer).await,
         zero.post("/api/v1/consumer-groups/g/queues/orders.new/register", &json!({"start": "all"})).await,
+        zero.post("/api/v1/consumer-groups/g/queues/orders.new/register", &json!({"worker": {}})).await,
     ] {
         rejected(response, 409, "queue_not_configured");
     }

@@ -30,7 +30,7 @@ const LOST_US_MAX: u64 = 83 * DAY_US;
 const SAME_LOSS_US: u64 = 60 * 1_000_000;
 
 /// The latest period, even if it has ended.
-pub(in crate::broker::evidence) fn latest(state: &State) -> Option<LookupPeriod> {
+pub(in crate::broker) fn latest(state: &State) -> Option<LookupPeriod> {
     (state.attributes().count::<LookupPeriod>() > 0).then(|| state.attributes().get(Owner::Log).copied())?
 }
 

@@ -130,14 +130,8 @@ async fn put(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
-    let (view, mut warnings) = app.put_contract(queue, group, &received.bytes).await?;
+    let (view, warnings) = app.put_contract(queue, group, &received.bytes).await?;
     let response = shown_with_lost_intervals(app, &[view]).await?.pop();
-    if let Some(messages @ 1..) = response.as_ref().and_then(|response| response.undelivered_in_doubt) {
-        warnings.push(format!(
-            "up to {messages} message(s) may have been processed in the interval that a restore lost; each is held until a \
-             lookup finds its result, or until you run `combctl contracts release`"
-        ));
-    }
     let warnings = (!warnings.is_empty()).then(|| warnings.into());
     Ok(json_value(&response.map(|response| ContractResponse { warnings, ..response })))
 }

@@ -17,6 +17,7 @@ use crate::service::inflight::account::{grow, keep_only};
 use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_json};
 use crate::service::names::uuid;
 use crate::service::pop::{Claimed, Hints, Popped};
+use crate::service::workers::Registration;
 use crate::types::LeaseId;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -26,6 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Acknowledge the previous batch and deliver the next one")
             .query::<PopQuery>()
             .query::<WorkerQuery>()
+            .query::<RegistrationQuery>()
             .optional_body::<AckAndPopRequest>()
             .returns::<AckAndPopResponse>()
             .checks_own_query()
@@ -49,6 +51,7 @@ pub(super) fn routes() -> Vec<Route> {
 const QUERY_EXAMPLE: &str = "batch=10&partitions=2&wait=true&timeout=100&consumerGroup=billing&leaseSeconds=30\
     &subscriptionMode=all&subscriptionFrom=now&autopilot=true&conflation=false&reserve=false&lookup=true\
     &retryPerMessage=true&acceptExpired=true&longRetries=true\
+    &registration=AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\
     &hints=true&probe=0&pollId=0193aaaa-0000-4000-8000-000000000004";
 
 parameters!(WorkerQuery<'a> {
@@ -70,6 +73,14 @@ parameters!(WorkerQuery<'a> {
     "probe" probe: Option<u64>,
     /// A random UUID with which the worker can return the messages if it abandons this request.
     "pollId" poll_id: Option<&'a str>,
+});
+
+parameters!(RegistrationQuery<'a> {
+    /// The value from the worker's registration. The pop then creates nothing, and fails with 409 if the group has changed:
+    /// `group_deleted`; `no_contract` if its contract was deleted; `contract_mismatch` if a restore has undone a change
+    /// of `operationKey` or `operationScope`; or `registration_lost` if the worker should register again, because the
+    /// queue was deleted, the contract was created again, or restored data lacks the group or the contract.
+    "registration" registration: Option<&'a str>,
 });
 
 const BODY_EXAMPLE: &str = r#"{"steps":[{"operationId":"0193aaaa-0000-4000-8000-000000000002","step":"confirm",
@@ -116,6 +127,11 @@ fn read_query(request: &Request) -> Result<(Asked, AckOptions), ApiError> {
         .transpose()?;
     let options =
         AckOptions { counts_per_message: retry_per_message, accepts_expired: accept_expired, long_retries };
+    if let Some(text) = RegistrationQuery::read(&query)?.registration {
+        let invalid =
+            || ApiError::bad_request("registration must be a value that the register route has returned");
+        asked.pop.registration = Some(Registration::parse(text).ok_or_else(invalid)?.into());
+    }
     match &asked.pop.start_error {
         Some(error) => Err(ApiError::bad_request(&**error)),
         None => Ok((asked, options)),

@@ -7,6 +7,7 @@ mod lease;
 pub(crate) mod pop;
 pub(crate) mod push;
 mod reads;
+mod register;
 pub(super) mod subscription;
 mod transaction;
 mod workers;
@@ -22,6 +23,7 @@ pub(super) fn routes() -> Vec<Route> {
         ack_and_pop::routes(),
         lease::routes(),
         workers::routes(),
+        register::routes(),
         transaction::routes(),
         reads::routes(),
     ]

@@ -186,7 +186,14 @@ impl Asked {
 
     pub(super) fn parse(target: PopTarget, query: &Query<'_>, config: &Config) -> Result<Asked, Error> {
         let (delivery, limits) = (DeliveryQuery::read(query)?, &config.limits);
-        let query = PopQuery::read(query)?;
+        let (has_registration, query) = (|| query.get("registration").is_some(), PopQuery::read(query)?);
+        // The worker libraries name the default group with an empty value, and a start or a registration.
+        if query.consumer_group.0 == Some("") && query.subscription_mode.0.is_none() && !has_registration() {
+            crate::service::ignored::hint(
+                "consumerGroup",
+                "is empty, so the pop uses the default group; name a group, or leave it out",
+            );
+        }
         let params = params(&query, &delivery, config);
         Ok(Asked {
             client_timeout_ms: clamp(
@@ -242,13 +249,6 @@ impl Asked {
 
 fn params<'a>(query: &PopQuery<'a>, delivery: &DeliveryQuery, config: &Config) -> PopParams<'a> {
     let group = query.consumer_group.0.filter(|name| !name.is_empty()).unwrap_or(QUEUE_MODE_GROUP);
-    // The worker libraries name the default group with an empty value and a start.
-    if query.consumer_group.0 == Some("") && query.subscription_mode.0.is_none() {
-        crate::service::ignored::hint(
-            "consumerGroup",
-            "is empty, so the pop uses the default group; name a group, or leave it out",
-        );
-    }
     PopParams {
         group,
         conflation: query.conflation,

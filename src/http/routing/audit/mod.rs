@@ -165,6 +165,16 @@ impl Request {
         }
     }
 
+    /// Audits a request to an exempt route like one with this body to the route that has this action.
+    pub(crate) fn audit_as(&self, action: &'static str, body: &Value) -> Result<(), ApiError> {
+        let model = self.router.routes().iter().find(|route| route.audit == Audit::As(action));
+        let Some(model) = model.filter(|_| AuditLog::get().is_some()) else { return Ok(()) };
+        let mut change = Change::of_head(action, model, self);
+        let depth = self.app.config.limits.json_depth;
+        temporarily(|| change.add_body(model, body.to_string().as_bytes(), depth))?;
+        self.open_entry(vec![change])
+    }
+
     /// Audits the decisions among the `steps` of an exempt route. The response must have their results in `steps` or `results`.
     pub(crate) fn audit_decisions(
         &self,
