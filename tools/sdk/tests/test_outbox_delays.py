@@ -260,19 +260,6 @@ async def test_a_cancelled_id_is_free_for_a_later_row_of_the_batch(db: Database,
     assert (take(comb), pending(comb), db.counts()) == (["stored", "job"], 0, (0, 0))
 
 
-@only_sqlite
-def test_a_cancellation_in_another_table_is_warned_once(db: Database, caplog: pytest.LogCaptureFixture) -> None:
-    with db.transaction() as connection:
-        outbox.create_table(connection, table="reminders")
-    db.add(1, queue="two-tables", delay=60, transaction_id="a", table="reminders")
-    with db.transaction() as connection:
-        outbox.cancel(connection, "two-tables", "a", table="reminders")
-    assert not caplog.messages
-    db.cancel("a", queue="two-tables")
-    db.cancel("b", queue="two-tables")
-    assert ["pass the same table" in message for message in caplog.messages] == [True]
-
-
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
 def test_a_row_that_a_trigger_drops_is_logged(db: Database, dialect: str, caplog: pytest.LogCaptureFixture) -> None:
     db.add("stored")

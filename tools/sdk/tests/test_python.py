@@ -69,6 +69,9 @@ def test_mistakes_are_reported_before_any_message_is_taken() -> None:
         (charge, {"concurrency": 0}, "concurrency"),
         (charge, {"group": ""}, "name"),
         (charge, {"start": "now"}, "start"),
+        (charge, {"repeatable": "false"}, "True or False"),
+        (charge, {"ordered": "No"}, "True or False"),
+        (charge, {"contract": {"operationKey": {1}}}, "not JSON"),
         (charge, {"pause_after": -1}, "pause_after"),
     ]
     for handler, options, text in cases:

@@ -172,6 +172,30 @@ def test_a_child_survives_a_signal_to_the_whole_service_but_not_terminate(daemon
     assert "charged True\nended True\nended True" in python(tmp_path, "-c", CHILDREN)
 
 
+POOL = """
+import concurrent.futures, multiprocessing, os, signal, sys, comb_worker
+def charge():
+    os.killpg(0, signal.SIGINT)
+    return sum(range(10**6)) > 0
+if __name__ == "__main__":
+    os.setsid()
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    worker = comb_worker.Worker()
+    @worker.consume("q")
+    def handle(message):
+        with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context(sys.argv[1])) as pool:
+            print("charged", pool.submit(charge).result())
+    worker.run_blocking()
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_process_pool_survives_ctrl_c(daemon: Daemon, tmp_path: Path, method: str) -> None:
+    daemon.client.push("q", 1)
+    (tmp_path / "pool.py").write_text(POOL)
+    assert "charged True" in python(tmp_path, "pool.py", method)
+
+
 DJANGO_READER = """
 import django, sqlite3
 from django.conf import settings

@@ -3,11 +3,10 @@
 import asyncio
 import contextlib
 import contextvars
-import threading
 import time
 
 import pytest
-from comb_worker import Call, ConfigurationError, Message, NoEffect, Worker
+from comb_worker import BlockingClient, Call, Client, ConfigurationError, Message, NoEffect, Worker
 from shop import Shop, until
 
 pytestmark = pytest.mark.parametrize("language", ["python"])
@@ -62,45 +61,93 @@ async def test_an_unfounded_answer_leaves_the_outcome_unknown(shop: Shop, mistak
     assert (len(charged), await unknown_outcomes(shop)) == (1, 1)
 
 
-@pytest.mark.parametrize("style", ["shield", "explicit", "another await", "loop"])
-async def test_work_that_outlives_the_timeout_is_recorded_but_starts_nothing_new(shop: Shop, style: str) -> None:
-    worker, release, calls = Worker(shop.client), threading.Event(), []
+@pytest.mark.parametrize("fails", [False, True])
+async def test_shielded_work_that_outlives_the_timeout_confirms_only_what_it_records(shop: Shop, fails: bool) -> None:
+    worker, release, requests, resumed = Worker(shop.client), asyncio.Event(), [], []
 
-    def provider() -> str:
-        release.wait(60)
-        calls.append("ch_1")
-        return "ch_1"
+    async def provider() -> None:
+        await release.wait()
+        if fails:
+            raise ConnectionError
+        Call.current().record("ch_1")
 
-    async def shielded(order: int, key: str) -> str:
-        return await asyncio.shield(asyncio.to_thread(provider))
+    @worker.effect("orders", group="billing", timeout=0.2)
+    async def charge(order: int, key: str) -> str:
+        requests.append(asyncio.create_task(provider()))
+        await asyncio.shield(requests[0])
+        resumed.append(key)
+        return key
 
-    async def explicit(order: int, key: str) -> str:
-        await asyncio.to_thread(lambda: Call.current().record(provider()))
-        return await asyncio.to_thread(provider)
-
-    async def another_await(order: int, key: str) -> str:
-        await asyncio.to_thread(provider)
-        return await asyncio.to_thread(provider)
-
-    async def loop(order: int, key: str) -> str:
-        for _ in range(2):
-            result = await asyncio.to_thread(provider)
-        return result
-
-    handler = {"shield": shielded, "explicit": explicit, "another await": another_await, "loop": loop}[style]
-    worker.effect("orders", group="billing", timeout=1)(handler)
     await shop.client.push("orders", 1)
     async with worker.running():
         await until(lambda: unknown_outcomes(shop))
         release.set()
-        if style in ("shield", "explicit"):
-            (operation,) = await until(lambda: shop.operations("state=acknowledged"))
-            assert operation["evidence"]["resultId"] == "ch_1"
-        else:
-            await until(lambda: calls)
-            await asyncio.sleep(0.5)
-            assert await unknown_outcomes(shop) == 1
-    assert calls == ["ch_1"]
+        await asyncio.gather(*requests, return_exceptions=True)
+        (operation,) = await until(lambda: shop.operations(f"state={'effect_indeterminate' if fails else 'acknowledged'}"))
+    assert not resumed and operation.get("evidence", {}).get("resultId") == (None if fails else "ch_1")
+
+
+async def test_a_plain_lookup_that_returns_after_its_timeout_has_failed(shop: Shop) -> None:
+    worker, charged, lookups = Worker(shop.client), [], []
+
+    @worker.effect("orders", group="billing", timeout=0.2, grace=0)
+    def charge(order: int, key: str) -> str:
+        charged.append(key)
+        raise ConnectionError
+
+    @charge.lookup
+    def find(key: str) -> list[str]:
+        while Call.current().remaining:
+            time.sleep(0.01)
+        lookups.append(key)
+        return []
+
+    await shop.client.push("orders", 1)
+    async with worker.running():
+        await until(lambda: len(lookups) >= 3 or len(charged) > 1)
+    assert len(charged) == 1
+
+
+async def test_a_blocked_loop_keeps_its_lease_with_an_asynchronous_token(shop: Shop) -> None:
+    issue, loop, calls = await shop.require_tokens(), asyncio.get_running_loop(), []
+
+    async def token() -> str:
+        assert asyncio.get_running_loop() is loop
+        return issue()
+
+    @(worker := Worker(Client(shop.url, token=token))).consume("mail", lease=3)
+    async def send(message: Message) -> None:
+        with BlockingClient(shop.url, token=issue()) as rival:
+            calls.append(rival.pop("mail", wait=5))
+        worker.stop()
+
+    await shop.client.push("mail", 1)
+    await asyncio.wait_for(worker.run(signals=False), 60)
+    assert calls == [[]]
+
+
+async def test_messages_that_arrived_during_a_stall_do_not_run_after_their_lease(shop: Shop) -> None:
+    worker, polling, calls = Worker(shop.client), asyncio.Event(), []
+
+    @worker.consume("mail", lease=1)
+    async def send(message: Message) -> None:
+        calls.append(message.data)
+        polling.set()
+
+    @worker.consume("reports")
+    async def compute(message: Message) -> None:
+        with BlockingClient(shop.url) as rival:
+            rival.push("mail", "taken")
+            rival.ack(rival.pop("mail", wait=30)[0])
+            rival.push("mail", "last")
+
+    await shop.client.push("mail", "first")
+    async with worker.running():
+        await polling.wait()
+        await shop.drained(queue="mail")
+        await shop.client.push("reports", 1)
+        await until(lambda: "last" in calls)
+    assert calls == ["first", "last"]
 
 
 async def test_a_lookup_that_catches_its_timeout_does_not_allow_another_attempt(shop: Shop) -> None:

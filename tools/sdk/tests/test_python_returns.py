@@ -10,7 +10,7 @@ from multiprocessing.pool import ThreadPool
 from typing import Any
 
 import pytest
-from comb_worker import DeadLetter, Message, NoEffect, Retry, Worker
+from comb_worker import ConfigurationError, DeadLetter, Message, NoEffect, Retry, Worker
 from shop import Shop, until
 
 pytestmark = pytest.mark.parametrize("language", ["python"])
@@ -118,7 +118,7 @@ async def test_a_failure_that_is_returned_after_a_caught_timeout_is_an_unknown_o
     assert "TimeoutError" in operation["reason"]
 
 
-async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_result_that_stands_for_failed_or_undone_work_fails_the_message(shop: Shop) -> None:
     class Model:
         def __await__(self) -> Generator[None, None, "Model"]:
             yield
@@ -126,34 +126,36 @@ async def test_a_doubtful_success_is_logged_once(shop: Shop, caplog: pytest.LogC
 
     worker, pool, failed = Worker(shop.client), ThreadPool(1), subprocess.Popen(["false"])
     failed.wait()
-    handlers = {
-        "returned the exception OSError": returning(OSError),
-        "returned a generator": lambda message: (each for each in [message]),
-        "own task was cancelled": catch_own_cancellation,
-        "returned the exception KeyError": returning(lambda: KeyError),
-        "returned a function": lambda message: lambda: message,
-        "returned a lazy map": lambda message: map(print, [message]),
-        "returned a lazy filter": lambda message: filter(print, [message]),
-        "contains ZeroDivisionError": returning(
-            lambda: asyncio.gather(asyncio.to_thread(divmod, 1, 0), return_exceptions=True)
-        ),
-        "nested futures": returning(lambda: asyncio.wait([asyncio.create_task(asyncio.sleep(0))])),
-        "a failed process": returning(lambda: subprocess.CompletedProcess([], 1)),
+    failing = {
+        "OSError": returning(OSError),
+        "KeyError": returning(lambda: KeyError),
+        "a generator that never ran": lambda message: (each for each in [message]),
+        "a map that never ran": lambda message: map(print, [message]),
+        "a function that was not called": lambda message: lambda: message,
+        "ZeroDivisionError": returning(lambda: asyncio.gather(asyncio.to_thread(divmod, 1, 0), return_exceptions=True)),
+        "ValueError": returning(lambda: asyncio.wait([asyncio.create_task(asyncio.to_thread(int, "x"))])),
+        "nested futures": returning(lambda: {"mail": asyncio.Future()}),
+        "a CompletedProcess that has failed": returning(lambda: subprocess.CompletedProcess([], 1)),
         "a failed HTTP response": returning(type("Response", (), {"status_code": 500})),
-        "unchecked Popen": returning(lambda: failed),
-        "unchecked ApplyResult": returning(lambda: pool.apply_async(divmod, (1, 0))),
-        "model": returning(Model),
-        "models": returning(lambda: [Model()]),
+        "a Popen that has failed": returning(lambda: failed),
+        "ApplyResult that has failed": returning(lambda: pool.apply_async(divmod, (1, 0))),
     }
-    for number, handler in enumerate(handlers.values()):
-        worker.consume(f"q{number}", start="all")(handler)
-        await asyncio.gather(*(shop.client.push(f"q{number}", order) for order in (1, 2)))
+    succeeding = [
+        returning(Model),
+        returning(lambda: [Model()]),
+        returning(lambda: asyncio.wait([asyncio.create_task(asyncio.sleep(0))])),
+        returning(lambda: subprocess.CompletedProcess([], 0)),
+    ]
+    handlers = [*failing.values(), *succeeding]
+    for number, handler in enumerate(handlers):
+        worker.consume(f"q{number}", backoff=0)(handler)
+        await shop.client.push(f"q{number}", 1)
     async with worker.running():
         for number in range(len(handlers)):
             await shop.drained(queue=f"q{number}")
     pool.close()
-    assert [caplog.text.count(text) for text in handlers] == [1] * 13 + [0, 0]
-    assert not await shop.dead_letters()
+    letters = await shop.dead_letters()
+    assert len(letters) == len(failing) and all(any(text in each for each in letters) for text in failing)
 
 
 async def test_a_lookup_that_catches_its_own_cancellation_has_failed(
@@ -173,7 +175,7 @@ async def test_a_lookup_that_catches_its_own_cancellation_has_failed(
     assert len(charged) == 1 and "own task was cancelled" in caplog.text
 
 
-def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_lookup_that_can_only_return_none_is_rejected(language: str) -> None:
     charges = dict[str, str]()
 
     def forgets(key: str) -> None:
@@ -191,15 +193,17 @@ def test_a_lookup_that_can_only_return_none_is_logged(language: str, caplog: pyt
     def raises(key: str) -> None:
         raise NotImplementedError
 
-    def is_logged(lookup: Any) -> bool:
-        caplog.clear()
-        Worker().effect("orders", group="billing")(lambda order, key: key).lookup(lookup)
-        return "can only return None" in caplog.text
+    def is_rejected(lookup: Any) -> bool:
+        try:
+            Worker().effect("orders", group="billing")(lambda order, key: key).lookup(lookup)
+        except ConfigurationError as error:
+            return "can only return None" in str(error)
+        return False
 
     decorated = functools.wraps(forgets)(lambda key: forgets(key))
-    assert all(map(is_logged, [forgets, forgets_in_a_branch, decorated, functools.partial(forgets)]))
+    assert all(map(is_rejected, [forgets, forgets_in_a_branch, decorated, functools.partial(forgets)]))
     valid = [finds, raises, charges.get, lambda key: charges.get(key) or None, lambda key: key if charges else None]
-    assert not any(map(is_logged, valid))
+    assert not any(map(is_rejected, valid))
 
 
 async def test_a_status_or_a_prefixed_placeholder_is_no_result_id(shop: Shop) -> None:
@@ -228,13 +232,19 @@ async def test_a_status_or_a_prefixed_placeholder_is_no_result_id(shop: Shop) ->
     assert [each["verdict"] for each in await shop.operations("state=terminal_failure")] == ["failed"]
 
 
-async def test_a_result_that_may_mean_failure_is_rejected_or_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_result_that_may_mean_failure_confirms_nothing(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     worker = Worker(shop.client)
     worker.effect("orders", group="billing")(lambda order, key: str({"error": "declined"})).lookup(lambda key: -1)
-    worker.effect("refunds", group="billing", decode=lambda data: asyncio.Future())(lambda order, key: -1)
-    for queue in ("orders", "refunds"):
-        await shop.client.push(queue, 1)
-    expected = ["converted to text", "lookup returned -1", "-1, which confirms it", "decode returned an awaitable"]
+    await shop.client.push("orders", 1)
     async with worker.running():
-        await until(lambda: all(text in caplog.text for text in expected))
-    assert [each["queue"] for each in await shop.operations("state=effect_indeterminate")] == ["orders"]
+        await until(lambda: "the lookup failed" in caplog.text)
+    assert len(await shop.operations("state=effect_indeterminate")) == 1
+
+
+async def test_a_decode_that_returns_an_awaitable_stops_the_worker_before_any_attempt(shop: Shop) -> None:
+    worker, calls = Worker(shop.client), []
+    worker.effect("orders", group="billing", decode=lambda data: asyncio.Future())(lambda order, key: calls.append(key))
+    await shop.client.push("orders", 1)
+    with pytest.raises(ConfigurationError, match="decode returned an awaitable"):
+        await asyncio.wait_for(worker.run(signals=False), 60)
+    assert not calls and not await shop.dead_letters()

@@ -57,7 +57,7 @@ async def test_an_effect_is_not_repeated_while_its_thread_runs(
 
 
 async def test_an_overdue_thread_counts_towards_concurrency_and_shutdown_waits_for_it(
-    shop: Shop, release: threading.Event, caplog: pytest.LogCaptureFixture
+    shop: Shop, release: threading.Event
 ) -> None:
     worker, calls = Worker(shop.client), []
 
@@ -69,10 +69,13 @@ async def test_an_overdue_thread_counts_towards_concurrency_and_shutdown_waits_f
             Call.current().check()
         return f"ch_{order}"
 
+    async def are_overdue() -> bool:
+        return len(await shop.operations("state=effect_indeterminate")) == 2
+
     for order in range(4):
         await shop.client.push("orders", order)
     async with worker.running():
-        await until(lambda: caplog.text.count("release.wait(60)") == 2)
+        await until(are_overdue)
         asyncio.get_running_loop().call_later(0.3, release.set)
     results = [each["evidence"]["resultId"] for each in await shop.operations("") if "evidence" in each]
     assert (calls, sorted(results)) == ([0, 1], ["ch_0", "ch_1"])
@@ -100,14 +103,13 @@ async def test_the_process_ends_if_the_window_of_a_running_thread_cannot_be_exte
     assert "time window cannot be extended" in shop.log()
 
 
-async def test_an_overdue_consumer_is_not_overtaken(
-    shop: Shop, release: threading.Event, caplog: pytest.LogCaptureFixture
-) -> None:
-    worker, events = Worker(shop.client), []
+async def test_an_overdue_consumer_is_not_overtaken(shop: Shop, release: threading.Event) -> None:
+    worker, events, calls = Worker(shop.client), [], list[Call]()
 
     @worker.consume("mail", timeout=0.5, backoff=0)
     def send(message: Message) -> None:
         events.append(f"start {message.data}")
+        calls.append(Call.current())
         release.wait(60)
         events.append(f"end {message.data}")
         if message.data == 2:
@@ -116,7 +118,7 @@ async def test_an_overdue_consumer_is_not_overtaken(
     for letter in (1, 2):
         await shop.client.push("mail", letter)
     running = asyncio.create_task(worker.run(signals=False))
-    await until(lambda: "still running" in caplog.text)
+    await until(lambda: calls and calls[0].remaining == 0)
     release.set()
     await asyncio.wait_for(running, 60)
     assert events == ["start 1", "end 1", "start 2", "end 2"]

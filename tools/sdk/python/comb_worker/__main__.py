@@ -17,8 +17,8 @@ from operator import attrgetter
 from typing import Protocol, runtime_checkable
 
 from ._errors import CombError, ConfigurationError, WindowLost
+from ._logs import log
 from ._signals import stop_on_signals
-from ._transport import log
 
 
 @runtime_checkable

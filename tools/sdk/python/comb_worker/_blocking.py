@@ -88,6 +88,8 @@ class _BlockingTransport(Transport):
         except (InvalidURL, UnicodeError):
             raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
         except (OSError, HTTPException) as error:
+            if isinstance(error, TimeoutError):  # the idle connections are probably dead too
+                self._connections.close()
             raise self._failure(nodes, base, error) from None
 
 

@@ -17,8 +17,8 @@ import random
 import time
 from collections.abc import Iterator
 
-from ._backoff import MAX_BACKOFF_SECONDS
 from ._errors import ConfigurationError
+from ._messages import MAX_BACKOFF_SECONDS
 from ._transport import log
 
 # The longest wait for a probe with a message that has not failed here. Every second probe takes the newest one.

@@ -2,15 +2,20 @@
 
 `terminate()` sends the same signal, and Python does not tell a handler who the sender is. So the program notes its own
 signals in memory that it shares with its children, and a child obeys those at once.
+
+A child of `spawn` or `forkserver` shares no memory with the program, so it is protected from SIGINT only.
 """
 
+import contextlib
 import functools
 import mmap
+import multiprocessing
 import os
 import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from typing import Any
 
 # A service manager or terminal signals every process, and a launcher such as `uv run` forwards its own copy.
@@ -40,15 +45,14 @@ def _is_own_signal() -> bool:
     return time.monotonic() < own_signals()[os.getpid() % _SLOTS]
 
 
-def protect_child(_: object) -> None:
+def protect_child(_: object, is_forked: bool = True) -> None:
     """Makes this process ignore the first signal from outside the program, and its duplicates."""
     first_at: float | None = None
-    reader, writer = os.pipe()
 
     def handle(number: int, _: object) -> None:
         nonlocal first_at
         first_at = first_at or time.monotonic()
-        if _is_own_signal() or time.monotonic() - first_at >= DUPLICATE_SECONDS:
+        if (is_forked and _is_own_signal()) or time.monotonic() - first_at >= DUPLICATE_SECONDS:
             signal.signal(number, DEFAULTS[signal.Signals(number)])
             signal.raise_signal(number)
 
@@ -60,8 +64,30 @@ def protect_child(_: object) -> None:
                 time.sleep(_KILL_SECONDS)
                 signal.raise_signal(signal.SIGKILL)
 
+    if not is_forked:
+        signal.signal(signal.SIGINT, handle)
+        return
+    reader, writer = os.pipe()
     os.set_blocking(writer, False)
     signal.set_wakeup_fd(writer)
     threading.Thread(target=kill_if_stuck, name="comb-signals", daemon=True).start()
     for number in DEFAULTS:
         signal.signal(number, handle)
+
+
+class _Protection:
+    """Protects the process that unpickles it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return protect_child, (None, False)
+
+
+@contextlib.contextmanager
+def protecting_new_children() -> Iterator[None]:
+    """`multiprocessing` has no hook for such children, but sends each of them the settings of its parent."""
+    settings = getattr(multiprocessing.current_process(), "_config", {})
+    settings["comb_worker"] = _Protection()
+    try:
+        yield
+    finally:
+        settings.pop("comb_worker", None)

@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Self, cast
 from ._calls import with_doubt
 from ._claim import Claim
 from ._delays import MAX_OPERATIONS, is_delayed, withdraw
-from ._errors import CombError, ConfigurationError, Rejected, check_seconds
-from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, generated_id, loses_copies
+from ._errors import CombError, ConfigurationError, Rejected, Unavailable, check_seconds
+from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ack_item, generated_id
 from ._pops import Pops
 from ._producer import AsyncProducer, Producer, Stored
 from ._shards import Route, shard_of_partition
@@ -27,10 +27,6 @@ FAILURES = ("failed", "retry", "dlq")
 # With the other names that the daemon has for "completed".
 ACK_STATUSES = (*FAILURES, "completed", "success", "acked", "ok", None)
 WRITE_PATHS = ("/api/v1/push", "/api/v1/transaction", "/api/v1/kv")
-UNSAFE_REQUEST = (
-    "request() resends after a lost response, which would repeat a push without a transactionId or an incr; "
-    "give each push an id, or guard the request with a required putIfAbsent"
-)
 
 
 def _repeats_when_resent(body: object) -> bool:
@@ -46,6 +42,14 @@ def _repeats_when_resent(body: object) -> bool:
     # In a transaction, one duplicate rolls back everything.
     is_guarded = any(it.get("required") for it in operations) or (operations and any(ids))
     return not is_guarded and (not all(ids) or any(it.get("op") == "incr" for it in operations))
+
+
+def _give_up(error: CombError) -> None:
+    if not error._is_unsent:
+        raise Unavailable(
+            f"{error}; the request may have been applied, and a resend would repeat a push or an incr, so give each "
+            "push a transactionId, or guard the request with a required putIfAbsent"
+        )
 
 
 def _tls_context(ca_file: File | None, cert_file: File | None, key_file: File | None) -> ssl.SSLContext | None:
@@ -149,17 +153,19 @@ class Client:
     async def request(self, method: str, path: str, body: object = None) -> Any:
         """Calls any route and returns its JSON. `path` is URL-encoded, and the request must be safe to resend.
 
-        It goes to the shard at the configured URLs, and to the owner if that shard names another one.
+        A push without a transaction id or an `incr` is not resent after a lost response, unless a required operation
+        guards it. The call then raises.
+
+        The request goes to the shard at the configured URLs, and to the owner if that shard names another one.
         """
         if not path.startswith("/"):
             raise ConfigurationError(f"the path {path!r} must start with a slash")
-        if method.upper() == "POST" and path.partition("?")[0] in WRITE_PATHS and _repeats_when_resent(body):
-            self._transport.warn_once(UNSAFE_REQUEST)
+        is_unsafe = method.upper() == "POST" and path.partition("?")[0] in WRITE_PATHS and _repeats_when_resent(body)
+        send = partial(self._transport.request, method, path, body, on_doubt=_give_up if is_unsafe else None)
         shard, asked = None, set[int | None]()
         while True:
             try:
-                route = Route(shard, follows=True)
-                return await self._transport.request(method, path, body, retry_for=self._retry_for, route=route)
+                return await send(retry_for=self._retry_for, route=Route(shard, follows=True))
             except Rejected as error:
                 asked.add(shard)
                 if (shard := (error._redirection or {}).get("owner", {}).get("shard")) in asked:
@@ -178,6 +184,7 @@ class Client:
     ) -> PushResult:
         """Stores a message durably. `transaction_id` identifies it for deduplication and as an operation.
 
+        If the id is known with other data, this raises `Rejected` with the code `payload_differs`.
         Concurrent calls share requests. Those for one partition are stored in the order in which they started.
         With `delay` in seconds, or `at`, the message joins its queue at that time, unless `cancel` removes it.
 
@@ -233,19 +240,23 @@ class Client:
         delayed = [index for index, push in enumerate(pushes) if is_delayed(push)]
         chunks = [delayed[first : first + MAX_OPERATIONS] for first in range(0, len(delayed), MAX_OPERATIONS)]
         results: list[PushResult | None] = [None] * len(pushes)
+        differing: list[Push] = []
         for indexes in filter(None, [immediate, *chunks]):
             outcomes = await self._store([pushes[index] for index in indexes], context)
             for index, outcome in zip(indexes, outcomes, strict=True):
-                results[index] = outcome if isinstance(outcome, PushResult) else None
+                if isinstance(outcome, PushResult) and outcome.payload_differs:
+                    differing.append(pushes[index])
+                elif isinstance(outcome, PushResult):
+                    results[index] = outcome
             if error := next((each for each in outcomes if isinstance(each, CombError)), None):
                 error.results = results
                 raise error
-        if loses_copies(pushes, stored := cast(list[PushResult], results)):
-            self._transport.warn_once(
-                "a copy of a Push has the generated transaction id of its original, and was dropped as a duplicate; "
-                "call Push(...) for each message"
-            )
-        return stored
+        if differing:
+            text = f"{differing[0].queue!r} already has the transaction id {differing[0].transaction_id!r}"
+            error = Rejected(409, "payload_differs", f"{text} with other data; give each message its own id")
+            error.results = results
+            raise error
+        return cast(list[PushResult], results)
 
     def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Stored]]:
         producers = self._producers[delayed := is_delayed(pushes[0])]
@@ -268,13 +279,9 @@ class Client:
     async def ack(self, message: Message, status: AckStatus = "completed", *, error: str | None = None) -> AckResult:
         """Acknowledges a message from `pop`. Check the result's `success`."""
         if status not in ACK_STATUSES:
-            self._transport.warn_once(
-                f"the unknown ack status {status!r} counts as 'failed'; use 'completed' for success"
-            )
-        elif error and status not in FAILURES:
-            self._transport.warn_once(
-                "an ack with an error still completes the message; pass the status 'failed' to report a failure"
-            )
+            raise ConfigurationError(f"the ack status {status!r} is unknown; use completed, failed, retry or dlq")
+        if error and status not in FAILURES:
+            raise ConfigurationError("an ack with an error would complete the message; pass the status 'failed'")
         body = {"consumerGroup": message.group, **ack_item(message, status, error)}
         (result,) = await self._post(Route(shard_of_partition(message.partition_id)), "/api/v1/ack", body)
         return AckResult(result["success"], result["error"])

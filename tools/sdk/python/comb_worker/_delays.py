@@ -4,6 +4,7 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
+from urllib.parse import quote
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
 from ._messages import GeneratedId, Json, Push, PushResult
@@ -41,7 +42,7 @@ def delayed_result(push: Push, item: Json) -> PushResult:
 
 def key_prefix(name: str) -> str:
     """The start of the timer keys of the delayed messages with this transaction id, encoded for a URL."""
-    return segment(f"push:{name.replace('%', '%25').replace(':', '%3A')}:")
+    return quote(f"push:{name.replace('%', '%25').replace(':', '%3A')}:", safe="")
 
 
 def _counter(transport: Transport, queue: str, name: str) -> Callable[[Route, float], Awaitable[int]]:

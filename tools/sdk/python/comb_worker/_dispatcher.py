@@ -12,8 +12,8 @@ the same operation run one after another. A pop takes only one partition while t
 `lease.requireProgress`, and under `attempt: "optional"` unless the effect is `repeatable`.
 
 After an unknown outcome or a rejected ack, the worker releases that partition, which the audit log shows if others of
-its pop are still running. The partition may stay leased until those finish if the effect is `repeatable`, the message
-is parked, or the partition is named `.` or `..`.
+its pop are still running. The partition may stay leased until those finish if the effect is `repeatable` or the
+message is parked.
 """
 
 import asyncio
@@ -26,20 +26,12 @@ from itertools import islice
 from typing import Any
 
 from ._intake import POLL_SECONDS
+from ._leases import Batch, Lease
 from ._messages import Json, Message
 from ._pops import RETURN_SECONDS
 from ._shards import MapChanged
-from ._source import Source, Steps, sources_of
-from ._subscription import (
-    REJECTED_SECONDS,
-    STEPS_PATH,
-    Batch,
-    Lease,
-    Session,
-    Subscription,
-    log_rejected_steps,
-    log_unrecorded,
-)
+from ._source import PREPARE_SECONDS, Source, Steps, sources_of
+from ._subscription import REJECTED_SECONDS, STEPS_PATH, Session, Subscription, log_rejected_steps, log_unrecorded
 
 # The daemon's default limit.
 MAX_PARTITIONS = 64
@@ -51,8 +43,6 @@ START_SECONDS = 1
 ACK_SECONDS = 0.05
 # A request to one of several shards stops holding capacity after this time.
 STALL_SECONDS = 2
-# The start of a worker waits this long for all shards to be prepared.
-PREPARE_SECONDS = 2
 
 
 def _divide(messages: list[Message]) -> list[list[Message]]:
@@ -88,7 +78,9 @@ class Dispatcher:
         self._stalled: set[Batch] = set()
         """The batches that have started, but have given up their slots."""
         self._resuming: deque[Callable[[], None]] = deque()
-        self._renewals: dict[Lease, asyncio.Task[None]] = {}
+        self._leases: set[Lease] = set()
+        self._running: dict[str, asyncio.Event] = {}
+        """By partition, the end of its latest batch that has started."""
         self._releases = self._held = 0
         self._partitions = self._messages = 0
         """What is waiting, running or finished, plus the maximum that the requests in flight can deliver."""
@@ -99,12 +91,14 @@ class Dispatcher:
         self._error: BaseException | None = None
 
     async def prepare(self) -> None:
-        """With shards it may return early, so that one that is down stops no other. `close` raises its errors."""
+        """It may return early, so that a shard that is down stops no other. `close` raises its errors."""
         session, deployment = self._session, self._session.transport.deployment
+        is_optional = self._subscription.starts_in_background
         while not session.stopping.is_set():
             await self._follow_map()
-            may_skip = deployment.failing or time.monotonic() > session.started_at + PREPARE_SECONDS
-            if all(source.is_prepared for source in self._sources) or (may_skip and deployment.map.rules):
+            is_late = time.monotonic() > session.started_at + PREPARE_SECONDS
+            may_skip = is_late or deployment.failing if deployment.map.rules else is_late and is_optional
+            if may_skip or all(source.is_prepared for source in self._sources):
                 return
             await self._wait(0.05)
 
@@ -129,8 +123,13 @@ class Dispatcher:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        log_unrecorded([step for lease in self._renewals for batch in lease.batches for step in batch.steps])
-        self._renewals.clear()
+        for lease in self._leases.copy():
+            log_unrecorded([step for batch in lease.batches for step in batch.unreported(batch.steps)])
+            self._forget(lease)
+
+    def _forget(self, lease: Lease) -> None:
+        self._leases.remove(lease)
+        del self._session.keeper.leases[lease]
 
     async def _follow_map(self) -> bool:
         """Starts again if the queue has got a rule. It was deleted for that, so nothing is left to report."""
@@ -200,6 +199,7 @@ class Dispatcher:
                 self._slots[self._spawn(self._handle(source, batch))] = batch
             elif now >= deadline or not self._session.intake.is_open:
                 batch.hand_back(batch.messages[0], RETURN_SECONDS if self._is_spread else 0)
+                batch.is_done = True
                 source.finished.append((now, batch))
                 source.held -= 1
                 self._batch_seconds = START_SECONDS
@@ -210,8 +210,8 @@ class Dispatcher:
     async def _handle(self, source: Source, batch: Batch) -> None:
         started = time.monotonic()
         try:
-            await source.subscription.handle_all(source.session, batch)
-            now = time.monotonic()
+            await self._handle_in_turn(source, batch)
+            now, batch.is_done = time.monotonic(), True
             self._batch_seconds += (min(now - started, START_SECONDS) - self._batch_seconds) / 8
             source.finished.append((now + ACK_SECONDS, batch))
             if batch.overdue:  # counts as another batch until it ends
@@ -225,6 +225,21 @@ class Dispatcher:
             source.held -= 1
             self._slots.pop(asyncio.current_task(), None)
             self._stalled.discard(batch)
+
+    async def _handle_in_turn(self, source: Source, batch: Batch) -> None:
+        """A partition can arrive again while it is still running under a lease that was lost."""
+        partitions, ended = {message.partition_id for message in batch.messages}, asyncio.Event()
+        earlier = [self._running[each] for each in partitions if each in self._running]
+        self._running.update(dict.fromkeys(partitions, ended))
+        try:
+            for event in earlier:
+                await self._session.until_stopped(event.wait())
+            await source.subscription.handle_all(source.session, batch)
+        finally:
+            ended.set()
+            for each in partitions:
+                if self._running.get(each) is ended:
+                    del self._running[each]
 
     async def _await_response(self, response: Awaitable[Any]) -> Any:
         """A batch gives up its slot while its shard does not respond, and waits for another one before it continues."""
@@ -335,15 +350,14 @@ class Dispatcher:
 
     def _send_reports(self, source: Source, now: float) -> None:
         while source.finished:
-            (deadline, first), count, messages = source.finished[0], 0, 0
+            deadline, count, messages = source.finished[0][0], 0, 0
             for _, batch in source.finished:
                 count, messages = count + 1, messages + len(batch.messages)
                 # The daemon takes several failures in one request for a failed batch, and would allow extra retries.
                 has_failed = any(ack["status"] == "failed" for ack in batch.acks[-1:])
                 if is_full := has_failed or messages >= self._options.batch or count == _max_partitions(source):
                     break
-            # A suspect may have sent its acks already, and a pop without acks would be a long poll.
-            may_pop = (first.acks or first.steps) and self._session.intake.is_open and self._has_turn(source, now)
+            may_pop = self._session.intake.is_open and self._has_turn(source, now)
             may_pop = may_pop and not source.subscription.is_paused()
             partitions = self._capacity(source, now, count, messages) if may_pop else 0
             # The result of an effect never waits for another handler, which may kill the process.
@@ -362,10 +376,13 @@ class Dispatcher:
         self, source: Source, batches: list[Batch], partitions: int = 0, end_pop: Callable[[], None] | None = None
     ) -> None:
         subscription, session = source.subscription, source.session
-        steps = [step for batch in batches for step in batch.steps]
-        acks = [ack for batch in batches for ack in batch.acks]
-        path = f"{subscription.pop_path()}&partitions={partitions or 1}"
-        body = {"steps": steps, "acknowledgments": acks, "pop": partitions > 0}
+        # The acks are read first, because the keeper reports steps no later than their acks.
+        sent = {batch: batch.unreported(batch.acks) for batch in batches}
+        acks = [ack for own in sent.values() for ack in own]
+        steps = [step for batch in batches for step in batch.unreported(batch.steps)]
+        path, sent_at = f"{subscription.pop_path()}&partitions={partitions or 1}", time.monotonic()
+        # Without acks, a failed pop would fail the request.
+        body = {"steps": steps, "acknowledgments": acks, "pop": bool(partitions and (acks or steps))}
         try:
             is_shared = subscription.reserves and len(batches) > 1
             response = await (session.try_once(path, body) if is_shared else session.request("POST", path, body))
@@ -373,27 +390,28 @@ class Dispatcher:
             source.reports -= 1
         if response:
             log_rejected_steps(steps, response["steps"])
+            subscription.finished.settle(acks, response["acks"])
             for batch in batches:
                 batch.lease.batches.remove(batch)
                 if not batch.lease.batches:
-                    self._renewals.pop(batch.lease).cancel()
+                    self._forget(batch.lease)
             if subscription.reserves:
                 self._releases += 1
-                self._spawn(self._release(source, batches, response["acks"]))
+                self._spawn(self._release(source, sent, response["acks"]))
             else:
                 self._count(ended=len(batches))
         else:
             source.reports += len(batches)
             for batch in batches:
                 self._spawn(self._report(source, [batch]))
-        self._receive(source, response, end_pop)
+        self._receive(source, response, sent_at, end_pop)
 
-    async def _release(self, source: Source, batches: list[Batch], results: list[Json]) -> None:
+    async def _release(self, source: Source, batches: dict[Batch, list[Json]], results: list[Json]) -> None:
         """Frees the partitions of effects that no ack has released, as after an unknown outcome."""
         subscription, session, rest = source.subscription, source.session, iter(results)
         left = dict[tuple[Lease, str], Message]()
-        for batch in batches:
-            released = {ack["partitionId"] for ack in batch.acks if next(rest).get("leaseReleased")}
+        for batch, acks in batches.items():
+            released = {ack["partitionId"] for ack in acks if next(rest).get("leaseReleased")}
             for message in batch.messages:
                 if message.partition_id not in released:
                     left[batch.lease, message.partition], batch.lease.needs_release = message, True
@@ -407,7 +425,7 @@ class Dispatcher:
             for batch in batches:
                 if batch.lease.needs_release and not batch.lease.batches:
                     batch.lease.needs_release = False
-                    await session.request("POST", subscription.path, {"releaseLease": batch.lease.id, "pop": False})
+                    await session.request("POST", subscription.path(), {"releaseLease": batch.lease.id, "pop": False})
                 subscription.reported(batch)
         finally:
             self._releases -= 1
@@ -427,21 +445,23 @@ class Dispatcher:
             source.poll = self._spawn(self._poll(source, partitions, is_idle or not self._is_spread, end_pop))
 
     async def _poll(self, source: Source, partitions: int, waits: bool, end_pop: Callable[[], None]) -> None:
-        path = f"{await source.subscription.wait_to_pop()}&partitions={partitions}"
-        path = path if waits else path.replace("&wait=true", "")
-        self._receive(source, await source.wait_for_messages(path), end_pop)
+        (path, seconds), sent_at = await source.subscription.wait_to_pop(), time.monotonic()
+        path += f"&partitions={partitions}" + (f"&wait=true&timeout={seconds * 1000}" if waits else "")
+        self._receive(source, await source.wait_for_messages(path), sent_at, end_pop)
 
-    def _receive(self, source: Source, response: Json | None, end_pop: Callable[[], None] | None) -> None:
+    def _receive(
+        self, source: Source, response: Json | None, sent_at: float, end_pop: Callable[[], None] | None
+    ) -> None:
         if end_pop:
             end_pop()
         if not response:
             return
         if messages := Message.parse_all(response["pop"], self._options.queue):
-            lease, deadline = Lease.of(response), time.monotonic() + START_SECONDS
+            self._leases.add(lease := source.subscription.lease_of(source.session, response, sent_at))
+            deadline = time.monotonic() + START_SECONDS
             batches = [Batch(each, lease=lease) for each in _divide(messages)]
             # An attempt that waits for the rate limit delays its whole request.
             lease.batches, lease.share = set(batches), None if response.get("limited") else partial(self._share, source)
-            self._renewals[lease] = self._spawn(source.subscription.renew(source.session, lease))
             self._waiting.extend((deadline, source, batch) for batch in batches)
             self._occupy(len(batches), len(messages))
             self._count(started=len(batches))

@@ -1,32 +1,31 @@
 """Runs an effect: records the attempt, calls the handler, and records what is known of the outcome."""
 
 import asyncio
-import contextlib
 import dataclasses
 import inspect
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Self
+from uuid import UUID
 
 from ._breaker import Breaker
-from ._calls import Call, Overdue, is_async, late_result
-from ._contract import Requirements, Terms, check_provider_keys
+from ._calls import Call
+from ._contract import Requirements, Terms
 from ._errors import ConfigurationError, Failure, NoEffect, Rejected
+from ._intake import BRIEF_SECONDS, POLL_SECONDS
+from ._leases import Batch
 from ._ledger import Ledger, owner_step
 from ._messages import Json, Message, ResultId, ack_item, attempt_id, seconds_between
 from ._pops import group_path
 from ._reconciler import INVALID_RESULT, Reconciler
 from ._registered import Effect
-from ._subscription import Batch, Options, Session, Subscription, log_rejected_steps, log_unrecorded
+from ._runner import Interrupted, Overdue
+from ._subscription import Options, Session, Subscription, log_rejected_steps, log_unrecorded
 from ._suspension import suspension
 from ._threads import Job
 from ._transport import log, segment
 from ._window import Window
 
-OWN_ID = (
-    "the failed step has returned its message's id, which gives the verdict compensated; "
-    "return nothing unless the step has made a compensation"
-)
 CONTENTION_SECONDS = 0.5
 INVALID_PAYLOAD = "invalid payload"
 CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
@@ -34,10 +33,11 @@ CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 
 async def _flush(session: Session, batch: Batch) -> list[Json]:
     """Sends the batch's steps now instead of with its acks."""
+    batch.is_flushing = True
     results = await batch.lease.share(batch.steps) if batch.lease.share else None
     results = results or await session.steps(batch.steps)
     log_rejected_steps(batch.steps, results)
-    batch.steps.clear()
+    batch.steps, batch.is_flushing = [], False
     return results
 
 
@@ -62,15 +62,11 @@ class EffectRunner(Subscription):
         self._effect, self._requirements, self._decode = effect, requirements, decode or (lambda data: data)
         self._breaker, self._pause_after = Breaker(options.queue, pause_after), pause_after
         self._reconciler: Reconciler | None = None
-        self._may_extend = False
-        self._keys_checked_at = time.monotonic()
-        self._has_warned = asyncio.Event()
-        """About a missing lookup. The copies for other shards share it."""
 
     def for_test(self, call_timeout: float) -> "EffectRunner":
         timeout = min(self._requirements.timeout, call_timeout)
         fields = {name: value for name, value in self._requirements.fields.items() if name != "attemptMaxSeconds"}
-        requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, start="all", fields=fields)
+        requirements = dataclasses.replace(self._requirements, timeout=timeout, grace=0, fields=fields)
         return EffectRunner(self.options.for_test(), self._effect, requirements, self._decode, 0)
 
     def for_shard(self) -> Self:
@@ -78,35 +74,29 @@ class EffectRunner(Subscription):
         runner._breaker = Breaker(self.options.queue, self._pause_after)
         return runner
 
-    def group_start(self) -> str:
-        return self._requirements.start or "all"
+    def _query(self) -> Json:
+        may_repeat = self._effect._lookup or self._requirements.repeatable
+        return super()._query() | ({} if may_repeat else {"lookup": "false"})
+
+    def declaration(self) -> Json:
+        effect = self._effect
+        functions = {"lookup": effect._lookup, "confirmed": effect._confirmed, "failed": effect._failed}
+        fields = {"name": effect.__name__, "leaseSeconds": self.options.lease, **self._requirements.declaration()}
+        return super().declaration() | {"effect": fields | {name: bool(it) for name, it in functions.items()}}
 
     def can_resolve(self, operation: Json) -> bool:
         """Whether this unknown outcome may still be resolved without an operator."""
         return self._reconciler is not None and self._reconciler.can_resolve(operation)
 
-    async def prepare(self, session: Session) -> None:
+    async def prepare(self, session: Session, registered: Json) -> None:
         options, effect = self.options, self._effect
         session.intake.has_effects = effect._is_running = True
-        if missing := effect._missing():
-            session.transport.warn_once(
-                f"the effects made from {effect.__name__} do not share their functions, and the one on "
-                f"{options.queue!r} has no {' or '.join(missing)}; register that on it too, or stack the decorators"
-            )
         self._ledger = Ledger(session, options, effect._confirmed is not None, effect._failed is not None)
         self._late = asyncio.Queue()
-        self._terms = await self._requirements.establish(session, options, self._ledger, effect.__name__)
-        if start := self._requirements.start:
-            # The response warns if the group keeps another start.
-            await session.try_once(f"{group_path(options.queue, options.group)}/register", {"start": start})
-        contract = self._terms.contract
-        self._ledger.lookup_id = self._ledger.lookup_id[: contract["privacy"]["maxValueBytes"]]
-        if not is_async(effect._handler):
-            self._may_extend = await self._ledger.may_reconcile(contract["indeterminate"]["owner"])
+        self._terms = Terms(self._requirements, registered["effect"])
+        self._ledger.lookup_id = self._ledger.lookup_id[: self._terms.contract["privacy"]["maxValueBytes"]]
         if effect._lookup:
-            self._requirements.advise_on_grace(self._terms, options)
             self._reconciler = Reconciler(session, options, self._terms, self._ledger, effect._lookup, self._decoded)
-            await self._reconciler.check_permission()
 
     def stopped(self) -> None:
         self._effect._is_running = False
@@ -134,16 +124,15 @@ class EffectRunner(Subscription):
     async def release(self, session: Session, message: Message) -> None:
         if self._can_release():
             group = group_path(self.options.queue, self.options.group)
-            with contextlib.suppress(ConfigurationError):  # a URL cannot name it
-                path = f"{group}/partitions/{segment(message.partition)}/release"
-                await session.try_once(path, {"leaseId": message.lease_id})
+            path = f"{group}/partitions/{segment(message.partition)}/release"
+            await session.try_once(path, {"leaseId": message.lease_id})
 
     def pop_path(self) -> str:
-        return f"{self.path}&probe={self._breaker.position}"
+        return f"{self.path()}&probe={self._breaker.position}"
 
-    async def wait_to_pop(self) -> str:
+    async def wait_to_pop(self) -> tuple[str, int]:
         partition = await self._breaker.wait()
-        return self.pop_path() if partition is None else self.partition_path(partition)
+        return (self.pop_path(), POLL_SECONDS) if partition is None else (self.path(partition), BRIEF_SECONDS)
 
     def reported(self, batch: Batch) -> None:
         # A search has many unknown outcomes, and each wake-up lists all of them.
@@ -186,15 +175,14 @@ class EffectRunner(Subscription):
         try:
             data = self._decode(message.data)
         except Exception as error:
-            log.exception("cannot decode the payload of %r", message.transaction_id)
+            session.log_failure("cannot decode the payload", message, error)
             self._deny(batch, operation, INVALID_PAYLOAD, attempted=False)
             batch.acks.append(ack_item(message, "dlq", f"{INVALID_PAYLOAD} ({type(error).__name__})"))
             return False
         if inspect.isawaitable(data):
-            session.transport.warn_once(
-                f"decode returned an awaitable, which the handler of {self.options.queue!r} receives in place of the "
-                "data; convert the data synchronously"
-            )
+            batch.hand_back(message, CONTENTION_SECONDS)
+            session.fail(ConfigurationError("decode returned an awaitable; convert the data synchronously"))
+            return False
 
         # A decision allowed this attempt, and the provider may have shown the earlier one since.
         reconciler = self._reconciler if "attempt" in operation else None
@@ -223,14 +211,8 @@ class EffectRunner(Subscription):
         Returns None if the attempt or the failed step may follow, and otherwise whether the message is complete.
         """
         operation, period = message.operation, message.operation.get("lookupFirst")
-        if not (period or repeated):
+        if not ((period or repeated) and (reconciler := self._reconciler)):
             return None
-        if not (reconciler := self._reconciler):
-            self._warn_without_lookup()
-            return None
-        if period and (now := time.monotonic()) - self._keys_checked_at >= period["secondsSinceRestore"]:
-            await check_provider_keys(session, self.options, self._terms)
-            self._keys_checked_at = now
         # A crash in the lookup must neither lose the previous result nor count against its message.
         if batch.steps and not all(result["success"] for result in await _flush(session, batch)):
             batch.hand_back(message, CONTENTION_SECONDS)
@@ -248,19 +230,9 @@ class EffectRunner(Subscription):
             delay = self._terms.timeout + self._terms.grace - period["secondsSinceRestore"] if period else 0
             if delay <= 0 and not session.stopping.is_set():
                 return None
-        delay = delay if delay > 0 else self.backoff(message) or 1
+        delay = delay if delay > 0 else self.delay(message) or 1
         batch.hand_back(message, max(delay, 1) if period else delay)
         return False
-
-    def _warn_without_lookup(self) -> None:
-        if not (self._requirements.repeatable or self._has_warned.is_set()):
-            self._has_warned.set()
-            log.warning(
-                "the daemon was restored or lost power, and the effect of the group %r in %r has no lookup, so it may "
-                "repeat work that the daemon has lost; add a lookup",
-                self.options.group,
-                self.options.queue,
-            )
 
     def _remaining_grace(self, record: Json) -> float:
         """The time to wait if an attempt was declared absent sooner than this worker would have done."""
@@ -295,17 +267,17 @@ class EffectRunner(Subscription):
                 if not function:
                     raise ConfigurationError("the operation requires a local commit; register a confirmed step")
                 result_id = record.get("evidence", {}).get("resultId", "")
-                handle = Call._of(message, self._terms.timeout)
+                handle = Call._of(message, self._terms.timeout, "confirmed step")
                 handle._is_in_doubt = record.get("stepInDoubt", False)
                 await session.deliver(handle, function, self._decoded(message), result_id, span="confirm")
             except Exception as error:
-                log.exception("operation %s: the confirmed step failed and will be repeated", record["id"])
+                session.log_failure("the confirmed step failed and will be repeated", message, error)
                 if record.get("localCommitRequired"):
                     reason = f"the confirmed step raised {type(error).__name__}"
                     batch.acks.append(ack_item(message, "failed", reason, self.backoff(message)))
                 else:
                     # It was confirmed before the step was registered, so the daemon accepts no failure for it.
-                    await session.until_stopped(asyncio.sleep(self.backoff(message) or 1))
+                    await session.until_stopped(asyncio.sleep(self.delay(message) or 1))
                 return False
             batch.steps.append({"operationId": record["id"], "step": "commit"})
         batch.confirmed.add(record["id"])
@@ -334,23 +306,22 @@ class EffectRunner(Subscription):
             decoded = self._decoded(message)
             if not function:
                 raise ConfigurationError("the operation requires a failure step; register a failed step")
-            handle = Call._of(message, self._terms.timeout)
+            handle = Call._of(message, self._terms.timeout, "failed step")
             result = await session.deliver(handle, function, decoded, reason, span="conclude")
         except Exception as error:
             if decoded or not reason.startswith(INVALID_PAYLOAD):
-                log.exception("operation %s: the failed step failed and will be repeated", operation["id"])
+                session.log_failure("the failed step failed and will be repeated", message, error)
                 cause = f"the failed step raised {type(error).__name__}"
                 return ack_item(message, "failed", cause, self.backoff(message))
             log.warning("operation %s: the failed step is skipped, because the payload is invalid", operation["id"])
             result, step["reason"] = None, self._terms.reason(f"skipped: {INVALID_PAYLOAD}")
-        if isinstance(result, str) and result == message.transaction_id:
-            log.warning("operation %s: %s", operation["id"], OWN_ID)
-        if result is not None:
+        # A row count or the message's own id is not the id of a compensation.
+        if isinstance(result, str | UUID) and str(result) != message.transaction_id:
             try:
-                batch.steps.append(step | {"resultId": self._terms.compensation(result)})
+                batch.steps.append(step | {"resultId": self._terms.evidence(result)["resultId"]})
             except ValueError as error:
                 log.warning("operation %s: the failed step's result is not recorded: %s", operation["id"], error)
-        # If the contract's privacy rules reject the result, this still records the step.
+        # If the daemon rejects the result, such as the status of a write, this still records the step.
         batch.steps.append(step)
         return ack_item(message, "failed", reason)
 
@@ -373,7 +344,7 @@ class EffectRunner(Subscription):
             # If this message keeps killing its worker, the failures must not count against an earlier one.
             if batch.steps and message.delivery_attempt > 1:
                 await _flush(session, batch)
-            if not await batch.lease.may_start(session):
+            if not await session.may_start(batch.lease):
                 return None
             # Starting a message is progress, as its attempt would be.
             batch.heartbeat = owner_step(operation, "heartbeat")
@@ -398,11 +369,12 @@ class EffectRunner(Subscription):
         denial = owner_step(operation, step, reason=self._terms.reason(reason), **attempt)
         batch.steps.append(self._ledger.marked(denial))
 
-    def _confirmation(self, operation: Json, result: object) -> Json | None:
+    def _confirmation(self, session: Session, message: Message, result: object) -> Json | None:
+        operation = message.operation
         try:
             evidence = self._terms.evidence(result)
         except ValueError as error:
-            log.error("operation %s: %s", operation["id"], error)
+            session.log_failure(f"the outcome of operation {operation['id']} is unknown", message, error)
             return None
         if self._requirements.handoff:
             return owner_step(operation, "handoff", reference=evidence["resultId"])
@@ -418,7 +390,7 @@ class EffectRunner(Subscription):
             batch.heartbeat = owner_step(operation, "heartbeat")
 
         def record(result: ResultId) -> None:
-            if step := self._confirmation(operation, result):
+            if step := self._confirmation(session, message, result):
                 if session.stopping.is_set():
                     log_unrecorded([step])
                 else:
@@ -437,15 +409,19 @@ class EffectRunner(Subscription):
         finally:
             log_unrecorded(batch.steps + [self._late.get_nowait() for _ in range(self._late.qsize())])
 
-    async def _follow(self, session: Session, operation: Json, window: Window, job: Job) -> None:
+    async def _follow(self, session: Session, message: Message, handle: Call, window: Window, job: Job) -> None:
         """Prevents another attempt while an overdue thread runs, and records its result."""
-        await asyncio.gather(
-            window.keep_open(session, self._ledger, job, self._terms.grace),
-            job.wait_overdue(f"the handler of operation {operation['id']}"),
-        )
+        extending = asyncio.create_task(window.keep_open(session, self._ledger, job, self._terms.grace))
+        try:
+            await session.runner.outwait(job, handle)
+            await extending
+        except TimeoutError:
+            return
+        finally:
+            extending.cancel()
         if job.error:
-            log.warning("operation %s: the handler failed after its timeout", operation["id"], exc_info=job.error)
-        elif step := self._confirmation(operation, job.result()):
+            session.log_failure("the handler failed after its timeout", message, job.error, handle.attempt)
+        elif step := self._confirmation(session, message, job.result()):
             late = Batch([], [step])
             try:
                 await _flush(session, late)
@@ -459,18 +435,17 @@ class EffectRunner(Subscription):
             return await session.deliver(handle, handler, data, operation["providerKey"], wait=not window.record)
         except Overdue as overdue:
             job = overdue.job
-            if self._may_extend:
-                batch.overdue = asyncio.create_task(self._follow(session, operation, window, job))
+            if self._terms.may_reconcile:
+                batch.overdue = asyncio.create_task(self._follow(session, handle.message, handle, window, job))
                 raise
         # An attempt that stays open under its lease cannot be repeated either.
-        await job.wait_overdue(f"the handler of operation {operation['id']}")
+        await session.runner.outwait(job, handle)
         if job.error and not isinstance(job.error, NoEffect) and not window.leaves(self._terms.grace):
             await asyncio.sleep(self._terms.grace)
-        return late_result(job)
+        return job.result()
 
     async def _call(self, session: Session, batch: Batch, message: Message, data: object, window: Window) -> bool:
-        operation, key = message.operation, message.operation["providerKey"]
-        handle = self._handle_for(session, batch, message, window)
+        operation, handle = message.operation, self._handle_for(session, batch, message, window)
         try:
             result = await self._run(session, batch, handle, data, window)
         except NoEffect as failure:
@@ -480,43 +455,29 @@ class EffectRunner(Subscription):
                 self._deny(batch, operation, "postponed", attempted=attempted, step="postpone")
                 batch.acks.append(ack_item(message, "retry", delay=failure.retry_after))
             else:
+                session.log_failure("the handler had no effect", message, failure, handle.attempt)
                 self._deny(batch, operation, "no effect", attempted=attempted)
                 batch.acks.append(self.nack(message, failure))
             return False
-        except Exception as error:
-            log.warning("operation %s: the outcome of %r is unknown", key, message.transaction_id, exc_info=True)
-            if isinstance(error, Failure):
-                session.transport.warn_once(self._explain(error))
+        except (Exception, Interrupted) as error:
+            if isinstance(error, Interrupted) and self._requirements.repeatable:
+                raise
+            # `Retry` and `DeadLetter` do not say whether the provider has acted.
+            advice = "; raise NoEffect if the provider certainly did nothing" if isinstance(error, Failure) else ""
+            event = f"the outcome of operation {operation['id']} is unknown{advice}"
+            session.log_failure(event, message, error, handle.attempt)
             # The text of an exception may contain payload data, so only its type is recorded.
             kind = TimeoutError if isinstance(error, Overdue) else type(error)
             self._record_unknown(batch, message, f"the handler raised {kind.__name__}")
             return False
         finally:
             handle._progress = lambda: None
-        if not (step := self._confirmation(operation, result)):
+        if not (step := self._confirmation(session, message, result)):
             self._record_unknown(batch, message, f"{INVALID_RESULT}: the handler returned no usable result id")
             return False
-        if result in (0, -1):
-            session.transport.warn_once(
-                f"the effect on {self.options.queue!r} returned {result}, which confirms it; "
-                "raise an exception to report a failure, or return such an id as a string"
-            )
         self._breaker.known()
         batch.steps.append(step)
         return True
-
-    def _explain(self, failure: Failure) -> str:
-        """`Retry` and `DeadLetter` do not say whether the provider has acted, so they are like any other exception."""
-        if self._requirements.repeatable or self._terms.contract.get("retryWithinProviderWindow"):
-            sequel = "after the worker's backoff"
-        else:
-            sequel = f"if {'the lookup' if self._reconciler else 'an operator'} finds that the effect did not happen"
-        ignored, option = ("dead-letter", "permanent=True") if failure.permanent else ("delay", "retry_after=...")
-        return (
-            f"{type(failure).__name__} does not {ignored} the message in the effect on {self.options.queue!r}: the "
-            f"outcome is unknown, and the handler is called again {sequel}. If the provider certainly did nothing, "
-            f"raise NoEffect(reason, {option})"
-        )
 
     def _record_unknown(self, batch: Batch, message: Message, reason: str) -> None:
         operation, contract = message.operation, self._terms.contract
@@ -528,5 +489,5 @@ class EffectRunner(Subscription):
         reason = self._terms.reason(reason)
         batch.steps.append(owner_step(operation, "unknown", attemptId=attempt_id(operation), reason=reason))
         if contract.get("retryWithinProviderWindow"):
-            delay = min(self.backoff(message) or 0, contract["providerDedupSeconds"] / 8)
+            delay = min(self.delay(message), contract["providerDedupSeconds"] / 8)
             batch.acks.append(ack_item(message, "retry", delay=delay))

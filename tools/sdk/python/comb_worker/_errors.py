@@ -1,11 +1,8 @@
 """Errors that the library raises, and exceptions with which a handler reports an outcome."""
 
 import math
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
-
-from ._flags import flag
 
 if TYPE_CHECKING:
     from ._messages import PushResult
@@ -18,6 +15,8 @@ class CombError(Exception):
 
     results: "list[PushResult | None] | None" = None
     """After a push, the result of each message that is known to be stored, and None for each other."""
+    _is_unsent = False
+    """No connection was made, so the request had no effect."""
 
 
 class ConfigurationError(CombError, ValueError):
@@ -59,22 +58,15 @@ class Rejected(CombError):
 class Failure(Exception):
     """A failure that ends in a negative ack."""
 
-    _mistakes: Sequence[str] = ()
-    """Mistakes in the arguments, for the log. Raising them would replace the outcome that the handler reports."""
-
     def __init__(self, reason: str, retry_after: float | timedelta | None = None, permanent: bool = False) -> None:
         super().__init__(reason)
-        self._mistakes = mistakes = list[str]()
-        self.permanent = flag("permanent", permanent, mistakes.append)
-        if retry_after is None and not self.permanent and isinstance(reason, int | float | timedelta):
-            # A number may also be a status code, so only a timedelta is certain to be a delay.
-            retry_after = reason if isinstance(reason, timedelta) else None
-            mistakes.append(f"the first argument of {type(self).__name__} is its reason; pass a delay as retry_after")
+        check_flag("permanent", permanent)
+        if isinstance(reason, timedelta) and retry_after is None:
+            retry_after = reason
         if isinstance(retry_after, timedelta):
             retry_after = retry_after.total_seconds()
+        self.permanent = bool(permanent)
         self.retry_after = None if retry_after is None else min(max(0.0, float(retry_after)), MAX_SECONDS)
-        if retry_after is not None and float(retry_after) > MAX_SECONDS:
-            mistakes.append("retry_after is clamped to 7 days; pass seconds, or push a delayed message to wait longer")
 
 
 class NoEffect(Failure):
@@ -92,9 +84,14 @@ class NoEffect(Failure):
 
 
 class Retry(Failure):
-    """Raised by a consumer to fail its message and choose the delay before the next delivery."""
+    """Raised by a consumer to fail its message. A `retry_after` above zero postpones it without using a retry.
+
+    That holds for a day after the message's first postponement. The delay is at most 7 days.
+    """
 
     def __init__(self, reason: str = "failed", *, retry_after: float | timedelta | None = None) -> None:
+        if isinstance(reason, int | float) and retry_after is None:
+            raise ConfigurationError("the first argument of Retry is its reason; pass a delay as retry_after")
         super().__init__(reason, retry_after)
 
 
@@ -108,3 +105,9 @@ class DeadLetter(Failure):
 def check_seconds(name: str, value: object, minimum: float) -> None:
     if not isinstance(value, int | float) or math.isnan(value) or not minimum <= value <= MAX_SECONDS:
         raise ConfigurationError(f"{name} is {value!r}; use a number of seconds from {minimum} to {MAX_SECONDS}")
+
+
+def check_flag(name: str, value: object) -> None:
+    """Any text is true in Python, but "false" from the environment must not turn an option on."""
+    if not isinstance(value, int | None):
+        raise ConfigurationError(f"{name} is {value!r}; pass True or False")

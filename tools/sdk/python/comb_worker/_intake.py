@@ -3,7 +3,7 @@
 A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
 so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
-A batch is a suspect if its lease has expired twice, or once with one delivery left. Within two deliveries of
+A batch is a suspect if its lease has expired. Within two deliveries of
 `maxDeliveries`, it starts only when the worker is empty, and other messages wait until it is acknowledged. If the
 worker is not empty after 10 seconds, it resumes, and waits twice as long the next time.
 
@@ -15,7 +15,7 @@ Afterwards, other messages get as much time as they have lost.
 
 import asyncio
 import contextlib
-import math
+import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
@@ -29,6 +29,8 @@ from ._transport import Transport
 T = TypeVar("T")
 
 POLL_SECONDS = 20
+# A long poll that has no response this long after its wait is sent again.
+LATE_SECONDS = 5
 # A suspect that has deliveries to spare waits this long for consumers, and they wait this long for it.
 BRIEF_SECONDS = 1
 # The wait for effects, whose outcomes a crash would make unknown, and the first wait for an empty worker.
@@ -71,29 +73,36 @@ class Intake:
 
     async def poll(self, path: str, route: Route) -> Any:
         """Waits for messages. Returns None if a suspect interrupts it."""
-        while not self.is_open:
-            await asyncio.sleep(0.02)
-        self._polls[poll := random_id()] = Route(route.shard)
-        path = f"{path}&pollId={poll}"
-        request = self._transport.request("POST", path, {}, retry_for=math.inf, wait=POLL_SECONDS, route=route)
-        if response := await until(self._closed, request):
-            self._polls.pop(poll, None)
-        return response
+        for rounds in itertools.count(1):
+            while not self.is_open:
+                await asyncio.sleep(0.02)
+            self._polls[poll := random_id()] = Route(route.shard)
+            send = partial(self._transport.request, retry_for=0, limit=POLL_SECONDS + LATE_SECONDS, route=route)
+            try:
+                if response := await until(self._closed, send("POST", f"{path}&pollId={poll}", {})):
+                    self._polls.pop(poll, None)
+                return response
+            except CombError as error:
+                if not self._transport.may_resend(error):
+                    self._polls.pop(poll, None)
+                    raise
+                self._transport.warn(error, route.shard)
+            await self._transport.back_off(rounds)
+            await self._give_back(poll, Route(route.shard))
+
+    async def _give_back(self, poll: str, route: Route) -> None:
+        """Returns the messages of a poll whose response was not read. If that fails, their leases expire."""
+        request = partial(self._transport.request, retry_for=0, route=route)
+        with contextlib.suppress(CombError, TimeoutError):
+            async with asyncio.timeout(RETURN_SECONDS):
+                if (await request("GET", f"/api/v1/polls/{poll}", None))["leases"]:
+                    await request("POST", f"/api/v1/polls/{poll}/return", {})
+        self._polls.pop(poll, None)
 
     async def return_polls(self) -> None:
-        """Returns the messages that were on their way to cancelled polls. If that fails, their leases expire."""
-
-        async def give_back(poll: str, route: Route) -> None:
-            request = partial(self._transport.request, retry_for=0, route=route)
-            with contextlib.suppress(CombError, TimeoutError):
-                async with asyncio.timeout(RETURN_SECONDS):
-                    if (await request("GET", f"/api/v1/polls/{poll}", None))["leases"]:
-                        await request("POST", f"/api/v1/polls/{poll}/return", {})
-            self._polls.pop(poll, None)
-
         if self._polls:
             await asyncio.sleep(DISCONNECT_SECONDS)
-            await asyncio.gather(*map(give_back, self._polls, self._polls.values()))
+            await asyncio.gather(*map(self._give_back, self._polls, self._polls.values()))
 
     @property
     def takes_suspect(self) -> bool:

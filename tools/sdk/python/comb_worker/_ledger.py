@@ -43,12 +43,6 @@ class Ledger:
                     return Message.parse_all({"messages": [stored | {"operation": record}]}, record["queue"])[0]
         return None
 
-    async def may_reconcile(self, owner: str) -> bool:
-        if not self._session.transport.has_token:
-            return True
-        me = await self._session.request("GET", "/auth/me")
-        return bool(me["reconcile"] and (me["standalone"] or owner in ("", me["subject"], *me["owners"])))
-
     def lookup_step(self, operation: Json, seconds: int, attempt_seconds: int) -> Json:
         """Claims the lookup for `seconds`, and extends the latest attempt's window to `attempt_seconds`."""
         step = {"operationId": operation["id"], "step": "lookup", "lookupId": self.lookup_id, "seconds": seconds}

@@ -3,7 +3,7 @@
 import math
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, Self
@@ -15,6 +15,7 @@ ResultId = str | int | uuid.UUID
 AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
 DEFAULT_GROUP = "__QUEUE_MODE__"
+MAX_BACKOFF_SECONDS = 60
 
 
 def random_id() -> str:
@@ -28,8 +29,6 @@ class GeneratedId(str):
     """A transaction id that the caller did not choose, so that a routing key may be added to it."""
 
     sent_as: str | None = None
-    data: tuple[Any] | None = None
-    """The data of the first `Push` with this id. `dataclasses.replace` gives the id to further ones."""
 
 
 def generated_id() -> str:
@@ -62,8 +61,6 @@ class Push:
     """Like `delay`, as a point in time on the daemon's clock."""
 
     def __post_init__(self) -> None:
-        if isinstance(self.transaction_id, GeneratedId) and not self.transaction_id.data:
-            self.transaction_id.data = (self.data,)
         if self.delay is not None or self.at is not None:
             check_delay(self.delay, self.at)
         if not isinstance(self.headers, Mapping):
@@ -82,25 +79,11 @@ class PushResult:
     duplicate: bool
     """The partition already had this transaction id, so nothing was stored."""
     payload_differs: bool
-    """The original has different data. False if the original is gone."""
+    """False in every result that a push returns, because it raises if the original has other data."""
     partition: str = field(default="Default", compare=False, kw_only=True)
     """The partition that was used. For a delayed message it is the requested one, before `autoPartitions` applies."""
     deliver_at: datetime | None = field(default=None, compare=False, kw_only=True)
     """When a delayed message is due. A duplicate may have no such time."""
-
-
-def loses_copies(pushes: Sequence[Push], results: Sequence[PushResult]) -> bool:
-    """Whether a message was a duplicate only because it was copied from another, together with a generated id."""
-    if not any(result.duplicate for result in results):
-        return False
-    seen = set[tuple[str, str, str]]()
-    for push, result in zip(pushes, results, strict=True):
-        if isinstance(name := push.transaction_id, GeneratedId):
-            key = (push.queue, push.partition, name)
-            if result.duplicate and (key in seen or name.data != (push.data,)):
-                return True
-            seen.add(key)
-    return False
 
 
 @dataclass(frozen=True)

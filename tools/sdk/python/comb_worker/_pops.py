@@ -3,12 +3,13 @@
 import contextlib
 import random
 import time
+from enum import Enum
 from functools import lru_cache
 from typing import Any
 from urllib.parse import urlencode
 
-from ._errors import CombError
-from ._messages import Message, ack_item
+from ._errors import CombError, ConfigurationError
+from ._messages import DEFAULT_GROUP, Json, Message, ack_item
 from ._shards import MapChanged, Route
 from ._spread import Registration, skip
 from ._transport import RESPONSE_SECONDS, Job, Transport, segment
@@ -18,24 +19,18 @@ ROUND_SECONDS = 0.25
 MAX_GROUPS = 1024
 # With a delay, a returned delivery does not count towards `maxDeliveries`.
 RETURN_SECONDS = 0.001
-NONE_AS_GROUP = "group=None names the group 'None'; write group='None' to keep it, or '' for the default group"
 
 
-def pop_query(group: str, batch: int, wait: float, lease: int, reserve: bool, start: str = "all") -> str:
-    return urlencode(
-        {
-            "consumerGroup": group,
-            "batch": batch,
-            "leaseSeconds": lease,
-            "reserve": str(reserve).lower(),
-            "subscriptionMode": start,
-            **({"wait": "true", "timeout": round(wait * 1000)} if wait else {}),
-        }
-    )
+def group_name(group: object) -> str:
+    if group is None or (isinstance(group, Enum) and str(group) != group.value):
+        raise ConfigurationError(
+            f"group is {group!r}; pass a string: {str(group)!r} if that group exists, or '' for the default group"
+        )
+    return str(group)
 
 
 def group_path(queue: str, group: str) -> str:
-    return f"/api/v1/consumer-groups/{segment(group)}/queues/{segment(queue)}"
+    return f"/api/v1/consumer-groups/{segment(group or DEFAULT_GROUP)}/queues/{segment(queue)}"
 
 
 class Pops:
@@ -50,12 +45,13 @@ class Pops:
     async def pop(self, queue: str, group: str, batch: int, wait: float, lease: int, reserve: bool) -> Any:
         """Skips a shard that is slow or unavailable, unless all are."""
         transport, started, rounds = self._transport, time.monotonic(), 0
-        if group is None:
-            transport.warn_once(NONE_AS_GROUP)
+        query: Json = {"consumerGroup": (group := group_name(group)), "batch": batch, "leaseSeconds": lease}
+        query |= {"reserve": str(reserve).lower(), "subscriptionMode": "all"}
 
         async def ask(route: Route, seconds: float, retry_for: float) -> Any:
-            path = f"/api/v1/pop/queue/{segment(queue)}?{pop_query(group, batch, seconds, lease, reserve)}"
-            return await transport.request("GET", path, None, retry_for=retry_for, wait=seconds, route=route)
+            waiting = {"wait": "true", "timeout": round(seconds * 1000)} if seconds else {}
+            path, limit = f"/api/v1/pop/queue/{segment(queue)}?{urlencode(query | waiting)}", seconds + RESPONSE_SECONDS
+            return await transport.request("GET", path, None, retry_for=retry_for, limit=limit, route=route)
 
         while not (rule := (plan := transport.map).rule(queue)).is_spread:
             with contextlib.suppress(MapChanged):
@@ -67,7 +63,7 @@ class Pops:
         async def visit(route: Route, pause: float) -> Any:
             sent = time.monotonic()
             if registration:
-                await registration.register(route, 0)
+                await registration.ensure(route)
             response = await ask(route, pause, 0)
             response = response if response and response["messages"] else None
             self._latency[route.shard] = max(0, time.monotonic() - sent - pause) if response else 0

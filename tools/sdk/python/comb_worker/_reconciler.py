@@ -7,14 +7,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from ._backoff import MAX_BACKOFF_SECONDS
-from ._calls import Call, Overdue, takes_message
+from ._calls import Call, takes_message
 from ._contract import Terms
-from ._errors import ConfigurationError
 from ._ledger import Ledger
-from ._messages import Json, Message, ResultId, seconds_between
+from ._messages import MAX_BACKOFF_SECONDS, Json, Message, ResultId, seconds_between
 from ._subscription import Options, Session, log_rejected_steps
-from ._threads import Job
 from ._transport import log
 
 Found = ResultId | Sequence[ResultId] | None
@@ -39,7 +36,6 @@ RECHECK_SECONDS = 900
 # A restore can hold thousands of operations, so one warning in this time stands for all.
 HELD_WARNING_SECONDS = 300
 MAX_RESULTS = 32
-MAX_OVERDUE_THREADS = 32
 
 
 def _may_be_running(operation: Json) -> bool:
@@ -74,15 +70,9 @@ class Reconciler:
         self._decoded, self._takes_message = decoded, takes_message(lookup)
         self._session, self._options, self._terms, self._ledger, self._lookup = session, options, terms, ledger, lookup
         self._owner: str = terms.contract["indeterminate"]["owner"]
-        self._overdue: list[Job] = []
         self._resolving = 0
         self._next_held_warning = 0.0
         self.wake = asyncio.Event()
-
-    async def check_permission(self) -> None:
-        if not await self._ledger.may_reconcile(self._owner):
-            flags = f"--reconcile --owner {self._owner!r}" if self._owner else "--reconcile"
-            raise ConfigurationError(f"a lookup needs a token that may reconcile; use `combctl token {flags}`")
 
     async def resolve_unknown(self) -> None:
         await self._watch({"state": "effect_indeterminate"}, self.wake)
@@ -152,31 +142,27 @@ class Reconciler:
 
     async def look(self, operation: Json, delivered: Message | None = None) -> list[Json] | None:
         """The evidence that the lookup finds, or None if it fails."""
-        self._overdue = [job for job in self._overdue if not job.ended.is_set()]
+        message, arguments = delivered, [operation["providerKey"]]
         try:
-            if len(self._overdue) >= MAX_OVERDUE_THREADS:
-                raise TimeoutError("too many earlier lookups still occupy threads; give their requests a timeout")
-            message, arguments = delivered or await self._ledger.message(operation), [operation["providerKey"]]
+            message = message or await self._ledger.message(operation)
             if self._takes_message:
                 if not message:
                     raise LookupError("the lookup takes the message, which is no longer retained; reconcile manually")
                 arguments.append(self._decoded(message))
-            handle = Call._of(message, self._terms.timeout)
+            handle = Call._of(message, self._terms.timeout, "lookup")
             handle.attempt = 1
-            found = await self._session.call(handle, self._lookup, *arguments)
-            results = [] if found is None else found if isinstance(found, list | tuple) else [found]
-            if not results and handle._has_cancelled_itself:
+            found = await self._session.runner.call(handle, self._lookup, *arguments)
+            handle.check()
+            if handle._was_cancelled:
                 raise RuntimeError(
-                    "the lookup found nothing after its own task was cancelled, so the provider may not have "
-                    "responded; raise an exception in that case, or else call `uncancel()` on the task"
+                    "the lookup returned after its own task was cancelled, so the provider may not have responded; "
+                    "raise an exception in that case, or else call `uncancel()` on the task"
                 )
-            if 0 in results or -1 in results:
-                raise ValueError(f"the lookup returned {found!r}; return None for no result, or the id as a string")
+            results = [] if found is None else found if isinstance(found, list | tuple) else [found]
             return [self._terms.evidence(result) for result in results[:MAX_RESULTS]]
         except Exception as error:
-            if isinstance(error, Overdue):
-                self._overdue.append(error.job)
-            log.warning("operation %s: the lookup failed and will be repeated", operation["id"], exc_info=True)
+            event = f"the lookup failed for operation {operation['id']}, and will be repeated"
+            self._session.log_failure(event, message or repr(self._options.queue), error, operation.get("attempts"))
             return None
 
     async def record(self, operation: Json, found: list[Json]) -> Json:

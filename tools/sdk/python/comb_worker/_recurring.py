@@ -44,6 +44,8 @@ def content(data: Any, headers: Mapping[str, str] | None, partition: str | None)
 
 
 class ScheduledConsumer(Consumer):
+    starts_in_background = False
+
     def __init__(
         self, options: Options, handler: Handler, timeout: float | None, name: str | None, fields: Json
     ) -> None:
@@ -66,8 +68,7 @@ class ScheduledConsumer(Consumer):
         rule = session.transport.map.rule(self.options.queue)
         return session.route.shard == rule.shard(routing_key(self._name, "Default"))
 
-    async def prepare(self, session: Session) -> None:
-        await super().prepare(session)
+    async def prepare(self, session: Session, registered: Json) -> None:
         if not self._is_owner(session):
             return
         previous = None

@@ -10,7 +10,6 @@ from ._errors import ConfigurationError
 from ._messages import Message, ResultId
 from ._reconciler import Lookup
 from ._returns import returns_only_none
-from ._transport import log
 
 Confirmed = Callable[[Message, str], object]
 
@@ -39,8 +38,6 @@ class Effect(Generic[T]):
         self._is_running = self._is_handoff = False
         self._below: Effect[Any] | None = None
         """The effect of the next decorator in a stack."""
-        self._related: list[Effect[Any]] = []
-        """Other effects that this one was made from, or that were made from it."""
 
     async def __call__(self, data: T, key: str) -> ResultId:
         return await cast(Awaitable[ResultId], self._handler(data, key))
@@ -55,9 +52,6 @@ class Effect(Generic[T]):
         inner = inspect.unwrap(self._handler, stop=lambda each: isinstance(each, Effect))
         if isinstance(inner, Effect) and inner._serial > decorator_serial:
             self._below = inner
-        elif isinstance(inner, Effect):
-            self._related.append(inner)
-            inner._related.append(self)
 
     def _stack(self) -> Iterator["Effect[Any]"]:
         yield self
@@ -71,15 +65,6 @@ class Effect(Generic[T]):
             raise ConfigurationError(f"the worker is running; register the {step} of {self.__name__} before the start")
         return effects
 
-    def _functions(self) -> set[str]:
-        functions = {"lookup": self._lookup, "confirmed step": self._confirmed, "failed step": self._failed}
-        return {name for name, function in functions.items() if function}
-
-    def _missing(self) -> list[str]:
-        """What a related effect has, and this one lacks."""
-        others = {name for each in self._related for name in each._functions()}
-        return [] if self._is_handoff else sorted(others - self._functions())
-
     def lookup(self, function: L) -> L:
         """Registers the function that resolves unknown outcomes.
 
@@ -87,9 +72,12 @@ class Effect(Generic[T]):
         cannot tell. None allows another attempt. A list of all the ids with this key reveals a double effect.
         With a second parameter, it also receives the message.
 
-        One worker at a time repeats the lookup, at intervals from a second to a minute. 0 and -1 are not usable
-        ids. For a relay's attempt or a later recheck the message can be gone, and a lookup with two parameters then
-        counts as failed. While 32 lookup threads are overdue, no other starts.
+        One worker at a time repeats the lookup, at intervals from a second to a minute. It has failed, whatever it
+        returns, if its timeout has passed or it was cancelled. For a relay's attempt or a later recheck the message can
+        be gone, and a lookup with two parameters then counts as failed.
+
+        A function whose source has no `return` with a value is rejected. A lambda, a function without available source
+        and a missing `return` in one of several branches are not detected.
 
         None allows no attempt if the operation has no recorded attempt, has a contradicting result, was acknowledged
         without evidence, is held after a restore, or is older than `providerDedupSeconds`. After a restore, None counts
@@ -100,13 +88,11 @@ class Effect(Generic[T]):
         if self._lookup:
             raise ConfigurationError(f"{self.__name__} already has a lookup; register only one")
         if returns_only_none(function):
-            log.warning(
-                "the lookup of %s can only return None, which means that the effect did not happen, so every "
-                "unknown outcome repeats it; return the result id that the lookup finds",
-                self.__name__,
+            raise ConfigurationError(
+                f"the lookup of {self.__name__} can only return None, so every unknown outcome would repeat the "
+                "effect; return the result id that the lookup finds"
             )
-        if any(each._is_running for each in self._stack()):
-            log.warning("the running worker does not use the lookup of %s; register it before the start", self.__name__)
+        self._takers("lookup")
         for effect in self._stack():
             effect._lookup = function
         return function
@@ -118,7 +104,7 @@ class Effect(Generic[T]):
         It is retried until it succeeds, so it must be idempotent. The effect is never repeated for it.
 
         The worker creates its contract with `localCommit: "required"`, under which a worker without this step does not
-        start. Under another contract, the step covers only the operations that this worker attempts or looks up.
+        start. To add the step to an existing contract, pass `update_contract=True`.
 
         Once the step has killed its worker three times, it is skipped for 15 deliveries after each crash, and the
         message moves to the review queue. A newly started worker tries it at once, unless it has crashed six times.
@@ -145,8 +131,8 @@ class Effect(Generic[T]):
         rejects, or a `repeatable` effect of which a run ended without `NoEffect`. It cannot be combined with `handoff`.
 
         The worker creates its contract with `failureStep: "required"`. A worker without this step does not start under
-        that contract, and one that is already running returns these messages. Under another contract, the step covers
-        only this worker's operations, and a restore does not hold the cancelled work that a repeated step pushes.
+        that contract, and one that is already running returns these messages. To add the step to an existing contract,
+        pass `update_contract=True`.
         """
         require_function(function, "message", "reason")
         if self._failed:

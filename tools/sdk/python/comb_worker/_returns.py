@@ -1,20 +1,19 @@
 """Interprets what user code returns, so that unfinished work or a failure does not count as success."""
 
+import ast
 import asyncio
 import concurrent.futures
 import contextlib
-import dis
 import functools
 import inspect
 import itertools
 import multiprocessing.process
 import subprocess
+import textwrap
 import threading
 import types
 from collections.abc import Awaitable, Collection, Iterator
 from typing import Any
-
-from ._errors import Failure
 
 FUTURES = (asyncio.Future, concurrent.futures.Future)
 WORK = (*FUTURES, types.CoroutineType)
@@ -59,7 +58,7 @@ def joined(result: Any) -> Any:
         result = result.result()
     members = list(_members(result))
     if not (futures := [each for each in members if isinstance(each, concurrent.futures.Future)]):
-        return checked(result)
+        return result
     for future in futures:
         # `concurrent.futures.wait` never returns for a future that an executor's shutdown has cancelled.
         with contextlib.suppress(concurrent.futures.CancelledError):
@@ -67,17 +66,6 @@ def joined(result: Any) -> Any:
     if sum(map(_is_work, members)) > len(futures):
         return members  # the event loop waits for the others
     return [joined(each) if isinstance(each, concurrent.futures.Future) else each for each in members]
-
-
-def is_failure(result: object) -> bool:
-    return isinstance(result, Failure) or (isinstance(result, type) and issubclass(result, Failure))
-
-
-def checked(result: Any) -> Any:
-    """Raises a returned `Retry`, `DeadLetter` or `NoEffect`."""
-    if is_failure(result):
-        raise result
-    return result
 
 
 def _parts(result: Any) -> Iterator[object]:
@@ -91,53 +79,65 @@ def _parts(result: Any) -> Iterator[object]:
 
 def _is_unchecked(result: Any) -> bool:
     """Whether it is a thread, a process or a pool's result that is still running or has failed."""
-    if isinstance(result, subprocess.Popen):
-        return result.returncode != 0
+    if isinstance(result, subprocess.Popen | subprocess.CompletedProcess):
+        return bool(result.returncode != 0)
     if isinstance(result, threading.Thread | multiprocessing.process.BaseProcess):
         return result.is_alive()
     is_of_pool = type(result).__module__ == "multiprocessing.pool" and hasattr(result, "successful")
     return is_of_pool and not (result.ready() and result.successful())
 
 
-def doubt_about(result: object) -> str | None:
-    """Describes a result that counts as success, although the function may have meant something else."""
-    if result is None:
-        return None
-    if issubclass(kind := result if isinstance(result, type) else type(result), BaseException):
-        return f"returned the exception {kind.__name__}, which counts as success; raise it to report a failure"
+def _unfinished(result: object) -> str | None:
+    name = type(result).__name__
     if isinstance(result, LAZY):
-        name = "generator" if inspect.isgenerator(result) or inspect.isasyncgen(result) else f"lazy {kind.__name__}"
-        return f"returned a {name}, which is not run and counts as success; do the work before returning"
+        return f"a {name} that never ran; do the work before returning"
     if inspect.isroutine(result) or isinstance(result, functools.partial):
-        return "returned a function, which is not called and counts as success; check its decorators for a missing ()"
-    if isinstance(result, subprocess.CompletedProcess) and result.returncode:
-        return "returned a failed process, which counts as success; run it with check=True"
+        return "a function that was not called; check its decorators for a missing ()"
     if _is_unchecked(result):
-        return f"returned an unchecked {kind.__name__}, whose failure counts as success; wait for its result"
-    if kind.__name__ == "Response" and getattr(result, "status_code", None) in range(400, 600):
-        return "returned a failed HTTP response, which counts as success; call its raise_for_status()"
-    for part in _parts(result):
-        if isinstance(part, BaseException):
-            name = type(part).__name__
-            return f"returned a collection that contains {name}, which counts as success; raise it to report a failure"
-        if _is_work(part):
-            return "returned nested futures or coroutines, whose failures count as success; return them in a flat list"
+        return f"a {name} that has failed or is still running; wait for it, and raise if it fails"
+    if name == "Response" and getattr(result, "status_code", None) in range(400, 600):
+        return "a failed HTTP response; call its raise_for_status()"
     return None
 
 
-def returns_only_none(function: object) -> bool:
-    """Whether the bytecode of a function, or of one that it wraps, proves that it returns nothing but None."""
-    if isinstance(function, types.MethodType):
-        return returns_only_none(function.__func__)
-    if isinstance(function, functools.partial):
-        return returns_only_none(function.func)
-    if not isinstance(function, types.FunctionType):
+def _failure(part: Any) -> BaseException | None:
+    if not isinstance(part, FUTURES) or not part.done():
+        return part if isinstance(part, BaseException) else None
+    return RuntimeError("the function returned a cancelled future") if part.cancelled() else part.exception()
+
+
+def checked(result: Any) -> Any:
+    """Raises if the result is a failure or contains one, or stands for work that has not been done."""
+    if result is None:
+        return None
+    if isinstance(result, type) and issubclass(result, Exception):
+        raise result
+    for part in (result, *_parts(result)):
+        if error := _failure(part):
+            raise error if isinstance(error, Exception) else RuntimeError(f"the function returned {error!r}")
+        if part is not result and _is_work(part) and not (isinstance(part, FUTURES) and part.done()):
+            raise TypeError("the function returned nested futures or coroutines; return them in a flat list")
+    if problem := _unfinished(result):
+        raise TypeError(f"the function returned {problem}")
+    return result
+
+
+def _own_nodes(node: ast.AST) -> Iterator[ast.AST]:
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield child
+            yield from _own_nodes(child)
+
+
+def returns_only_none(function: Any) -> bool:
+    """Whether the source of a function, or of the one that it wraps, shows that it can end but return only None."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    try:
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+    except (OSError, TypeError, ValueError, SyntaxError):
         return False
-    is_none = [
-        it.argval is None
-        if it.opname == "RETURN_CONST"
-        else not it.is_jump_target and previous.opname == "LOAD_CONST" and previous.argval is None
-        for previous, it in itertools.pairwise(dis.get_instructions(function))
-        if it.opname in ("RETURN_CONST", "RETURN_VALUE")
-    ]
-    return (bool(is_none) and all(is_none)) or returns_only_none(getattr(function, "__wrapped__", None))
+    if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef) or definition.name != function.__name__:
+        return False
+    values = [ast.unparse(it.value) if it.value else "None" for it in _own_nodes(definition) if type(it) is ast.Return]
+    return set(values) <= {"None"} and bool(values or not isinstance(definition.body[-1], ast.Raise))

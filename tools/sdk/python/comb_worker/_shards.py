@@ -5,7 +5,7 @@ import ssl
 import time
 import zlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -119,8 +119,6 @@ class Route:
     """The caller handles a rejection that names another owner."""
     is_brief: bool = False
     """The caller can do without this shard, so the timeout is short."""
-    prepare: Callable[[], Awaitable[None]] | None = None
-    """Runs before each try."""
 
     def is_outdated(self, current: ShardMap) -> bool:
         if (plan := self.plan) is None or plan is current:

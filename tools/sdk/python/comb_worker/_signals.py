@@ -10,15 +10,39 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ._children import DEFAULTS, DUPLICATE_SECONDS, own_signals, protect_child
-from ._transport import log
+from ._children import DEFAULTS, DUPLICATE_SECONDS, own_signals, protect_child, protecting_new_children
+from ._logs import log
 
+# The time that a program has to exit by itself after its worker has failed with a stuck handler.
+EXIT_SECONDS = 5
+
+_PROTECTION = contextlib.ExitStack()
 _FORKING = threading.local()
 _STOPS: list[Callable[[], object]] = []
 _PREVIOUS_HANDLERS: dict[signal.Signals, Any] = {}
 
 
+def handles_signals() -> bool:
+    return bool(_STOPS)
+
+
+def exit_later(seconds: float, is_needed: Callable[[], object], waits_for_services: bool = False) -> None:
+    """Ends a process that user code keeps alive. It can first wait until no worker or relay handles signals."""
+
+    def end() -> None:
+        while waits_for_services and _STOPS and is_needed():
+            time.sleep(0.1)
+        time.sleep(seconds)
+        if is_needed():
+            log.critical("ending the process, because a call is still running")
+            os._exit(1)
+
+    with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+        threading.Thread(target=end, name="comb-exit", daemon=True).start()
+
+
 def _restore() -> None:
+    _PROTECTION.close()
     while _PREVIOUS_HANDLERS:
         number, handler = _PREVIOUS_HANDLERS.popitem()
         signal.signal(number, handler or signal.SIG_DFL)
@@ -74,6 +98,7 @@ def stop_on_signals(stop: Callable[[], object]) -> Iterator[None]:
 
     _STOPS.append(stop)
     if len(_STOPS) == 1:
+        _PROTECTION.enter_context(protecting_new_children())
         for number in DEFAULTS:
             _PREVIOUS_HANDLERS[number] = signal.signal(number, stop_all)
     try:

@@ -6,17 +6,22 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Any
 
-from ._contract import was_deleted
-from ._errors import Rejected
-from ._history import warn_of_history
+from ._errors import ConfigurationError, Rejected
+from ._leases import Batch
+from ._logs import log
 from ._messages import Json
 from ._pops import group_path
 from ._shards import Route
 from ._spread import Registration
-from ._subscription import Batch, Session, Subscription
-from ._transport import log
+from ._subscription import Session, Subscription
+from ._transport import RESPONSE_SECONDS
+
+# The start of a worker waits this long for all shards to be prepared.
+PREPARE_SECONDS = 2
+DELETED_SECONDS = 5
 
 Steps = tuple[float, list[Json], asyncio.Future[list[Json] | None]]
 """A deadline, the steps that a running batch is waiting for, and their results."""
@@ -26,7 +31,7 @@ Steps = tuple[float, list[Json], asyncio.Future[list[Json] | None]]
 class Source:
     subscription: Subscription
     session: Session
-    register: Callable[[Route], Awaitable[None]]
+    register: Callable[[Route], Awaitable[Json]]
     finished: deque[tuple[float, Batch]] = field(default_factory=deque)
     """The batches to report, with the time by which each must leave."""
     steps: deque[Steps] = field(default_factory=deque)
@@ -43,51 +48,53 @@ class Source:
     is_idle: bool = False
     """Its latest pop was empty."""
     has_tasks: bool = False
-    knows_history: bool = False
+    shard_id: str = ""
+    """The shard that was prepared. Its replacement has another id."""
+    is_deleted: bool = False
 
     async def prepare(self) -> None:
-        await self.register(self.session.route)
-        await self.subscription.prepare(self.session)
-        self.is_prepared = True
+        """Registers the worker. If that is repeated, the running calls keep the terms of the first time."""
+        session, subscription = self.session, self.subscription
+        try:
+            registered = await self.register(session.route)
+        except Rejected as error:
+            if error.status not in (400, 403, 409):
+                raise
+            raise ConfigurationError(error.message) from None
+        subscription.registration, shard_id = registered["registration"], self._current_id()
+        if not self.is_prepared or self.shard_id not in ("", shard_id):
+            await (subscription.for_shard() if self.is_prepared else subscription).prepare(session, registered)
+        self.is_prepared, self.shard_id = True, shard_id
 
-    async def _repeat_start_up(self, session: Session) -> None:
-        await Source(self.subscription.for_shard(), session, self.register).prepare()
+    def _current_id(self) -> str:
+        return self.session.transport.map.ids[self.session.route.shard or 0]
 
     async def wait_for_messages(self, path: str) -> Any:
-        """Polls. If a restore has lost the contract, it repeats the start-up and returns None."""
-        session, options = self.session, self.subscription.options
-        # The default group always starts at the first message.
-        may_surprise = options.start is None or (options.start != "all" and not options.group)
-        if may_surprise and not self.knows_history:
-            # This waits for the daemon like a poll, but takes no message.
-            await session.request("POST", self.subscription.path, {"acknowledgments": [], "pop": False})
-            await warn_of_history(session, options)
-            self.knows_history = True
+        """Polls. Returns None if the daemon lacks the group or the contract."""
+        options = self.subscription.options
+        group = f"the group {options.group!r} of {options.queue!r}"
+        self.shard_id = self.shard_id or self._current_id()
+        if self.shard_id != self._current_id():
+            log.warning("shard %d was replaced; repeating the start-up there", self.session.route.shard)
+            await self.prepare()
+            return None
         try:
-            return await session.intake.poll(path, session.route)
+            response, self.is_deleted = await self.session.intake.poll(path, self.session.route), False
+            return response
         except Rejected as error:
-            if error.code != "no_contract" or await was_deleted(session, options):
+            if error.code == "group_deleted":
+                if not self.is_deleted:
+                    log.error("%s was deleted, so this worker takes no messages for it until it is registered", group)
+                self.is_deleted, self.pop_after = True, time.monotonic() + DELETED_SECONDS
+                return None
+            if error.code == "contract_mismatch":
+                raise ConfigurationError(error.message) from None
+            if error.code != "registration_lost":
                 raise
-        text = "the daemon has lost the contract of the group %r in %r; repeating the start-up"
-        log.warning(text, options.group, options.queue)
-        await self._repeat_start_up(session)
-        self.pop_after = time.monotonic() + 1
+        log.warning("the daemon has lost %s; repeating the start-up", group)
+        await self.prepare()
+        self.pop_after = time.monotonic() + 0.25
         return None
-
-    def follow_replacements(self) -> Route:
-        """A route that first repeats the start-up if the shard was replaced, and may lack the group or the contract."""
-        session, shard, lock, prepared = self.session, self.session.route.shard or 0, asyncio.Lock(), ""
-
-        async def ensure() -> None:
-            nonlocal prepared
-            async with lock:
-                current = session.transport.map.ids[shard]
-                if prepared not in ("", current):
-                    log.warning("shard %d was replaced; repeating the start-up there", shard)
-                    await self._repeat_start_up(session)
-                prepared = current
-
-        return replace(session.route, prepare=ensure)
 
     def priority(self) -> tuple[int, float]:
         """The source with the lowest value gets free capacity first."""
@@ -97,21 +104,24 @@ class Source:
 def sources_of(
     subscription: Subscription, session: Session, waiting: Callable[[Awaitable[Any]], Awaitable[Any]]
 ) -> list[Source]:
-    queue, group, plan = subscription.options.queue, subscription.options.group, session.transport.map
-    routes, lock = [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards], asyncio.Lock()
-    registration = None
-    if len(routes) > 1 and group:
-        registration = Registration(session.transport, group_path(queue, group), subscription.group_start())
+    options, transport = subscription.options, session.transport
+    queue, plan, lock = options.queue, transport.map, asyncio.Lock()
+    routes = [Route(shard, plan, (queue,)) for shard in plan.rule(queue).shards]
+    registration = Registration(transport, group_path(queue, options.group), options.start, subscription.declaration())
 
-    async def register(route: Route) -> None:
-        if registration:
+    async def register(route: Route) -> Json:
+        if registration.wanted == "new" and subscription.starts_in_background:
+            # The program may have pushed messages while the daemon was down, and those count as new.
+            await registration.read(route, math.inf)
+            is_late = time.monotonic() > session.started_at + PREPARE_SECONDS
+            if is_late and (started := transport.daemon_time(route, session.started_at)):
+                registration.wanted = datetime.fromtimestamp(started, UTC).isoformat()
+        if len(routes) > 1:
             async with lock:
                 await registration.agree(routes, math.inf)
-            await registration.register(route, math.inf)
+        return await registration.register(route, math.inf)
 
-    copies = [subscription, *(subscription.for_shard() for _ in routes[1:])]
-    sources = [Source(it, replace(session, route=route), register) for it, route in zip(copies, routes, strict=True)]
     waiting = waiting if len(routes) > 1 else session.waiting
-    for source in sources:
-        source.session = replace(session, route=source.follow_replacements(), waiting=waiting)
-    return sources
+    session = replace(session, waiting=waiting, try_seconds=min(max(1, options.lease / 6), RESPONSE_SECONDS))
+    copies = [subscription, *(subscription.for_shard() for _ in routes[1:])]
+    return [Source(it, replace(session, route=route), register) for it, route in zip(copies, routes, strict=True)]

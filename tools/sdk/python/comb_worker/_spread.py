@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ._errors import CombError, Rejected, Unavailable
+from ._errors import CombError, ConfigurationError, Rejected, Unavailable
 from ._messages import Json
 from ._shards import MapChanged, Route
 
@@ -149,10 +149,11 @@ async def find_operation(
 
 
 class Registration:
-    """Registers a group on the shards of a spread queue, with one starting point for all."""
+    """Registers a group on the shards of a queue, with one starting point for all."""
 
-    def __init__(self, transport: "Transport", path: str, start: str) -> None:
-        self._transport, self._path, self._wanted = transport, f"{path}/register", start
+    def __init__(self, transport: "Transport", path: str, start: str | None, worker: Json | None = None) -> None:
+        self._transport, self._path, self._worker = transport, f"{path}/register", worker
+        self.wanted = start
         self._start: str | None = None
         self._registered: set[str] = set()
         """By id, so that a shard that was replaced is registered again."""
@@ -161,16 +162,18 @@ class Registration:
         """Takes the earliest start that a shard has stored, or stores one at the first available shard."""
         transport, deadline, rounds = self._transport, time.monotonic() + retry_for, 0
         while not self._start:
-            outcomes = await ask_shards(transport, routes, self._read, bool, deadline - time.monotonic())
+            outcomes = await ask_shards(transport, routes, self.read, bool, deadline - time.monotonic())
             stored, error = responses(outcomes), failure(transport, outcomes)
             if error and not (stored and transport.may_resend(error)):
                 raise error
             if starts := [each["start"] for each in stored.values() if each["start"]]:
                 self._start = "all" if "all" in starts else min(starts, key=datetime.fromisoformat)
                 return
+            if required := next((it["startRequired"] for it in stored.values() if it.get("startRequired")), None):
+                raise ConfigurationError(required)
             for route in stored:
                 try:
-                    self._start = (await self._put(route, self._wanted, 0))["start"]
+                    await self.register(route, 0)
                     return
                 except CombError as cause:
                     if not transport.may_resend(error := cause):
@@ -180,13 +183,19 @@ class Registration:
                 raise error
             await transport.back_off(rounds := rounds + 1)
 
-    async def register(self, route: Route, retry_for: float) -> None:
+    async def ensure(self, route: Route) -> None:
         if (shard := self._transport.map.ids[route.shard or 0]) not in self._registered:
-            await self._put(route, self._start, retry_for)
+            await self.register(route, 0)
             self._registered.add(shard)
 
-    async def _read(self, route: Route, retry_for: float) -> Any:
-        return await self._transport.request("POST", self._path, {}, retry_for=retry_for, route=route)
+    async def register(self, route: Route, retry_for: float) -> Json:
+        response = await self._post(route, retry_for, start=self._start or self.wanted)
+        self._start = self._start or response["start"]
+        return response
 
-    async def _put(self, route: Route, start: str | None, retry_for: float) -> Any:
-        return await self._transport.request("POST", self._path, {"start": start}, retry_for=retry_for, route=route)
+    async def read(self, route: Route, retry_for: float) -> Json:
+        return await self._post(route, retry_for, **({"dryRun": True, "start": self.wanted} if self._worker else {}))
+
+    async def _post(self, route: Route, retry_for: float, **fields: object) -> Json:
+        body = {name: value for name, value in (fields | {"worker": self._worker}).items() if value}
+        return dict(await self._transport.request("POST", self._path, body, retry_for=retry_for, route=route))

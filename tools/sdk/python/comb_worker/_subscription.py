@@ -1,4 +1,4 @@
-"""What consumers and effects share: handling a batch and renewing its lease."""
+"""What consumers and effects share: the session of a worker, and the handling of a batch."""
 
 import asyncio
 import contextlib
@@ -8,24 +8,25 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Self, TypeVar
+from urllib.parse import urlencode
 
-from ._backoff import DEFAULT_BACKOFF, MAX_BACKOFF_SECONDS, overridden_option
-from ._calls import Call, Overdue, call, late_result
+from ._calls import Call
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
-from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
-from ._messages import Json, Message, ack_item
-from ._pops import pop_query
-from ._returns import doubt_about
+from ._intake import DRAIN_SECONDS, POLL_SECONDS, Intake, until
+from ._keeper import Keeper
+from ._leases import Batch, Finished, Lease
+from ._logs import FailureLog, label, log
+from ._messages import MAX_BACKOFF_SECONDS, Json, Message, ack_item
+from ._pops import RETURN_SECONDS
+from ._runner import Interrupted, Runner
 from ._shards import Route
-from ._threads import Threads
 from ._tracing import handling
-from ._transport import SHARD_0, Transport, is_transient, log, segment
+from ._transport import RESPONSE_SECONDS, SHARD_0, Transport, is_transient, segment
 
 T = TypeVar("T")
 
-# Without a rate limit, messages may start for this long after their pop or a permit.
-PERMIT_SECONDS = 0.25
 # The delay after a rejected ack, because the same batch may be rejected again.
 REJECTED_SECONDS = 0.1
 STEPS_PATH = "/api/v1/operations/batch"
@@ -33,12 +34,9 @@ PREVIEW_PATH = "/api/v1/configure/preview"
 # The daemon's limit on expired leases if `maxDeliveries` is not set.
 DEFAULT_DELIVERIES = 20
 # The next poll meets these errors too, and handles them.
-LEFT_TO_POLL = ("queue_not_configured", "wrong_shard", "no_contract")
-# This cannot be a failure: some libraries leave a cancellation behind after a timeout that the handler has dealt with.
-SELF_CANCELLED = (
-    "returned after its own task was cancelled, which counts as success; "
-    "raise an exception if the work is unfinished, or else call `uncancel()` on the task"
-)
+LEFT_TO_POLL = ("queue_not_configured", "wrong_shard", "group_deleted", "registration_lost")
+# The worker expects these rejections of a step.
+EXPECTED = ("group_paused", "rate_limited")
 
 Intercept = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 """Receives the queue and the call of a handler, so that a test can inject a fault."""
@@ -55,13 +53,22 @@ class Session:
     transport: Transport
     stopping: asyncio.Event
     intake: Intake
+    runner: Runner
+    keeper: Keeper
     intercept: Intercept | None = None
-    threads: Threads = field(default_factory=Threads)
+    log_failure: FailureLog = field(default_factory=FailureLog)
     aborted: asyncio.Future[CombError] = field(default_factory=asyncio.Future)
     started_at: float = field(default_factory=time.monotonic)
     route: Route = SHARD_0
+    try_seconds: float = RESPONSE_SECONDS
+    """The deadline of each try of a request, which is well within the lease."""
     waiting: Callable[[Awaitable[Any]], Awaitable[Any]] = field(default_factory=lambda: lambda response: response)
     """Wraps the wait for a response, so that an unavailable shard does not keep a handler's slot."""
+
+    def fail(self, error: CombError) -> None:
+        """Makes the worker finish its running calls, and raise this error."""
+        self.runner.error = self.runner.error or error
+        self.stopping.set()
 
     def abort(self, error: CombError) -> None:
         """Makes the worker raise this error without waiting for its handlers."""
@@ -69,44 +76,37 @@ class Session:
         if not self.aborted.done():
             self.aborted.set_result(error)
 
-    async def call(self, handle: Call, function: Callable[..., Any], *arguments: object) -> Any:
-        return await call(self.stopping, self.threads, handle, function, *arguments)
-
     async def deliver(
         self, handle: Call, function: Callable[..., Any], *arguments: object, span: str = "process", wait: bool = True
     ) -> Any:
         """Calls a function for a message. With `wait`, an overdue thread keeps the partition until it ends."""
         message = handle.message
         assert message
-
-        async def run() -> Any:
-            try:
-                return await self.call(handle, function, *arguments)
-            except Overdue as overdue:
-                if not wait:
-                    raise
-                job = overdue.job
-            await job.wait_overdue(f"the call for {message.transaction_id!r} in {message.queue!r}")
-            return late_result(job)
-
-        try:
-            with handling(span, message, handle.attempt):
-                result = await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
-        except Failure as failure:
-            for mistake in failure._mistakes:
-                self.transport.warn_once(f"in the handler of {message.queue!r}, {mistake}")
-            raise
-        if not handle._is_effect and (doubt := SELF_CANCELLED if handle._has_cancelled_itself else doubt_about(result)):
-            self.transport.warn_once(f"a handler or step of {message.queue!r} {doubt}")
-        return result
+        run = partial(self.runner.call, handle, function, *arguments, wait=wait)
+        with handling(span, message, handle.attempt):
+            return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
-        return await self.waiting(self.transport.request(method, path, body, retry_for=math.inf, route=self.route))
+        send = partial(self.transport.request, retry_for=math.inf, route=self.route, limit=self.try_seconds, grows=True)
+        return await self.waiting(send(method, path, body))
 
     async def try_once(self, path: str, body: Json) -> Any:
         """Posts a request for which the caller has a fallback. Returns None if it fails."""
+        send = partial(self.transport.request, retry_for=0, route=self.route, limit=self.try_seconds)
         with contextlib.suppress(CombError):
-            return await self.transport.request("POST", path, body, retry_for=0, route=self.route)
+            return await send("POST", path, body)
+
+    async def may_start(self, lease: Lease) -> bool:
+        """Whether the group's pause and rate limit allow a call that records no attempt."""
+        if time.monotonic() < lease.permitted_until:
+            return True
+        try:
+            permit = await self.waiting(self.until_stopped(self.request("GET", f"/api/v1/lease/{lease.id}/permit")))
+        except Rejected:  # the report will meet the same rejection
+            return True
+        if permit:
+            lease.permit(permit)
+        return bool(permit and permit["granted"])
 
     async def steps(self, steps: list[Json]) -> list[Json]:
         return list((await self.request("POST", STEPS_PATH, {"steps": steps}))["results"])
@@ -124,8 +124,7 @@ class Options:
     batch: int
     lease: int
     backoff: float | None
-    start: str | None = "all"
-    """None is "all" with a warning."""
+    start: str | None
 
     def __post_init__(self) -> None:
         segment(self.queue)
@@ -134,72 +133,17 @@ class Options:
                 raise ConfigurationError(f"{name} is {value!r}; use a whole number of at least 1")
         if self.backoff is not None:
             check_seconds("backoff", self.backoff, 0)
+        if self.start not in (None, "all", "new"):
+            raise ConfigurationError(f"start is {self.start!r}; use 'all' or 'new'")
 
     def for_test(self) -> "Options":
         return replace(self, backoff=0, start="all")
 
 
-@dataclass(eq=False)
-class Lease:
-    """The lease of one pop."""
-
-    id: str = ""
-    batches: set["Batch"] = field(default_factory=set)
-    """Those that have not been reported."""
-    needs_release: bool = False
-    """A report has left a partition leased."""
-    share: Callable[[list[Json]], Awaitable[list[Json] | None]] | None = None
-    """Sends steps with those of other batches. After None, the caller must send them itself."""
-    is_ending: bool = False
-    is_suspect: bool = False
-    permitted_until: float = 0
-
-    @staticmethod
-    def of(response: Json) -> "Lease":
-        lease = Lease(response["pop"]["leaseId"], is_suspect=response.get("alone", False))
-        lease._permit(response)
-        return lease
-
-    def _permit(self, response: Json) -> None:
-        self.permitted_until = 0 if response["limited"] else time.monotonic() + PERMIT_SECONDS
-
-    async def may_start(self, session: Session) -> bool:
-        """Whether the group's pause and rate limit allow a call that records no attempt."""
-        if time.monotonic() < self.permitted_until:
-            return True
-        try:
-            request = session.request("GET", f"/api/v1/lease/{self.id}/permit")
-            permit = await session.waiting(session.until_stopped(request))
-        except Rejected:  # the report will meet the same rejection
-            return True
-        if permit:
-            self._permit(permit)
-        return bool(permit and permit["granted"])
-
-
-@dataclass(eq=False)
-class Batch:
-    """Messages that run in order under one lease, and what has not been reported about them yet."""
-
-    messages: list[Message]
-    steps: list[Json] = field(default_factory=list)
-    acks: list[Json] = field(default_factory=list)
-    confirmed: set[str] = field(default_factory=set)
-    lease: Lease = field(default_factory=Lease)
-    heartbeat: Json | None = None
-    """Progress to report with the next renewal."""
-    crashed: bool = False
-    overdue: asyncio.Task[None] | None = None
-    """Follows a thread that outlives the batch. It counts towards `concurrency` until it ends."""
-
-    def hand_back(self, first: Message, delay: float = 0) -> None:
-        """Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`."""
-        self.acks.append(ack_item(first, "retry", delay=delay))
-
-
 def log_rejected_steps(steps: list[Json], results: list[Json]) -> None:
     for step, result in zip(steps, results, strict=True):
-        if not result["success"] and result.get("code") not in ("group_paused", "rate_limited"):
+        is_status = step["step"] == "conclude" and result.get("code") == "invalid_result"
+        if not (result["success"] or is_status or result.get("code") in EXPECTED):
             log.warning("operation %s: %s was rejected: %s", step["operationId"], step["step"], result["error"])
 
 
@@ -213,16 +157,30 @@ class Subscription(ABC):
     """A handler for one queue and consumer group."""
 
     reserves = False
+    starts_in_background = False
+    """The start of the worker does not wait for a daemon that is down."""
 
     def __init__(self, options: Options) -> None:
         self.options = options
         self.batches_started = self.batches_ended = 0
-        self._may_override_queue = options.backoff is DEFAULT_BACKOFF
-        start = options.start or "all"
-        query = pop_query(options.group, options.batch, POLL_SECONDS, options.lease, self.reserves, start)
-        self.path = f"/api/v1/ack-and-pop/queue/{segment(options.queue)}?{query}&hints=true"
-        if not self.reserves:
-            self.path += "&retryPerMessage=true"
+        self.finished = Finished(max(2 * options.lease, MAX_BACKOFF_SECONDS))
+        self.other_groups: list[str] = []
+        self.registration = ""
+
+    def _query(self) -> Json:
+        options = self.options
+        query: Json = {"consumerGroup": options.group, "batch": options.batch, "leaseSeconds": options.lease}
+        flags = ["hints", *(["reserve"] if self.reserves else ["retryPerMessage", "acceptExpired"])]
+        return query | dict.fromkeys(flags + ["longRetries"] * (options.backoff is None), "true")
+
+    def path(self, partition: str = "") -> str:
+        """The path of ack-and-pop. It does not wait for messages."""
+        place = segment(self.options.queue) + (f"/partition/{segment(partition)}" if partition else "")
+        return f"/api/v1/ack-and-pop/queue/{place}?{urlencode(self._query())}&registration={self.registration}"
+
+    def declaration(self) -> Json:
+        """What the daemon needs in order to register this worker."""
+        return {"otherGroups": self.other_groups}
 
     @abstractmethod
     def for_test(self, call_timeout: float) -> "Subscription":
@@ -236,11 +194,8 @@ class Subscription(ABC):
         """A copy that is prepared separately."""
         return copy.copy(self)
 
-    def group_start(self) -> str:
-        return self.options.start or "all"
-
-    async def prepare(self, session: Session) -> None:  # noqa: B027
-        """Runs before the first pop from a shard."""
+    async def prepare(self, session: Session, registered: Json) -> None:  # noqa: B027
+        """Runs with the daemon's response to the registration, before the first pop from a shard."""
 
     def stopped(self) -> None:  # noqa: B027
         """Runs when the worker has ended."""
@@ -259,16 +214,11 @@ class Subscription(ABC):
         """Ends a shared lease in the partition of this message only, if that is possible."""
 
     def pop_path(self) -> str:
-        return self.path
+        return self.path()
 
-    def partition_path(self, partition: str) -> str:
-        """The path of a short poll for one partition. A URL cannot name `.` or `..`, so it then takes any."""
-        path = self.path.replace(f"&timeout={POLL_SECONDS * 1000}", f"&timeout={BRIEF_SECONDS * 1000}")
-        return path if partition in ("", ".", "..") else path.replace("?", f"/partition/{segment(partition)}?", 1)
-
-    async def wait_to_pop(self) -> str:
-        """Delays the next poll while the subscription is paused, and returns its path."""
-        return self.path
+    async def wait_to_pop(self) -> tuple[str, int]:
+        """Delays the next poll while the subscription is paused, and returns its path and its wait."""
+        return self.path(), POLL_SECONDS
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         """The work that runs beside the dispatcher."""
@@ -281,9 +231,20 @@ class Subscription(ABC):
         return ack_item(message, "failed", str(failure), delay)
 
     def backoff(self, message: Message) -> float | None:
-        if (first := self.options.backoff) is None:
-            return None
+        """The delay after a failure, or None if the daemon chooses it."""
+        return None if self.options.backoff is None else self.delay(message)
+
+    def delay(self, message: Message) -> float:
+        first = 1 if self.options.backoff is None else self.options.backoff
         return min(first * 2.0 ** min(message.delivery_attempt - 1, 16), max(first, MAX_BACKOFF_SECONDS))
+
+    def lease_of(self, session: Session, response: Json, sent_at: float) -> Lease:
+        """The lease of a pop. The keeper renews it until it is removed from there."""
+        lease = Lease(response["pop"]["leaseId"], is_suspect=response.get("alone", False))
+        lease.renewed_at = session.keeper.arrival(sent_at)
+        lease.permit(response)
+        session.keeper.leases[lease] = self, replace(session, waiting=lambda response: response)
+        return lease
 
     def check_report(self, response: Json) -> float:
         """Logs the failures in the response to a report, and returns the time to wait. Raises a permanent one."""
@@ -291,7 +252,9 @@ class Subscription(ABC):
             log.warning("the ack of %r was rejected: %s", rejected["transactionId"], rejected["error"])
         if error := response.get("popError"):
             rejection = Rejected(error["status"], error["code"], error["error"])
-            if not (is_transient(rejection.status) or rejection.code in LEFT_TO_POLL):
+            if rejection.code in LEFT_TO_POLL:
+                return REJECTED_SECONDS
+            if not is_transient(rejection.status):
                 raise rejection
             log.warning("cannot pop from %r: %s", self.options.queue, rejection)
             return 1
@@ -304,7 +267,7 @@ class Subscription(ABC):
         elif not intake.takes_suspect:
             batch.hand_back(first, delay=1)
         else:
-            log.warning("running %r of %r alone, because its leases keep expiring", first.transaction_id, first.queue)
+            log.warning("running %s alone, because its lease has expired", label(first))
             async with intake.closed():
                 await self._handle_suspect(session, batch)
 
@@ -327,7 +290,8 @@ class Subscription(ABC):
             queue = await session.request("POST", PREVIEW_PATH, {"queue": message.queue, "options": {}})
         except Rejected:
             return True
-        return bool(message.delivery_attempt + 1 >= (queue["options"].get("maxDeliveries", DEFAULT_DELIVERIES) or math.inf))
+        limit = queue["options"].get("maxDeliveries", DEFAULT_DELIVERIES) or math.inf
+        return bool(message.delivery_attempt + 1 >= limit)
 
     async def _handle_in_empty_worker(self, session: Session, batch: Batch) -> None:
         """Any other handler may kill the process, so the batch is not leased while one runs."""
@@ -338,66 +302,44 @@ class Subscription(ABC):
                 await self._send_acks(session, batch)
                 if not await session.intake.empty():
                     return
-                response = await session.request("POST", self.partition_path(first.partition), {})
+                sent_at, path = time.monotonic(), f"{self.path(first.partition)}&wait=true&timeout=500"
+                try:
+                    response = await session.request("POST", path, {})
+                except Rejected:  # the next poll meets the same rejection
+                    return
                 if not (messages := Message.parse_all(response["pop"], first.queue)):
                     return
-                batch = Batch(messages, lease=Lease.of(response))
-                renewals.callback(asyncio.create_task(self.renew(session, batch.lease)).cancel)
+                batch = Batch(messages, lease=self.lease_of(session, response, sent_at))
+                renewals.callback(session.keeper.leases.pop, batch.lease)
             await self._handle_each(session, batch, lambda: not session.stopping.is_set())
             await self._send_acks(session, batch)
 
     async def _send_acks(self, session: Session, batch: Batch) -> None:
-        self.check_report(await session.request("POST", self.path, {"acknowledgments": batch.acks, "pop": False}))
-        batch.acks = []
+        acks, batch.is_flushing = batch.unreported(batch.acks), True
+        response = await session.request("POST", self.path(), {"acknowledgments": acks, "pop": False})
+        self.finished.settle(acks, response["acks"])
+        self.check_report(response)
+        batch.acks, batch.is_flushing = [], False
 
     async def _handle_each(self, session: Session, batch: Batch, may_continue: Callable[[], bool]) -> None:
+        lease = batch.lease
         try:
             for message in batch.messages:
-                if batch.lease.is_suspect and batch.acks and not self.reserves:
+                if lease.is_suspect and batch.acks and not self.reserves:
                     # The next message may kill the process again, which must not repeat the finished ones.
                     await self._send_acks(session, batch)
-                if not may_continue() or batch.lease.is_ending:
+                # After a stall, another worker may have the partition.
+                is_lost = batch.is_lost or time.monotonic() > lease.renewed_at + self.options.lease
+                if not may_continue() or lease.is_ending or is_lost:
                     batch.hand_back(message)
                     break
                 if not await self.handle(session, batch, message):
-                    if self._may_override_queue and any(ack["status"] == "failed" for ack in batch.acks[-1:]):
-                        await self._warn_of_queue_backoff(session)
                     break
                 batch.acks.append(ack_item(message, "completed"))
-                await asyncio.sleep(0)  # lets the renewal run between handlers that never wait
+        except Interrupted:
+            batch.hand_back(message, RETURN_SECONDS)
         except SimulatedCrash:
             # Without a contract, only an ack can end the lease.
+            self.finished.settle(batch.acks, [{"success": True}] * len(batch.acks))
             batch.acks = [] if self.reserves else [ack_item(batch.messages[0], "retry")]
             batch.steps, batch.crashed = [], True
-
-    async def _warn_of_queue_backoff(self, session: Session) -> None:
-        """Runs at the first failure, so that it costs a healthy worker nothing."""
-        self._may_override_queue, queue = False, self.options.queue
-        preview = await session.waiting(session.try_once(PREVIEW_PATH, {"queue": queue, "options": {}}))
-        if preview and (option := overridden_option(preview["options"])):
-            session.transport.warn_once(
-                f"the worker's default backoff of 1 s overrides the {option} of {queue!r}; "
-                "pass backoff=None to use the queue's, or a number to keep the worker's"
-            )
-
-    async def renew(self, session: Session, lease: Lease) -> None:
-        path, seconds = f"/api/v1/lease/{lease.id}/extend", self.options.lease
-        # The report of the batch meets the same rejection, and raises it.
-        with contextlib.suppress(Rejected):
-            stalled = False
-            while True:
-                await asyncio.sleep(seconds / (12 if stalled else 3))
-                if lease.is_ending:
-                    return
-                heartbeats = [batch.heartbeat for batch in lease.batches if batch.heartbeat]
-                for batch in lease.batches:
-                    batch.heartbeat = None
-                await asyncio.gather(*(session.steps([each]) for each in heartbeats))
-                result = await session.request("POST", path, {"seconds": seconds})
-                # The handler can still report progress before the lease ends.
-                stalled = result.get("code") == "no_progress"
-                if not (result["success"] or stalled):
-                    cause = result.get("error", "it has ended")
-                    log.warning("cannot renew a lease in %r: %s", self.options.queue, cause)
-                    break
-        lease.is_ending = True

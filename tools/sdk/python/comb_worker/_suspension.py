@@ -6,8 +6,7 @@ after each crash without running the step. The operation's history holds the cou
 
 import time
 
-from ._backoff import MAX_BACKOFF_SECONDS
-from ._messages import Json, Message, ack_item
+from ._messages import MAX_BACKOFF_SECONDS, Json, Message, ack_item
 from ._subscription import Session
 from ._transport import log
 

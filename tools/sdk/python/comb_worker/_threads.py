@@ -1,9 +1,8 @@
-"""Runs plain functions on threads, and reports a blocked event loop.
+"""Runs plain functions on threads.
 
-An overdue handler counts towards `concurrency`, and its stack is logged every minute. The worker keeps extending the
-window of its attempt, and raises `WindowLost` if only half of `grace` is left. Without a token that may reconcile, the
-attempt stays open instead, which protects the call only while the lease lasts. `retryWithinProviderWindow` does not
-wait for the thread.
+An overdue handler counts towards `concurrency`. The worker keeps extending the window of its attempt, and raises
+`WindowLost` if only half of `grace` is left. Without a token that may reconcile, the attempt stays open instead, which
+protects the call only while the lease lasts. `retryWithinProviderWindow` does not wait for the thread.
 """
 
 import asyncio
@@ -12,19 +11,17 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
-from ._transport import log
-
-BLOCKED_SECONDS = 1
-REPORT_INTERVAL_SECONDS = 60
+from ._logs import describe, log, one_line, user_frames
 
 
-def _location(thread: int | None) -> str:
+def location(thread: int | None) -> str:
     frame = sys._current_frames().get(thread or 0)
-    return "".join(traceback.format_stack(frame, limit=12)).rstrip() if frame else "(it has ended)"
+    return user_frames(traceback.extract_stack(frame)) if frame else ""
 
 
 def _close_django_connections(*, only_old: bool) -> None:
@@ -32,47 +29,45 @@ def _close_django_connections(*, only_old: bool) -> None:
     if (database := sys.modules.get("django.db")) and sys.modules["django.conf"].settings.configured:
         try:
             (database.close_old_connections if only_old else database.connections.close_all)()
-        except Exception:
-            log.warning("cannot close Django's database connections", exc_info=True)
+        except Exception as error:
+            log.warning("cannot close Django's database connections: %s", one_line(describe(error)))
 
 
 class Job:
-    """One call on a thread. It sees the context variables of its creator."""
+    """One call, on a thread or in a task. It sees the context variables of its creator."""
 
-    def __init__(self, function: Callable[[], object]) -> None:
-        self._function, self._context = function, copy_context()
+    def __init__(self) -> None:
         self._result: object = None
         self.error: Exception | None = None
         self.thread: int | None = None
+        self.is_running = True
         self.ended = asyncio.Event()
 
-    def run(self) -> None:
+    def _fail(self, error: BaseException) -> None:
+        if not isinstance(error, Exception):
+            cause, error = error, RuntimeError(f"the function raised {type(error).__name__}")
+            error.__cause__ = cause
+        self.error = error
+
+    def run(self, function: Callable[[], object]) -> None:
         self.thread = threading.get_ident()
         try:
-            self._result = self._context.run(self._function)
-        except Exception as error:
-            self.error = error
+            self._result = function()
         except BaseException as error:
-            self.error = RuntimeError(f"the function raised {type(error).__name__}")
-            self.error.__cause__ = error
+            self._fail(error)
+        self.is_running = False
+
+    def cancel(self) -> None:
+        """A thread cannot be cancelled."""
+
+    def location(self) -> str:
+        return location(self.thread)
 
     async def ends_within(self, seconds: float | None) -> bool:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.ended.wait()
         return self.ended.is_set()
-
-    async def wait_overdue(self, name: str) -> None:
-        """Waits for a call that has exceeded its timeout, and logs where it is."""
-        delay = 0.25
-        while not await self.ends_within(delay):
-            log.error(
-                "%s is still running after its timeout, and a thread cannot be cancelled; "
-                "limit its blocking calls to Call.current().remaining. It is at:\n%s",
-                name,
-                _location(self.thread),
-            )
-            delay = REPORT_INTERVAL_SECONDS
 
     def result(self) -> Any:
         if self.error:
@@ -87,7 +82,7 @@ class Threads:
     """
 
     def __init__(self) -> None:
-        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[Job, Callable[[], object]] | None] = queue.SimpleQueue()
         self._idle = 0
 
     def start(self, function: Callable[[], object]) -> Job:
@@ -96,7 +91,7 @@ class Threads:
         else:
             loop = asyncio.get_running_loop()
             threading.Thread(target=self._serve, args=[loop], name="comb-handler", daemon=True).start()
-        self._jobs.put(job := Job(function))
+        self._jobs.put((job := Job(), partial(copy_context().run, function)))
         return job
 
     def close(self) -> None:
@@ -107,39 +102,12 @@ class Threads:
         job.ended.set()
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
-        while job := self._jobs.get():
+        while work := self._jobs.get():
+            job, function = work
             _close_django_connections(only_old=True)
-            job.run()
+            job.run(function)
             _close_django_connections(only_old=True)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._ended, job)
         self._jobs.put(None)  # for the next thread
         _close_django_connections(only_old=False)
-
-
-@contextlib.contextmanager
-def report_blocked_loop() -> Iterator[None]:
-    """Logs the code that blocks the running loop, while it does."""
-    loop, thread, closed = asyncio.get_running_loop(), threading.get_ident(), threading.Event()
-
-    def watch() -> None:
-        while not closed.wait(BLOCKED_SECONDS / 5):
-            responded = threading.Event()
-            try:
-                loop.call_soon_threadsafe(responded.set)
-            except RuntimeError:  # the loop is closed
-                return
-            if not responded.wait(BLOCKED_SECONDS) and not closed.is_set():
-                log.warning(
-                    "the event loop has been blocked for over %g s, which delays timeouts and lease renewals; "
-                    "define a handler that blocks with `def` instead of `async def`. The loop is at:\n%s",
-                    BLOCKED_SECONDS,
-                    _location(thread),
-                )
-                closed.wait(REPORT_INTERVAL_SECONDS)
-
-    threading.Thread(target=watch, name="comb-watchdog", daemon=True).start()
-    try:
-        yield
-    finally:
-        closed.set()

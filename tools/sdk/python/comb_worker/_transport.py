@@ -1,18 +1,20 @@
 """HTTP requests with tokens, TLS, failover and resends."""
 
 import asyncio
+import base64
 import concurrent.futures
 import contextlib
 import copy
 import inspect
 import json
-import logging
 import os
 import random
+import re
 import ssl
+import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any, ClassVar, TypeVar
@@ -22,13 +24,13 @@ import aiohttp
 from yarl import URL
 
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
+from ._logs import log as log
+from ._logs import one_line
 from ._messages import Json
 from ._nodes import Nodes
 from ._shards import NO_MAP, Deployment, MapChanged, Position, Route, ShardMap
 from ._spread import create_queue
 from ._versions import CHECK_SECONDS, check_versions, parse_health
-
-log = logging.getLogger("comb_worker")
 
 T = TypeVar("T")
 Headers = dict[str, str]
@@ -45,6 +47,10 @@ BRIEF_RESPONSE_SECONDS = 5
 CONFIRM_SECONDS = 1
 # A request that takes longer to reach its node is not executed, because it may have been resent and undone.
 START_SECONDS = 10
+# The wait for a token from an event loop that may be blocked, after which the previous token is used.
+BORROW_SECONDS = 0.1
+# Proxies decode, merge or reject such segments of a path.
+UNSAFE_SEGMENT = re.compile(r"[/\\%?#;\x00-\x1f\x7f-\x9f]|\A\.\.?\Z|\A~base64~")
 MAP_PATH = "/api/v1/shards"
 POSITION_HEADER = "Comb-Position"
 WARNING_HEADER = "Comb-Warning"
@@ -71,9 +77,17 @@ encode = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
 
 def segment(name: str) -> str:
     """A name as one segment of a path."""
-    if not isinstance(name, str) or name in ("", ".", ".."):
-        raise ConfigurationError(f"{name!r} is not a usable name; pass a string other than '', '.' and '..'")
+    if not (isinstance(name, str) and name):
+        raise ConfigurationError(f"{name!r} is not a usable name; pass a string that is not empty")
+    if UNSAFE_SEGMENT.search(name):
+        return "~base64~" + base64.urlsafe_b64encode(name.encode()).decode().rstrip("=")
     return quote(name, safe="")
+
+
+def _usable(text: str) -> str:
+    if not ((token := text.lstrip("\ufeff").strip()).isascii() and token.isprintable()):
+        raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
+    return token
 
 
 def _parse(body: bytes) -> Any:
@@ -84,12 +98,14 @@ def _parse(body: bytes) -> Any:
         return json.loads(body, parse_int=lambda digits: int(digits) if len(digits) < 640 else Decimal(digits))
 
 
-def _rejection(status: int, body: bytes) -> Rejected:
+def _rejection(status: int, body: bytes, path: str = "") -> Rejected:
     try:
         error = json.loads(body)
         code, message = error.get("code", "error"), error["error"]
         if "code" not in error and "detail" in error:  # the format of the routes for keys, timers and locks
             code, message = message, error["detail"]
+        elif status == 403 and "detail" in error and path.endswith("/register"):
+            message = error["detail"]
         if status == 401:
             message += "; pass a valid token to Client, or set COMB_TOKEN"
         rejection = Rejected(status, code, message)
@@ -174,8 +190,8 @@ class Transport(ABC):
         self._warned: set[int] = set()
         self._has_reached_comb = False
         self._checked_until: dict[str, float] = {}
-        self._clock_offsets: dict[str, float] = {}
         """By URL, the time until which its version need not be checked again."""
+        self._clock_offsets: dict[str, float] = {}
 
     @property
     def deployment(self) -> Deployment:
@@ -185,9 +201,10 @@ class Transport(ABC):
     def map(self) -> ShardMap:
         return self.deployment.map
 
-    @property
-    def has_token(self) -> bool:
-        return self._token is not None
+    def daemon_time(self, route: Route, moment: float) -> float | None:
+        """The Unix time on a shard's clock at this monotonic time, if it is known."""
+        urls = self.deployment.nodes(known := self.map, known.addressee(route.shard or 0)).urls
+        return min((self._clock_offsets[url] + moment for url in urls if url in self._clock_offsets), default=None)
 
     async def close(self) -> None:
         self._deployment.close()
@@ -223,20 +240,10 @@ class Transport(ABC):
                 if inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                     work.close()
 
-    async def request(
-        self,
-        method: str,
-        path: str,
-        body: object,
-        *,
-        retry_for: float,
-        wait: float = 0,
-        route: Route = SHARD_0,
-        token: str | None = None,
-    ) -> Any:
-        """Sends a request, and resends it for `retry_for` seconds. Each URL of its shard is tried at least once."""
+    async def request(self, method: str, path: str, body: object, *, retry_for: float, **options: Any) -> Any:
+        """`send` with a body that is not encoded yet."""
         data = None if body is None else encode(body).encode()
-        return await self.send(method, path, data, retry_for=retry_for, wait=wait, route=route, token=token)
+        return await self.send(method, path, data, retry_for=retry_for, **options)
 
     async def send(
         self,
@@ -245,22 +252,22 @@ class Transport(ABC):
         data: bytes | None,
         *,
         retry_for: float,
-        wait: float = 0,
+        limit: float = RESPONSE_SECONDS,
+        grows: bool = False,
         route: Route = SHARD_0,
         token: str | None = None,
         on_doubt: Callable[[CombError], None] | None = None,
     ) -> Any:
-        """`request` with an encoded body. `token` is one that the caller has obtained.
+        """Sends a request, and resends it for `retry_for` seconds. Each URL of its shard is tried at least once.
 
+        A try takes up to `limit` seconds, which double after a timeout if it `grows`. `token` is the caller's own.
         `on_doubt` receives each failure after which the request may have been committed.
         """
         deployment, deadline, rounds, tried = self.deployment, time.monotonic() + retry_for, 0, set[str]()
-        timeout = BRIEF_RESPONSE_SECONDS if route.is_brief else wait + RESPONSE_SECONDS
+        timeout = BRIEF_RESPONSE_SECONDS if route.is_brief else limit
         while True:
             if route.is_outdated(known := deployment.map):
                 raise MapChanged
-            if route.prepare:
-                await route.prepare()
             shard = known.addressee(deployment.home if route.shard is None else route.shard)
             nodes = deployment.nodes(known, shard)
             while not nodes.is_chosen:
@@ -273,6 +280,7 @@ class Transport(ABC):
             position = deployment.positions[shard] if self.sends_positions else None
             if path.startswith(("/health", MAP_PATH)):
                 headers, position = {}, None
+            sent_at = time.monotonic()
             try:
                 send = partial(self._send, method, nodes, base, path, data, headers, timeout, token, position)
                 send = partial(self._at_shard, send, deployment, shard, base, token)
@@ -280,6 +288,8 @@ class Transport(ABC):
                 deployment.failing.discard(shard)
                 return response
             except (Rejected, Unavailable) as error:
+                if grows and time.monotonic() >= sent_at + timeout:
+                    timeout = min(2 * timeout, RESPONSE_SECONDS)
                 if redirection := isinstance(error, Rejected) and error._redirection:
                     await self._adopt(deployment, redirection, token)
                     if deployment.map is not known:
@@ -406,7 +416,7 @@ class Transport(ABC):
         if len(self._warned) < MAX_WARNINGS and hash(text) not in self._warned:
             self._warned.add(hash(text))
             last = "; further warnings are not logged" if len(self._warned) == MAX_WARNINGS else ""
-            log.warning("%s%s", text if text.isprintable() else repr(text), last)
+            log.warning("%s%s", one_line(text), last)
 
     async def back_off(self, rounds: int) -> None:
         await self._sleep(0.03 * 2 ** min(rounds, 6) * random.uniform(0.5, 1))
@@ -425,20 +435,22 @@ class Transport(ABC):
         try:
             supplied = self._token() if callable(self._token) else self._token
             text = supplied if isinstance(supplied, str) else await self._with_timeout(supplied)
-            token = text.lstrip("\ufeff").strip()
+            return _usable(text)
+        except ConfigurationError:
+            raise
         except Exception as error:
             raise Unavailable(f"the token function raised {type(error).__name__}") from error
-        if not (token.isascii() and token.isprintable()):
-            raise ConfigurationError("the token contains invalid characters; use the output of `combctl token`")
-        return token
 
     async def _check_version(self, nodes: Nodes, base: str, timeout: float, headers: Headers) -> None:
         """Raises if the node or its leader is older than this library. A proxy that hides the route passes."""
         headers = {name: value for name, value in headers.items() if name == "Authorization"}
+        sent_at = time.monotonic()
         status, body, _, _ = await self._exchange("GET", nodes, base, "/health", None, headers, timeout)
         if health := parse_health(body):
             check_versions(base, health)
-            if isinstance(now_ms := health.get("nowMs"), int):
+            # A response that is read late would make the daemon's clock seem slow, and all requests too old.
+            is_usable = time.monotonic() < sent_at + 1 or base not in self._clock_offsets
+            if is_usable and isinstance(now_ms := health.get("nowMs"), int):
                 self._clock_offsets[base] = now_ms / 1000 - time.monotonic()
         elif is_transient(status):
             raise _rejection(status, body)
@@ -484,7 +496,7 @@ class Transport(ABC):
             self._checked_until.pop(base, None)
             if self._has_reached_comb and not (is_transient(status) or status in TOO_LARGE):
                 raise Unavailable(f"the response from {base} is not Comb's: HTTP {status} {body[:100]!r}")
-        raise _rejection(status, body)
+        raise _rejection(status, body, path)
 
     def _failure(self, nodes: Nodes, base: str, error: Exception) -> CombError:
         if isinstance(error, ssl.SSLCertVerificationError) and len(nodes.urls) == 1:
@@ -492,7 +504,9 @@ class Transport(ABC):
                 f"cannot verify the certificate of {base}: {getattr(error, 'certificate_error', error)}; "
                 "check the host name, and pass ca_file or set COMB_CA_CERT"
             )
-        return Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
+        failure = Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
+        failure._is_unsent = isinstance(error, ConnectionRefusedError | aiohttp.ClientConnectorError)
+        return failure
 
 
 def forget_closed_loops(by_loop: dict[asyncio.AbstractEventLoop, Any]) -> None:
@@ -501,39 +515,80 @@ def forget_closed_loops(by_loop: dict[asyncio.AbstractEventLoop, Any]) -> None:
             by_loop.pop(loop, None)
 
 
+class _Pool:
+    """The connections of one event loop. If one fails, the idle ones are probably dead too, so none is reused."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._tls = tls
+        self._current: aiohttp.ClientSession | None = None
+        self._users: dict[aiohttp.ClientSession, int] = {}
+
+    @contextlib.asynccontextmanager
+    async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
+        # No connection limit: long polls must not delay other requests.
+        self._current = session = self._current or aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+        )
+        self._users[session] = self._users.get(session, 0) + 1
+        try:
+            yield session
+        except (aiohttp.ClientError, OSError) as error:
+            if session is self._current and not isinstance(error, aiohttp.ClientConnectorError):
+                self._current = None
+            raise
+        finally:
+            self._users[session] -= 1
+            if session is not self._current and not self._users[session]:
+                del self._users[session]
+                await session.close()
+
+    async def close(self) -> None:
+        for session in list(self._users):
+            await session.close()
+
+
 class AsyncTransport(Transport):
     def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
         super().__init__(urls, token, tls)
         self._tls = tls
-        # Connections belong to the event loop that opened them.
-        self._pools: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[object, None]]] = {}
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[object, None]]] = {}
         self._jobs: set[asyncio.Task[Any]] = set()
+        self._thread = threading.local()
+        self._awaited_token: str | None = None
 
     async def close(self) -> None:
         await super().close()
         if pool := self._pools.get(asyncio.get_running_loop()):
             await pool[1].aclose()
 
-    async def _session(self) -> aiohttp.ClientSession:
+    async def _pool(self) -> _Pool:
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
             forget_closed_loops(self._pools)
-            # No connection limit: long polls must not delay a lease renewal.
-            session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
-            closer = self._close_with_loop(loop, session)
-            self._pools[loop] = (session, closer)
+            closer = self._close_with_loop(loop, pool := _Pool(self._tls))
+            self._pools[loop] = (pool, closer)
             await anext(closer)
         return self._pools[loop][0]
 
-    async def _close_with_loop(
-        self, loop: asyncio.AbstractEventLoop, session: aiohttp.ClientSession
-    ) -> AsyncGenerator[object, None]:
+    async def _close_with_loop(self, loop: asyncio.AbstractEventLoop, pool: _Pool) -> AsyncGenerator[object, None]:
         """`asyncio.run` closes suspended generators before it closes its loop."""
         try:
             yield None
         finally:
             self._pools.pop(loop, None)
-            await session.close()
+            await pool.close()
+
+    def borrow_tokens_from(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Makes this thread call an asynchronous token function on `loop`, to which its resources may belong."""
+        self._thread.lender, self._thread.loan = loop, None
+
+    async def token(self) -> str | None:
+        if not (self._awaited_token and (loop := getattr(self._thread, "lender", None))):
+            return await super().token()
+        if not self._thread.loan or self._thread.loan.done():
+            self._thread.loan = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(outcome_of(self.token()), loop))
+        await asyncio.wait([self._thread.loan], timeout=BORROW_SECONDS)
+        return _usable(self._awaited_token)
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -558,12 +613,13 @@ class AsyncTransport(Transport):
     async def _with_timeout(self, token: Awaitable[str]) -> str:
         """A push that waits for its token delays the later ones for its partition."""
         async with asyncio.timeout(RESPONSE_SECONDS):
-            return await token
+            self._awaited_token = await token
+            return self._awaited_token
 
     async def _exchange(
         self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
     ) -> Response:
-        session, loop, url = await self._session(), asyncio.get_running_loop(), URL(base + path, encoded=True)
+        pool, loop, url = await self._pool(), asyncio.get_running_loop(), URL(base + path, encoded=True)
         limits = aiohttp.ClientTimeout(total=timeout, connect=CONNECT_SECONDS)
 
         def abandon() -> None:
@@ -571,7 +627,7 @@ class AsyncTransport(Transport):
                 scope.reschedule(0)
 
         try:
-            async with asyncio.timeout(None) as scope:
+            async with pool.session() as session, asyncio.timeout(None) as scope:
                 with nodes.request_to(base, lambda: loop.call_soon_threadsafe(abandon)):
                     async with session.request(
                         method, url, data=data, headers=headers, timeout=limits, allow_redirects=False

@@ -4,30 +4,32 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta, tzinfo
-from typing import Any, Literal, Protocol, TypeVar, overload
+from typing import Any, Literal, Protocol, TypeVar, cast, overload
 
-from ._backoff import DEFAULT_BACKOFF
 from ._blocking import BlockingClient
 from ._calls import is_async
 from ._client import Client
-from ._consumer import Consumer, Handler
+from ._consumer import DEFAULT_TIMEOUT, Consumer, Handler
 from ._contract import Requirements
 from ._dispatcher import Dispatcher
 from ._effect import EffectRunner
-from ._errors import CombError, ConfigurationError, check_seconds
-from ._flags import flag
-from ._history import group_name
+from ._errors import CombError, ConfigurationError, check_flag, check_seconds
 from ._intake import Intake
-from ._messages import ResultId
+from ._keeper import Keeper
+from ._messages import DEFAULT_GROUP, ResultId
+from ._pops import group_name
 from ._recurring import ScheduledConsumer, content, timing
 from ._registered import SERIALS, BlockingEffect, Effect
-from ._signals import stop_on_signals
+from ._runner import STUCK_SECONDS, Runner, TaskJob
+from ._signals import EXIT_SECONDS, exit_later, handles_signals, stop_on_signals
 from ._subscription import Intercept, Options, Session, Subscription
-from ._threads import report_blocked_loop
-from ._transport import log
+from ._transport import AsyncTransport
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Handler)
+
+# After `shutdown_timeout`, cancelled calls have this long to end, and their batches to be reported.
+REPORT_SECONDS = 3
 
 
 class _EffectDecorator(Protocol):
@@ -36,6 +38,13 @@ class _EffectDecorator(Protocol):
 
     @overload
     def __call__(self, handler: Callable[[T, str], ResultId], /) -> BlockingEffect[T]: ...
+
+
+def _end_process_if_stuck(runner: Runner) -> None:
+    """A task would keep `asyncio.run` waiting. A thread would go on although its message runs elsewhere."""
+    if jobs := [job for job in runner.running() if runner.error or isinstance(job, TaskJob)]:
+        seconds = EXIT_SECONDS if runner.error else STUCK_SECONDS
+        exit_later(seconds, lambda: any(job.is_running for job in jobs), waits_for_services=True)
 
 
 class Worker:
@@ -65,23 +74,23 @@ class Worker:
         queue: str,
         *,
         group: str = "",
-        timeout: float | None = None,
+        timeout: float | None = DEFAULT_TIMEOUT,
         start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = DEFAULT_BACKOFF,
+        backoff: float | None = None,
     ) -> Callable[[H], H]:
         """Registers `handler(message)`, which receives each message at least once.
 
         Returning completes the message. An exception fails it; see also `Retry` and `DeadLetter`.
-        A new group handles the existing messages unless `start` is "new". Without `start`, the worker logs a warning
-        if another group has finished some of them.
+        A new group handles the existing messages unless `start` is "new". Without `start`, the worker does not start
+        if a group of another worker has finished some of them. A `timeout` of None is the default of an hour.
 
         The lease is renewed at a third of its length. The consumer takes more than `concurrency` partitions only while
         they need under 25 ms on average, and these count towards the group's limits. If no handler is free for a
         second, the partitions that have not started return to the queue. That uses no retry, but raises their
-        `delivery_attempt`. An ack waits at most 50 ms to share a request.
+        `delivery_attempt`. An ack waits at most 50 ms to share a request, or about 250 ms for the rest of its batch.
 
         With shards, `concurrency` covers all of them and a new group has one starting point, while contracts, lookups
         and an effect's `pause_after` apply to each shard. On a shard that was replaced, the worker repeats its
@@ -109,12 +118,12 @@ class Worker:
         catch_up: Literal["one", "all", "none"] = "one",
         skip_if_unfinished: bool = False,
         group: str = "",
-        timeout: float | None = None,
+        timeout: float | None = DEFAULT_TIMEOUT,
         start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = DEFAULT_BACKOFF,
+        backoff: float | None = None,
     ) -> Callable[[H], H]:
         """Like `consume`, and at its start the worker declares a schedule that pushes a message at each occurrence.
 
@@ -156,7 +165,7 @@ class Worker:
         timeout: float = 30,
         grace: float | None = None,
         source: str | None = None,
-        ordered: bool = False,
+        ordered: bool | None = None,
         repeatable: bool = False,
         handoff: bool = False,
         decode: Callable[[Any], Any] | None = None,
@@ -167,56 +176,50 @@ class Worker:
         concurrency: int = 8,
         batch: int = 10,
         lease: int = 30,
-        backoff: float | None = DEFAULT_BACKOFF,
+        backoff: float | None = None,
     ) -> _EffectDecorator:
         """Registers `handler(data, key)`, which causes an effect and returns its result id.
 
         Raise `NoEffect` if the provider certainly did nothing. After any other exception the outcome is unknown, and
         the handler is not called again until `Effect.lookup` or an operator finds that the effect did not happen.
 
-        A result that is None, blank, too long, a JSON document or a word like "null" or "error" is an unknown outcome. A
+        A result that is None, blank, too long, a document or a status like "declined" or 402 is an unknown outcome. A
         lookup can confirm it, but only an operator can allow another attempt. The text of an exception other than
         `NoEffect` goes to the logger `comb_worker`, and not to the ledger. The handler does not start if recording the
         attempt took more than half of `timeout`. A replayed dead letter is dead-lettered again unless its operation was
         reopened. If a `repeatable` effect uses up its failures, the verdict is `indeterminate` unless each was a
         `NoEffect`.
 
-        A contract that the worker creates requires a result id, parks unknown outcomes, ends an operation after 10
+        A contract that the worker creates requires a result id, ends an operation after 10
         failures, and has an `attemptMaxSeconds` of `timeout + grace + 1`. `update_contract` never lowers that value,
         and keeps the fields that the options do not concern. Like a lookup, it needs a token that may reconcile, with
         `--owner` if the contract has an owner.
 
         If an existing contract's `attemptMaxSeconds` is less than `timeout + grace`, the worker records its own longer
-        window with each attempt. It does not start if `contract` sets the shorter value. If `grace` is unset and the
-        contract leaves less than 30 seconds after `timeout`, the worker uses the remainder and warns; if nothing
-        remains, it uses 30 seconds.
+        window with each attempt. It does not start if `contract` sets the shorter value.
 
         Args:
             timeout: Seconds until a call or a lookup is cancelled. A thread runs on, and delays the next attempt.
-            grace: Seconds after the timeout in which the provider may still act or its search may lag; 30 by default.
+            grace: Seconds after the timeout in which the provider may still act or its search may lag; 120 by default.
             source: The system that issues the result ids.
-            ordered: An unknown outcome blocks its partition instead of being set aside.
+            ordered: An unknown outcome blocks its partition instead of being set aside. By default it does so in a
+                partition that the producer has named, if the effect has a lookup when its contract is created.
             repeatable: The handler is safe to run twice, so no attempt is recorded and every failure is retried.
             handoff: The handler stores the work for a relay, is safe to run twice, and returns a reference to it.
             decode: Converts the payload before the attempt. If it raises, the message is dead-lettered.
             contract: Further fields of the contract, which is created if the group has none.
             update_contract: Change an existing contract to match these options.
-            start: Whether a new group also handles the existing messages. By default it does, with a warning.
+            start: Whether a new group also handles the existing messages. It is required as for `consume`.
             pause_after: Unknown outcomes in a row after which the worker only probes; 0 never pauses.
             concurrency: Partitions processed at the same time.
             batch: Maximum messages per pop.
             lease: Seconds until the messages of a crashed worker are released.
-            backoff: First retry delay in seconds; it doubles up to a minute. None uses the queue's retryBackoff.
+            backoff: First retry delay in seconds; it doubles up to a minute. By default the queue's delay applies,
+                or else the retries span five minutes.
         """
-        options = Options(queue, group, concurrency, batch, lease, backoff)
-
-        def warn(text: str) -> None:
-            log.warning("in the effect on %r, %s", queue, text)
-
-        ordered, repeatable = flag("ordered", ordered, warn), flag("repeatable", repeatable, warn)
-        handoff, update_contract = flag("handoff", handoff, warn), flag("update_contract", update_contract, warn)
+        options = Options(queue, group, concurrency, batch, lease, backoff, start)
         requirements = Requirements(
-            timeout, grace, source, ordered, repeatable or handoff, contract or {}, update_contract, start, handoff
+            timeout, grace, source, ordered, repeatable or handoff, contract or {}, update_contract, handoff
         )
         serial = next(SERIALS)
 
@@ -264,13 +267,20 @@ class Worker:
         `shutdown_timeout`, the worker logs each result id that it could not record.
 
         A process that a handler forks with `multiprocessing` survives the first signal from outside. `terminate()`
-        still ends it, with SIGKILL after a second. Children of the `spawn` and `forkserver` methods have the default
-        signal handlers.
+        still ends it, with SIGKILL after a second. A child of the `spawn` or `forkserver` method survives only the
+        first SIGINT, from any sender.
+
+        If a call is still running 10 seconds after its timeout, the worker finishes its other work and raises. With
+        `signals`, it ends the process 5 seconds later if the call is still running.
         """
-        signals = flag("signals", signals, log.warning)
+        check_flag("signals", signals)
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
             async with self._session() as (session, dispatchers):
-                await self._serve(session, dispatchers)
+                try:
+                    await self._serve(session, dispatchers)
+                finally:
+                    if handles_signals():
+                        _end_process_if_stuck(session.runner)
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -298,9 +308,13 @@ class Worker:
         if not self._subscriptions:
             raise ConfigurationError("the worker has no handlers; register one with worker.effect or worker.consume")
         self._loop = asyncio.get_running_loop()
-        transport = self.client._transport
+        transport, stopping = cast(AsyncTransport, self.client._transport), self._stopping
         transport.sends_positions |= any(each.reserves for each in self._subscriptions)
-        session = Session(transport, self._stopping, Intake(transport, self._stopping), self._intercept)
+        runner = Runner(stopping, intake := Intake(transport, stopping))
+        session = Session(transport, stopping, intake, runner, Keeper(transport, runner, stopping), self._intercept)
+        for each in self._subscriptions:
+            others = [it.options for it in self._subscriptions if it is not each]
+            each.other_groups = [it.group or DEFAULT_GROUP for it in others if it.queue == each.options.queue]
         dispatchers = [Dispatcher(each, session) for each in self._subscriptions]
         try:
             async with contextlib.AsyncExitStack() as cleanup:
@@ -309,10 +323,10 @@ class Worker:
                     await dispatcher.prepare()
                 if session.stopping.is_set():
                     await cleanup.aclose()
-                with report_blocked_loop():
+                async with session.keeper.running():
                     yield session, dispatchers
         finally:
-            session.threads.close()
+            runner.close()
             for subscription in self._subscriptions:
                 subscription.stopped()
             self._loop, self._stopping = None, asyncio.Event()
@@ -331,6 +345,10 @@ class Worker:
             returning = asyncio.create_task(session.intake.return_polls())
             session.aborted.add_done_callback(lambda _: returning.cancel())
             _, unfinished = await asyncio.wait(tasks, timeout=self._shutdown_timeout)
+            had_calls = bool(unfinished and session.runner.running())
+            if unfinished:
+                session.runner.interrupt()
+                _, unfinished = await asyncio.wait(tasks, timeout=REPORT_SECONDS)
         finally:
             self.stop()
             for task in tasks:
@@ -342,5 +360,9 @@ class Worker:
         for result in results:
             if isinstance(result, Exception):
                 raise result
+        if session.runner.error:
+            raise session.runner.error
         if unfinished:
             raise CombError("shutdown_timeout ended before all work was reported; it is recovered when its leases end")
+        if had_calls:
+            raise CombError("shutdown_timeout ended before all calls had finished, so they were cancelled")

@@ -20,11 +20,8 @@ from ._sql import DEFAULT_TABLE, Statements
 MAX_NAME_BYTES = 411
 MAX_TRANSACTION_ID_BYTES = 65535
 MAX_HEADERS, MAX_HEADER_NAME_BYTES, MAX_HEADERS_BYTES = 64, 256, 8192
-MAX_REMEMBERED_QUEUES = 1024
 
 log = logging.getLogger("comb_worker")
-_delay_tables: dict[str, set[str]] = {}
-"""For each queue, the tables in which this process has delayed messages, or about which it has warned."""
 _filtered_tables: set[str] = set()
 """The tables for which `status` has warned about row-level security."""
 
@@ -113,8 +110,8 @@ def add(
     the result.
 
     A delay is at most 10 years, and a delayed message has at most 1 MiB of data. A session with `autoflush` is flushed
-    first. With OpenTelemetry, the call records the span `create QUEUE`. In a queue without a contract, the relay
-    deletes a duplicate with a warning, whatever its data.
+    first. With OpenTelemetry, the call records the span `create QUEUE`. The relay deletes a duplicate, and keeps a row
+    with a known id and other data as rejected.
 
     A generated id has no routing key. For a named partition of a spread queue with a contract, pass an id such as
     `{customer-9}order-4711`; otherwise the row is rejected with `cross_shard`.
@@ -130,8 +127,6 @@ def add(
         context = {header: value for header, value in traced.items() if push.headers.get(header) != value}
     values: Json = {"payload": payload, "trace_context": _encode(context) if context else None}
     if timing:
-        if queue in _delay_tables or len(_delay_tables) < MAX_REMEMBERED_QUEUES:
-            _delay_tables.setdefault(queue, set()).add(table)
         values |= _timers.columns(name, {"op": "push", "partition": partition, "headers": dict(push.headers), **timing})
     else:
         values |= {"partition": partition, "headers": _encode(dict(push.headers)) if push.headers else None}
@@ -152,17 +147,10 @@ def cancel(
     """Cancels a delayed message when the connection's transaction commits, in every partition unless one is named.
 
     The message can be in the outbox or in the daemon. Nothing happens if it has been delivered, or never existed.
+    Pass the `table` to which it was added.
     """
     push = Push(queue, None, partition="Default" if partition is None else partition, transaction_id=transaction_id)
     _check(push)
-    tables = _delay_tables.get(queue)
-    if tables and table not in tables:
-        log.warning(
-            "outbox.cancel for %r uses the table %r, but outbox.add used %r; a message that is still there is not "
-            "cancelled, so pass the same table to both",
-            *(queue, table, min(tables)),
-        )
-        tables.add(table)
     operation = {"op": "withdraw"} | ({} if partition is None else {"partition": partition})
     values = {"payload": "", "trace_context": None, **_timers.columns(transaction_id, operation)}
     return _insert(connection, table, push, values, None)

@@ -100,6 +100,23 @@ def _until_reuse(rows: list[Row]) -> list[Row]:
     return rows
 
 
+def _comparable(rows: list[Row]) -> list[Row]:
+    """Leaves a delayed row for a later batch if an earlier row of this one cancels its id or gives it other data."""
+    kept, payloads, waiting = [], dict[tuple[str, str], set[tuple[str | None, str]]](), set[tuple[str, str]]()
+    for row in rows:
+        earlier = payloads.setdefault(name := (row.queue, row.transaction_id), set())
+        if name in waiting and not row.is_timer:
+            break
+        others = (payload != row.payload for target, payload in earlier if target in (row.target, None))
+        if name in waiting or (row.is_timer and row.payload and not row.cancelled and any(others)):
+            waiting.add(name)
+            continue
+        kept.append(row)
+        if not row.cancelled:
+            earlier.add((row.target, row.payload))
+    return kept
+
+
 def _without_repeats(checked: list[tuple[Row, Json]]) -> list[Row]:
     """Leaves the rows for a later batch that the daemon would wrongly merge with an earlier row of this one.
 
@@ -227,7 +244,7 @@ class Publisher:
     async def _publish(self, rows: list[Row], pauses: Pauses, check: Callable[[Rejected], None]) -> bool:
         """`check` sees a rejection first, and may raise."""
         try:
-            rows = await self._table.mark_cancelled(rows)
+            rows = await self._settle_delayed(await self._table.mark_cancelled(rows))
             identities = [row.identity for row in rows if not row.is_timer]
             if len(set(identities)) < len(identities):
                 rows = await self._settle_duplicates(rows)
@@ -297,20 +314,42 @@ class Publisher:
             deleted = [row for row in differs if not differs[row]]
             await self._commit([], deleted)
             if deleted:
-                log.warning(
+                log.info(
                     "deleted rows of %s whose queues already have their transaction ids: %r",
                     *(self._table.name, [(row.queue, row.transaction_id) for row in deleted]),
                 )
         for row in filter(differs.get, differs):
-            # A retry would publish the row as soon as the deduplication window has ended.
-            reason = f"{row.queue!r} already has the transaction id {row.transaction_id!r} with different data"
-            await self._table.reject([row], f"{SET_ASIDE}: payload_differs: {reason}", NEVER_SECONDS)
-            log.error(
-                "row %d of %s is not published (payload_differs): %s; delete the row, or give it another "
-                "transaction_id and set retry_at to NULL",
-                *(row.id, self._table.name, reason),
-            )
+            await self._keep_differing(row)
         return _without_repeats([(row, verdict) for row, verdict in checked if row not in differs]) + timers
+
+    async def _settle_delayed(self, rows: list[Row]) -> list[Row]:
+        """Sets the delayed rows aside whose ids are known with other data. The daemon would accept and drop them."""
+        rows = _comparable(rows)
+        if not (delayed := [row for row in rows if row.is_timer and row.payload and not row.cancelled]):
+            return rows
+        items = [row._replace(partition=row.target or "", headers=None, trace_context=None).item() for row in delayed]
+        try:
+            verdicts = await self._check(items, delayed)
+        except Rejected as error:
+            if not _concerns_only_the_row(error):
+                raise
+            return rows  # the transaction names the cause
+        differing = [row for row, verdict in zip(delayed, verdicts, strict=True) if verdict.get("payloadDiffers")]
+        if differing:
+            await self._commit([], [])  # raises if another relay has published since the batch was read
+        for row in differing:
+            await self._keep_differing(row)
+        return [row for row in rows if row not in differing]
+
+    async def _keep_differing(self, row: Row) -> None:
+        # A retry would publish the row as soon as the deduplication window has ended.
+        reason = f"{row.queue!r} already has the transaction id {row.transaction_id!r} with different data"
+        await self._table.reject([row], f"{SET_ASIDE}: payload_differs: {reason}", NEVER_SECONDS)
+        log.error(
+            "row %d of %s is not published (payload_differs): %s; delete the row, or give it another "
+            "transaction_id and set retry_at to NULL",
+            *(row.id, self._table.name, reason),
+        )
 
     async def _keeps_order(self, row: Row) -> bool:
         """Whether later rows of its partition must wait for it. In doubt they do, until its next retry."""
@@ -389,10 +428,6 @@ class Publisher:
         stored, *results = response["results"][-1 - len(timers) :]
         self.version = stored["version"]
         outcomes = list(zip(timers, results, strict=True))
-        repeats = [timer for timer, result in outcomes if result["status"] == "duplicate" or result.get("duplicate")]
-        if names := [(timer["queue"], timer["txn"]) for timer in repeats]:
-            message = "delayed rows of %s repeat pending or stored transaction ids, and each id is delivered once: %r"
-            log.warning(message, self._table.name, names)
         for timer, result in outcomes:
             is_missed = timer["op"] == "withdraw" and "partition" in timer and result["status"] != "cancelled"
             if is_missed and not await warn_if_elsewhere(self._transport, timer["queue"], timer["txn"], self._shard):

@@ -7,8 +7,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 
 from .._client import Client
-from .._errors import ConfigurationError, Rejected, Unavailable, check_seconds
-from .._flags import flag
+from .._errors import ConfigurationError, Rejected, Unavailable, check_flag, check_seconds
 from .._signals import stop_on_signals
 from .._transport import log
 from ._connect import opener
@@ -92,7 +91,7 @@ class Relay:
 
     async def run(self, *, signals: bool = True) -> None:
         """Runs until `stop`, SIGINT or SIGTERM. Waits out outages, and raises errors that a retry cannot fix."""
-        signals = flag("signals", signals, log.warning)
+        check_flag("signals", signals)
         with stop_on_signals(self.stop) if signals else contextlib.nullcontext():
             async with self._distributor() as distributor:
                 log.info("relaying the outbox %s", self._table)

@@ -4,10 +4,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from .._calls import Overdue
 from .._errors import ConfigurationError
+from .._logs import describe, log, one_line
+from .._runner import Overdue
 from .._subscription import SimulatedCrash
-from .._transport import log
 
 
 @dataclass(frozen=True)
@@ -56,6 +56,6 @@ class Injector:
                 await handler()
             except Overdue:
                 raise
-            except Exception:
-                log.warning("%s hides this failure of the handler", fault.kind, exc_info=True)
+            except Exception as error:
+                log.warning("%s hides this failure of the handler: %s", fault.kind, one_line(describe(error)))
         raise SimulatedCrash if fault.kind == "crash_after_call" else ConnectionError(f"injected by {fault.kind}")
