@@ -1,11 +1,9 @@
 """A consumer that declares a recurring schedule for its queue."""
 
 import asyncio
-import contextlib
 from collections.abc import Coroutine, Mapping
 from datetime import timedelta, tzinfo
 from typing import Any
-from urllib.parse import urlencode
 
 from ._consumer import Consumer, Handler
 from ._errors import ConfigurationError, Rejected
@@ -16,8 +14,6 @@ from ._transport import encode, log, segment
 
 WATCH_SECONDS = 5
 LONGEST_INTERVAL_SECONDS = 366 * 24 * 3600
-# If one of these changes, another program or an operator may have set the previous value.
-IDENTITY = ("cron", "timezone", "everySeconds", "payload", "headers", "partition", "catchUp", "skipIfUnfinished")
 
 
 def timing(cron: str | None, timezone: str | tzinfo | None, every: float | timedelta | None) -> Json:
@@ -69,18 +65,8 @@ class ScheduledConsumer(Consumer):
         return session.route.shard == rule.shard(routing_key(self._name, "Default"))
 
     async def prepare(self, session: Session, registered: Json) -> None:
-        if not self._is_owner(session):
-            return
-        previous = None
-        with contextlib.suppress(Rejected):
-            previous = await session.request("GET", self._schedule_path)
-        await self._declare(session)
-        if previous and self._seen and (changed := [it for it in IDENTITY if previous.get(it) != self._seen.get(it)]):
-            log.warning(
-                "this worker has changed the %s of %s; if an operator had set that, set it in the code too, and if "
-                "another program still needs the previous schedule, give each its own queue",
-                *(", ".join(changed), self._label),
-            )
+        if self._is_owner(session):
+            await self._declare(session)
 
     def tasks(self, session: Session) -> list[Coroutine[Any, Any, None]]:
         return [session.until_stopped(self._watch(session))] if self._is_owner(session) and not self._is_test else []
@@ -144,8 +130,3 @@ class ScheduledConsumer(Consumer):
             log.warning("%s is paused; `combctl schedules resume` resumes it", self._label)
         else:
             log.info("%s runs next at %s", self._label, ", ".join(schedule["nextRuns"]))
-        with contextlib.suppress(Rejected):
-            listed = await session.request("GET", f"/api/v1/schedules?{urlencode({'queue': self.options.queue})}")
-            if others := [each["name"] for each in listed["schedules"] if each["name"] != self._name]:
-                text = "the handler of %s also runs for %r; if they are obsolete, use `combctl schedules delete`"
-                log.warning(text, self._label, others)

@@ -274,8 +274,8 @@ class Transport(ABC):
                 nodes.watch()
                 await self._sleep(0.002)
             if not nodes.is_compared and len(nodes.leaders) > 1:
+                await self._check_related(nodes.leaders, token)
                 nodes.is_compared = True
-                await self._warn_if_unrelated(nodes.leaders, token)
             base, headers = nodes.pick(tried), {"Comb-Shard": known.header(shard)}
             position = deployment.positions[shard] if self.sends_positions else None
             if path.startswith(("/health", MAP_PATH)):
@@ -390,14 +390,14 @@ class Transport(ABC):
         failed = {url for url, error in zip(urls, await self.gather([ask(url) for url in urls]), strict=True) if error}
         deployment.failing.update(other for other, own in deployment.map.urls.items() if failed.issuperset(own))
 
-    async def _warn_if_unrelated(self, leaders: list[str], token: str | None) -> None:
+    async def _check_related(self, leaders: list[str], token: str | None) -> None:
         """Several URLs may lead if they belong to one log, or to the shards of one deployment."""
         responses = await self.gather([self._read_map(url, token, CONFIRM_SECONDS) for url in leaders])
         known = {url: each for url, each in zip(leaders, responses, strict=True) if isinstance(each, dict)}
         logs = {each.get("id") for each in known.values()}
         deployments = {(each.get("map") or {}).get("deployment", each.get("id")) for each in known.values()}
         if len(logs) > 1 and len(deployments) > 1:
-            self.warn_once(
+            raise ConfigurationError(
                 f"{', '.join(known)} are not one cluster or deployment, so a failover between them strands messages "
                 "and can repeat effects; list only URLs that belong together"
             )

@@ -130,7 +130,7 @@ class Worker:
         The schedule stays in the daemon until it is deleted there. The queue can have no other handler in this worker.
 
         `headers` and `partition` describe the message, and the options of `consume` apply. The worker logs the next
-        times, warns if the queue has other schedules, and does not start if the daemon rejects the schedule. A paused
+        times, and does not start if the daemon rejects the schedule. A paused
         schedule stays paused, and changing `name` leaves the old schedule in place.
 
         The worker checks the schedule every 5 seconds. If it was deleted with its queue and was not paused, the worker

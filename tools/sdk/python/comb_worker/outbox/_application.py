@@ -22,8 +22,6 @@ MAX_TRANSACTION_ID_BYTES = 65535
 MAX_HEADERS, MAX_HEADER_NAME_BYTES, MAX_HEADERS_BYTES = 64, 256, 8192
 
 log = logging.getLogger("comb_worker")
-_filtered_tables: set[str] = set()
-"""The tables for which `status` has warned about row-level security."""
 
 
 class AsyncConnection(Protocol):
@@ -197,17 +195,10 @@ def status(connection: Connection, *, table: str = ...) -> Status: ...
 @overload
 def status(connection: AsyncConnection, *, table: str = ...) -> Awaitable[Status]: ...
 def status(connection: object, *, table: str = DEFAULT_TABLE) -> object:
-    """Measures the backlog, for a health check or a metric."""
+    """Measures the backlog, for a health check or a metric. It counts only the rows that the role can see."""
 
     def result(rows: Rows) -> Status:
-        ((pending, rejected, age, hides_rows),) = rows
-        if hides_rows and table not in _filtered_tables:
-            _filtered_tables.add(table)
-            log.warning(
-                "row-level security applies to %s, so status() counts only the rows that this role sees; "
-                "use a role with a policy for all rows",
-                table,
-            )
+        ((pending, rejected, age),) = rows
         return Status(pending, rejected, max(0.0, float(age)))
 
     return run(connection, lambda driver: [Statements(driver.dialect, table).status()], {}, result)

@@ -21,7 +21,6 @@ from ._laggards import Laggards, matches
 from ._sql import SET_ASIDE
 from ._table import Row, Table, UnusableTable
 
-DEFAULT_NAMESPACE = "comb-outbox"
 MAX_RETRY_SECONDS = 30
 PAUSE_SECONDS = 1
 # Limits the timer keys that one transaction cancels, so that it fits a daemon with small files.
@@ -400,11 +399,6 @@ class Publisher:
 
     async def _commit(self, pushed: Sequence[Row], finished: Sequence[Row]) -> None:
         """Stores `pushed` together with a receipt for `finished`, and then deletes those."""
-        if self.version == 0 and not (self._table.is_new and self._namespace == DEFAULT_NAMESPACE):
-            self._transport.warn_once(
-                f"{self._table.name} has no receipt in the namespace {self._namespace!r} yet; give every relay of this "
-                "table the same namespace, and change it only while the table is empty, or rows are published twice"
-            )
         keys = [(row.id, row.token) for row in finished if not row.stays]
         receipt = {"op": "put", "ns": self._namespace, "key": self._key, "value": {"rows": keys}, "forever": True}
         items = [row.item() for row in pushed if not row.is_timer]
@@ -415,8 +409,6 @@ class Publisher:
             "timers": timers,
             **({"shardLocal": True} if self._plan.version else {}),
         }
-        # Before the request, because its response can be lost.
-        await self._table.warn_of_passed(pushed)
         response = await self._request("POST", "transaction", body, pushed)
         if not response["success"]:
             if response["reason"] == "kv_precondition":
@@ -427,8 +419,7 @@ class Publisher:
         await self._table.delete(keys)
         stored, *results = response["results"][-1 - len(timers) :]
         self.version = stored["version"]
-        outcomes = list(zip(timers, results, strict=True))
-        for timer, result in outcomes:
+        for timer, result in zip(timers, results, strict=True):
             is_missed = timer["op"] == "withdraw" and "partition" in timer and result["status"] != "cancelled"
             if is_missed and not await warn_if_elsewhere(self._transport, timer["queue"], timer["txn"], self._shard):
                 break

@@ -12,7 +12,6 @@ from .._signals import stop_on_signals
 from .._transport import log
 from ._connect import opener
 from ._distributor import Distributor
-from ._publisher import DEFAULT_NAMESPACE
 from ._sql import DEFAULT_TABLE, check_table
 from ._table import DatabaseFailure, Table
 
@@ -66,7 +65,7 @@ class Relay:
         client: Client | str | Sequence[str] | None = None,
         *,
         table: str = DEFAULT_TABLE,
-        namespace: str = DEFAULT_NAMESPACE,
+        namespace: str = "comb-outbox",
         batch: int = 500,
         poll: float = 0.1,
     ) -> None:

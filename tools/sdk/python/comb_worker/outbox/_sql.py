@@ -103,7 +103,7 @@ class Statements:
 
     def status(self) -> str:
         age = self._age("min(created_at)")
-        return f"SELECT count(*), count(error), {age}, ({self.hides_rows()}) FROM {self._table}"
+        return f"SELECT count(*), count(error), {age} FROM {self._table}"
 
     def identity(self) -> str:
         return f"SELECT name FROM {self._identity}"
@@ -114,17 +114,6 @@ class Statements:
         # Behind a view, the policies for its owner can apply.
         is_filtered = f"row_security_active(oid) OR (relrowsecurity AND oid <> to_regclass('{self._table}'))"
         return f"SELECT bool_or({is_filtered}) FROM pg_class WHERE oid IN ({self._relations()})"
-
-    def has_rejected(self) -> str:
-        return f"SELECT 1 FROM {self._table} WHERE error IS NOT NULL LIMIT 1"
-
-    def earlier(self, before: int, names: int) -> str:
-        """The rows before an id that have one of the given transaction ids, without their payloads."""
-        return (
-            "SELECT id, token, queue, partition_key, transaction_id, substr(payload, 1, 1), headers "
-            f"FROM {self._table} WHERE id < {int(before)} AND transaction_id IN ({_parameters('name', names)}) "
-            "ORDER BY id"
-        )
 
     def _relations(self) -> str:
         """The table and, if it is a view, the tables behind it."""

@@ -143,22 +143,15 @@ class Table:
         self._connect_seconds: float = CONNECT_SECONDS
         self._durable: set[tuple[int, str]] = set()
         """The rows of the latest flush."""
-        self._has_rejected = False
-        """Rows may be waiting, so that later ones can pass them."""
-        self.is_new = False
-        """No relay had used this outbox before this one."""
         self._hides_rows, self._hazards, self._check_at = False, set[str](), -math.inf
 
     async def identity(self) -> str:
         """The random name that the first relay gave to this outbox."""
         if not (found := await self._execute(Statements.identity, {})):
-            self.is_new = True
             await self._execute(Statements.set_identity, {"name": str(uuid.uuid4())})
             if not (found := await self._execute(Statements.identity, {})):
                 raise _no_effect("INSERT and SELECT", f"{self.name}_identity")
         await self._check_policies()
-        # This is called whenever another relay has changed the receipt, which it also does when it rejects a row.
-        await self._check_rejected()
         return str(found[0][0])
 
     async def _check_policies(self) -> None:
@@ -166,7 +159,6 @@ class Table:
         if time.monotonic() < self._check_at:
             return
         hid_rows, self._hides_rows = self._hides_rows, bool((await self._execute(Statements.hides_rows, {}))[0][0])
-        await self._check_rejected()
         self._check_at = time.monotonic() + POLICY_CHECK_SECONDS
         if self._hides_rows and not hid_rows:
             log.warning(
@@ -186,7 +178,6 @@ class Table:
     async def ready(self, limit: int, paused: Collection[str]) -> list[Row]:
         """Returns only rows that a crash of the database cannot roll back."""
         await self._check_policies()
-        self._has_rejected |= bool(paused)
         while True:
             found = await self._execute(lambda sql: sql.ready(limit, len(paused)), _numbered("queue", paused))
             rows = [Row(*row) for row in found]
@@ -248,36 +239,6 @@ class Table:
         after = await self._execute(lambda sql: sql.remaining(list(before)), tokens)
         if any(rejections == before[number] for number, rejections in after):
             raise _no_effect("UPDATE", self.name)
-        self._has_rejected = True
-
-    async def _check_rejected(self) -> None:
-        """An earlier process or another relay may have rejected rows."""
-        self._has_rejected = bool(await self._execute(Statements.has_rejected, {}))
-
-    async def warn_of_passed(self, rows: Sequence[Row]) -> None:
-        """Warns if a row passes a waiting one with its id. That one may arrive after the deduplication window."""
-        sent = [row for row in rows if row.payload and not row.cancelled]
-        if not (self._has_rejected and sent):
-            return
-        names, ids = {row.transaction_id for row in sent}, {row.id for row in rows}
-        found = await self._execute(lambda sql: sql.earlier(max(ids), len(names)), _numbered("name", names))
-        waiting: dict[tuple[str, str], list[Row]] = {}
-        for id_, token, queue, partition, name, payload, headers in found:
-            row = Row(id_, token, queue, partition, name, payload, headers, None, 0, None, 0)
-            same = waiting.setdefault((queue, name), [])
-            if not payload:
-                same[:] = [each for each in same if not (each.is_timer and row.target in (each.target, None))]
-            elif id_ not in ids:
-                same.append(row)
-        for row in sent:
-            same = waiting.get((row.queue, row.transaction_id), [])
-            if held := next((each for each in same if each.id < row.id and each.target == row.target), None):
-                log.warning(
-                    "row %d of %s passes the waiting row %d with its transaction id %r, so both may be delivered; "
-                    "if only one is wanted, %s",
-                    *(row.id, self.name, held.id, row.transaction_id),
-                    "call outbox.cancel" if held.is_timer else "delete the waiting row",
-                )
 
     async def delete(self, keys: Sequence[tuple[int, str]]) -> None:
         """Raises if a row remains, because it would be published again after the next receipt."""
