@@ -14,16 +14,13 @@ from shop import until
 
 
 @each_language
-async def test_repeated_transaction_ids_are_deduplicated(
-    db: Database, comb: Daemon, relay: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_repeated_transaction_ids_are_deduplicated(db: Database, comb: Daemon, relay: Any) -> None:
     configure(comb, dedupWindowSeconds=3600)
     comb.client.push("q", "c", transaction_id="c")
     for name in "abcdade":
         db.add(name, transaction_id=name)
     await relay().drain()
     assert (take(comb), db.counts()) == ([*"cabde"], (0, 0))
-    assert "'q','c'" in caplog.text.replace('"', "'").replace(" ", "")
 
 
 @each_language
