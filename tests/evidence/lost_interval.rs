@@ -431,11 +431,16 @@ async fn order_without_lookup(desk: &Desk, name: &str) -> Value {
     pop_without_lookup(desk).await
 }
 
+/// Returns the next operation. Like a worker, it ends the lease at once if it has not become the owner.
 async fn pop_without_lookup(desk: &Desk) -> Value {
     let Lane { api, queue, group, .. } = &desk.lane;
     let query = format!("consumerGroup={group}&reserve=true&lookup=false&batch=1&wait=true&timeout=30000");
-    let mut popped = api.post(&format!("/api/v1/ack-and-pop/queue/{queue}?{query}"), &json!({})).await.json();
-    popped["pop"]["messages"][0]["operation"].take()
+    let route = format!("/api/v1/ack-and-pop/queue/{queue}?{query}");
+    let message = api.post(&route, &json!({})).await.json()["pop"]["messages"][0].clone();
+    if message["operation"]["ownerToken"].is_null() {
+        api.post(&route, &json!({"releaseLease": message["leaseId"], "pop": false})).await;
+    }
+    message["operation"].clone()
 }
 
 #[tokio::test]
@@ -457,6 +462,7 @@ async fn new_work_of_an_effect_without_a_lookup_is_held_until_one_release() {
         daemon.kill();
         daemon.restart();
         assert_eq!(desk.state(text(&resent, "id")).await, "pending_effect");
+        assert_eq!(pop_without_lookup(desk).await["id"], resent["id"]);
         assert_eq!(order_without_lookup(desk, "new").await["state"], "reserved");
         wait::until(async || !get(desk, "problems").await.to_string().contains("work_held")).await;
     }

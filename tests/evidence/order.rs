@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 use testkit::desk::{Desk, Job};
+use testkit::lane::Lane;
 use testkit::{Daemon, SHARED};
 
 /// Pushes a charge and a refund, and leaves the outcome of the charge unknown.
@@ -28,7 +29,9 @@ async fn block_named_keeps_the_order_only_where_the_producer_has_named_a_partiti
 
     let named = desk.partition("customer-7");
     let blocking = unknown_charge(&named).await;
-    assert!(named.ack(&blocking, "retry").await.success);
+    let Lane { api, queue, group, .. } = &desk.lane;
+    let release = json!({"releaseLease": blocking.message.lease_id, "pop": false});
+    api.post(&format!("/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}"), &release).await;
     for name in ["Default", "Default-3"] {
         let unnamed = desk.partition(name);
         let charge = unknown_charge(&unnamed).await;
