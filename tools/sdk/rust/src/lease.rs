@@ -121,7 +121,7 @@ impl InHand {
     pub(crate) fn forget_accepted<'a>(&self, acks: impl IntoIterator<Item = &'a Ack>, results: &[Verdict]) {
         let mut finished = lock(&self.finished);
         for (ack, _) in acks.into_iter().zip(results).filter(|(_, result)| result.success) {
-            finished.remove(&ack.message_id);
+            finished.remove(&*ack.message_id);
         }
     }
 }

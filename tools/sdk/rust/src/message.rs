@@ -287,7 +287,7 @@ impl Delivery {
             error: None,
             retry_after_ms: None,
             postpone: false,
-            message_id: self.id.clone(),
+            message_id: self.id.as_str().into(),
         }
     }
 }
@@ -309,13 +309,13 @@ pub(crate) struct Ack {
     lease_id: String,
     pub(crate) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
+    error: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) postpone: bool,
     #[serde(skip)]
-    pub(crate) message_id: String,
+    pub(crate) message_id: Box<str>,
 }
 
 impl Ack {
