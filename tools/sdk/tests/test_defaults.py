@@ -23,6 +23,8 @@ from shop import DEFAULTS, LIBRARIES, QUEUE, Process, Shop, exit_status, kill, o
 
 QUEUES = {"job": "mail", "effect": QUEUE}
 PARTITIONS, TRAFFIC_SECONDS, ORDERS_PER_SECOND = 8, 40, 6
+LAST_ACCIDENT = 50
+"""An accident waits for its call only until so many seconds have passed, because a later one prolongs the test."""
 BLOCK_SECONDS = 35
 """Longer than a lease."""
 JUST_FINISHED = 2
@@ -64,7 +66,7 @@ class History:
         self._declined = set[str]()
         self._special: dict[str, Behaviour] = {}
         self._runs = defaultdict[str, list[Run]](list)
-        self._outage = False
+        self._outage, self._began = False, math.inf
         self.events = Counter[str]()
         shop.provider.lookup_fails = lambda: self._outage
 
@@ -101,7 +103,7 @@ class History:
             orders = [f"{kind}.{partition}.{len(earlier) + number}" for number in range(count)]
             earlier += orders
             if last:
-                self._special[orders[-1]] = last
+                self._special |= dict.fromkeys(orders, Behaviour()) | {orders[-1]: last}
             elif random.Random(f"{self._seed} declines {orders[-1]}").random() < 0.03:
                 self._declined.add(orders[-1])
             await self._shop.client.push_many(Push(QUEUES[kind], {"id": it}, partition=str(partition)) for it in orders)
@@ -109,15 +111,19 @@ class History:
 
     async def _traffic(self) -> None:
         rng = random.Random(self._seed)
-        for _ in range(TRAFFIC_SECONDS * ORDERS_PER_SECOND):
+        while time.monotonic() < self._began + TRAFFIC_SECONDS:
             await self._push(rng.choice(list(QUEUES)), rng.randrange(PARTITIONS))
             await asyncio.sleep(1 / ORDERS_PER_SECOND)
 
-    async def _run_batch(self, kind: str, last: Behaviour) -> Run:
+    async def _run_batch(self, kind: str, last: Behaviour) -> Run | None:
         """Pushes quick orders and a last one to a new partition, and waits until that one has started."""
         self.events["batches"] += 1
         order = await self._push(kind, PARTITIONS + self.events["batches"], 6, last)
-        return (await until(lambda: self._runs.get(order), 200))[0]
+        await until(lambda: order in self._runs or time.monotonic() > self._began + LAST_ACCIDENT, 120)
+        if self._special.pop(order, None):
+            self.events["missed calls"] += 1
+            return None
+        return self._runs[order][0]
 
     # Accidents
 
@@ -136,10 +142,11 @@ class History:
 
     async def block(self, kind: str, seconds: float) -> None:
         path = self._shop.directory / f"unblocked-{kind}"
-        run = await self._run_batch(kind, Behaviour(blocks_until=path))
-        run.worker.blocks.append((run.started, time.monotonic() + seconds))
-        await asyncio.sleep(seconds)
-        path.touch()
+        if run := await self._run_batch(kind, Behaviour(blocks_until=path)):
+            await asyncio.sleep(seconds)
+            path.touch()
+            run.worker.blocks.append((run.started, time.monotonic()))
+            self.events[f"blocked {kind}s"] += 1
 
     async def forget_connections(self) -> None:
         self._gateway.forget()
@@ -156,9 +163,11 @@ class History:
         self._outage = False
 
     async def kill_worker(self, kind: str) -> None:
-        """Kills a worker in the last call of a batch, some time after the earlier ones have finished."""
-        worker = (await self._run_batch(kind, Behaviour(respond_when=asyncio.Event()))).worker
+        """Kills a worker in the last call of a batch, some time after the earlier ones have finished; or else any."""
+        run = await self._run_batch(kind, Behaviour(respond_when=asyncio.Event()))
         await asyncio.sleep(2 * JUST_FINISHED)
+        worker = run.worker if run else self._serving[0]
+        self.events["worker kills"] += 1
         worker.killed_at = min(worker.killed_at, time.monotonic())
         kill(worker.process)
         if worker in self._serving:
@@ -193,10 +202,12 @@ class History:
             await self._start_worker()
         for kind in QUEUES:
             await self._run_batch(kind, Behaviour())
+        self._began = time.monotonic()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._traffic())
             for entry in self._draw(kills):
                 tasks.create_task(later(*entry))
+        assert self.events["blocked jobs"]
         for queue in QUEUES.values():
             await self._shop.drained(400, queue=queue)
         assert [worker.process.poll() for worker in self._serving] == [None] * len(self._serving)
