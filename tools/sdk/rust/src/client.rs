@@ -117,8 +117,9 @@ impl ClientBuilder {
         }
         let tls: Settings = Arc::new(move |http| {
             let http = identity.iter().cloned().fold(http, reqwest::ClientBuilder::identity);
-            let http = http.tls_built_in_root_certs(roots.is_empty());
-            roots.iter().cloned().fold(http, reqwest::ClientBuilder::add_root_certificate)
+            roots
+                .iter()
+                .fold(http, |http, it| http.tls_built_in_root_certs(false).add_root_certificate(it.clone()))
         });
         Ok(Client::over(Transport::new(tls, &urls, self.token)?, self.retry_for.unwrap_or(RETRY_FOR)))
     }
@@ -157,8 +158,7 @@ impl Client {
 
     /// A client for HTTP without TLS that takes nothing from the environment.
     pub(crate) fn plain(url: &str) -> Result<Client, Error> {
-        let tls: Settings = Arc::new(|http| http.tls_built_in_root_certs(false));
-        Ok(Client::over(Transport::new(tls, url, None)?, RETRY_FOR))
+        Ok(Client::over(Transport::new(Arc::new(|http| http), url, None)?, RETRY_FOR))
     }
 
     fn over(transport: Transport, retry_for: Duration) -> Client {

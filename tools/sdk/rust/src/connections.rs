@@ -1,6 +1,6 @@
 //! A connection pool that can be replaced. If a gateway has forgotten one connection, the idle ones are dead too.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use reqwest::{Client, ClientBuilder};
@@ -17,37 +17,33 @@ pub(crate) type Settings = Arc<dyn Fn(ClientBuilder) -> ClientBuilder + Send + S
 
 pub(crate) struct Connections {
     pub(crate) settings: Settings,
-    pool: Mutex<Arc<Client>>,
-}
-
-fn build(settings: &Settings) -> Result<Arc<Client>, Error> {
-    let http = settings(Client::builder().use_rustls_tls());
-    let http = http.no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
-    let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
-    http.map(Arc::new)
-        .map_err(|error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error))))
+    /// For HTTP and for HTTPS. Only the second loads the system's certificates, which is slow.
+    pools: Mutex<[Option<Arc<Client>>; 2]>,
 }
 
 impl Connections {
-    pub(crate) fn new(settings: Settings) -> Result<Arc<Connections>, Error> {
-        Ok(Arc::new(Connections { pool: Mutex::new(build(&settings)?), settings }))
+    pub(crate) fn new(settings: Settings) -> Arc<Connections> {
+        Arc::new(Connections { settings, pools: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Arc<Client>> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn pool(&self) -> Arc<Client> {
-        Arc::clone(&self.lock())
+    pub(crate) fn pool(&self, url: &str) -> Result<Arc<Client>, Error> {
+        let [plain, secure] = &mut *self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_secure = url.starts_with("https://");
+        let pool = if is_secure { secure } else { plain };
+        if let Some(pool) = pool {
+            return Ok(Arc::clone(pool));
+        }
+        let http = (self.settings)(Client::builder().use_rustls_tls().tls_built_in_root_certs(is_secure));
+        let http = http.no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
+        let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
+        let invalid = |error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error)));
+        Ok(Arc::clone(pool.insert(Arc::new(http.map_err(invalid)?))))
     }
 
     /// Makes later requests use new connections, unless another failure in `failed` has done so.
-    pub(crate) fn replace(&self, failed: &Arc<Client>) {
-        let mut pool = self.lock();
-        if Arc::ptr_eq(&pool, failed)
-            && let Ok(new) = build(&self.settings)
-        {
-            *pool = new;
+    pub(crate) fn discard(&self, failed: &Arc<Client>) {
+        for pool in &mut *self.pools.lock().unwrap_or_else(PoisonError::into_inner) {
+            pool.take_if(|pool| Arc::ptr_eq(pool, failed));
         }
     }
 }

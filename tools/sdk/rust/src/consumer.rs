@@ -43,7 +43,7 @@ impl Consumer {
     {
         let handler = Arc::new(handler);
         Consumer {
-            subscription: Subscription::new(queue.into(), group.into()),
+            subscription: Subscription { queue: queue.into(), group: group.into(), ..Default::default() },
             schedule: None,
             timeout: Duration::from_secs(3600),
             prepare: Box::new(move |delivery| {

@@ -60,7 +60,7 @@ impl Effect {
         F: Future<Output = Result<String, EffectError>> + Send + 'static,
     {
         Effect {
-            subscription: Subscription::new(queue.into(), group.into()),
+            subscription: Subscription { queue: queue.into(), group: group.into(), ..Default::default() },
             requirements: Requirements {
                 timeout: Duration::from_secs(30),
                 fields: json!({}),

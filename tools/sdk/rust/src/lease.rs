@@ -73,7 +73,7 @@ async fn renew(
         // The handler can still report progress before the lease ends.
         stalled = result.code == "no_progress";
         if !(result.success || stalled) {
-            return Ok(result.error.unwrap_or(result.code));
+            return Ok(result.error.unwrap_or_else(|| "it has ended".to_owned()));
         }
     }
 }

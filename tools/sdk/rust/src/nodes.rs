@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connections::Connections;
-use crate::error::Error;
+use crate::error::{BoxError, Error};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -197,15 +197,13 @@ impl Nodes {
         url: &str,
         path: &str,
         token: Option<&str>,
-    ) -> reqwest::Result<Option<T>> {
-        let mut request = self.http.pool().get(format!("{url}{path}")).timeout(PROBE_TIMEOUT);
-        if let Some(token) = token {
-            request = request.bearer_auth(token);
-        }
+    ) -> Result<Option<T>, BoxError> {
+        let request = self.http.pool(url)?.get(format!("{url}{path}")).timeout(PROBE_TIMEOUT);
+        let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);
         Ok(serde_json::from_slice(&request.send().await?.bytes().await?).ok())
     }
 
-    async fn standing(&self, index: usize, token: Option<&str>) -> reqwest::Result<Standing> {
+    async fn standing(&self, index: usize, token: Option<&str>) -> Result<Standing, BoxError> {
         // A leader with a full disk responds with 503, and still serves consumers.
         Ok(match self.read(self.url(index), "/health", token).await? {
             Some(Health { raft: Raft { role, term } }) if role == "leader" => Standing::Leads { term },

@@ -229,7 +229,8 @@ impl Router {
     }
 
     async fn ask(&self, url: &str, token: Option<&str>, timeout: Duration) -> Reply {
-        let request = self.http.pool().get(format!("{url}/api/v1/shards")).timeout(timeout);
+        let Ok(pool) = self.http.pool(url) else { return Reply::Failed };
+        let request = pool.get(format!("{url}/api/v1/shards")).timeout(timeout);
         let request = token.into_iter().fold(request, reqwest::RequestBuilder::bearer_auth);
         let Ok(response) = request.send().await else { return Reply::Failed };
         match response.status().as_u16() {

@@ -125,10 +125,6 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    pub(crate) fn new(queue: String, group: String) -> Subscription {
-        Subscription { queue, group, ..Subscription::default() }
-    }
-
     pub(crate) fn group_name(&self) -> &str {
         if self.group.is_empty() { DEFAULT_GROUP } else { &self.group }
     }
@@ -629,7 +625,12 @@ pub(crate) async fn handle_all<H: Handler>(
     messages: &[Delivery],
 ) -> Result<(), Error> {
     batch.permit_due = lease.permit_due;
-    let _running = session.registration.in_hand.enter(messages).await;
+    // A consumer keeps the new lease from other workers. For an effect, the ledger does that.
+    let patience = if H::RESERVES { Duration::ZERO } else { Duration::MAX };
+    let Ok(_running) = timeout(patience, session.registration.in_hand.enter(messages)).await else {
+        batch.acks.extend(messages.first().map(|first| first.hand_back().delay(Some(BRIEF))));
+        return Ok(());
+    };
     let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
         return handle_each(handler, session, lease, batch, messages).await;
     };
@@ -667,9 +668,8 @@ const DEFAULT_DELIVERIES: u64 = 20;
 /// Whether this may be its last delivery. `delivery_attempt` omits one that it shared with earlier messages.
 async fn is_near_limit(session: &Session, message: &Delivery) -> bool {
     let body = json!({"queue": message.queue, "options": {}});
-    let Ok(queue) = session.request::<Value>(Method::POST, "/api/v1/configure/preview", body).await else {
-        return true;
-    };
+    let preview = session.request::<Value>(Method::POST, "/api/v1/configure/preview", body).await;
+    let Ok(queue) = preview else { return true };
     let limit = queue.pointer("/options/maxDeliveries").and_then(Value::as_u64);
     (1..=u64::from(message.delivery_attempt) + 1).contains(&limit.unwrap_or(DEFAULT_DELIVERIES))
 }

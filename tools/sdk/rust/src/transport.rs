@@ -186,7 +186,8 @@ pub(crate) struct Transport {
 
 impl Transport {
     pub(crate) fn new(tls: Settings, urls: &str, token: Option<Token>) -> Result<Transport, Error> {
-        let http = Connections::new(tls)?;
+        let http = Connections::new(tls);
+        http.pool(urls)?; // validates the TLS settings
         let router = Router::new(http.clone(), urls.split(',').map(base_url).collect::<Result<_, _>>()?);
         Ok(Transport {
             http,
@@ -338,7 +339,7 @@ impl Transport {
         let current = if token.is_none() { self.token().await? } else { None };
         let token = token.or(current.as_deref());
         let node = nodes.choose(token).await?;
-        let (base, pool) = (nodes.url(node), self.http.pool());
+        let (base, pool) = (nodes.url(node), self.http.pool(nodes.url(node))?);
         let request = pool.request(method.clone(), format!("{base}{path}"));
         let mut request = request.header(CONTENT_TYPE, "application/json").header("comb-shard", header);
         if let Some(token) = token {
@@ -353,7 +354,7 @@ impl Transport {
             }
             cause => {
                 if !error.is_connect() {
-                    self.http.replace(&pool);
+                    self.http.discard(&pool);
                 }
                 Error::Unavailable(format!("no response from {base}: {cause}"))
             }
@@ -369,7 +370,7 @@ impl Transport {
                 Err(error) => error,
             },
             () = tokio::time::sleep(deadline) => {
-                self.http.replace(&pool);
+                self.http.discard(&pool);
                 Error::Unavailable(format!("no response from {base}: timed out"))
             }
             () = nodes.replaced(node, token) => {
@@ -400,7 +401,7 @@ impl Transport {
     ) -> Result<(), Error> {
         let request = token
             .into_iter()
-            .fold(self.http.pool().get(format!("{base}/health")), RequestBuilder::bearer_auth);
+            .fold(self.http.pool(base)?.get(format!("{base}/health")), RequestBuilder::bearer_auth);
         let response = request.send().await.map_err(failed)?;
         let (status, body) = (response.status().as_u16(), response.bytes().await.map_err(failed)?);
         match (Health::parse(&body), rejection(status, &body)) {

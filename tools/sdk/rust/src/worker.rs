@@ -16,7 +16,7 @@ use crate::host::{Host, WorkerThread};
 use crate::intake::Intake;
 use crate::recurring::Schedule;
 use crate::runner::EffectRunner;
-use crate::subscription::{Session, Tasks};
+use crate::subscription::{Session, Subscription, Tasks};
 
 /// A service manager or terminal signals every process, and a launcher forwards its own copy.
 const DUPLICATE_SIGNALS: Duration = Duration::from_secs(2);
@@ -165,10 +165,14 @@ impl Worker {
         failure.or_else(|| host.stuck()).map_or(Ok(()), Err)
     }
 
+    pub(crate) fn subscriptions(&mut self) -> impl Iterator<Item = &mut Subscription> {
+        let consumers = self.consumers.iter_mut().map(|consumer| &mut consumer.subscription);
+        consumers.chain(self.effects.iter_mut().map(|effect| &mut effect.subscription))
+    }
+
     /// Groups that start together need no start, even if one of them finishes messages before another is registered.
     fn name_other_groups(&mut self) {
-        let consumers = self.consumers.iter_mut().map(|consumer| &mut consumer.subscription);
-        let mut all = Vec::from_iter(consumers.chain(self.effects.iter_mut().map(|it| &mut it.subscription)));
+        let mut all = Vec::from_iter(self.subscriptions());
         while let Some(own) = all.pop() {
             for other in all.iter_mut().filter(|other| other.queue == own.queue) {
                 own.other_groups.push(other.group_name().to_owned());

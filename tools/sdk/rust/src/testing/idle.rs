@@ -25,14 +25,11 @@ const DELAYED_PREFIX: &str = "push:";
 
 pub(super) fn shorten_waits(worker: &mut Worker, call_timeout: Duration) {
     worker.shutdown_timeout = worker.shutdown_timeout.min(call_timeout);
-    for consumer in &mut worker.consumers {
-        consumer.subscription.start = Some("all");
-        consumer.subscription.options.backoff = Some(Duration::ZERO);
+    for subscription in worker.subscriptions() {
+        (subscription.start, subscription.options.backoff) = (Some("all"), Some(Duration::ZERO));
     }
     for effect in &mut worker.effects {
-        effect.subscription.options.backoff = Some(Duration::ZERO);
         effect.pause_after = 0;
-        effect.subscription.start = Some("all");
         effect.requirements.grace = Some(Duration::ZERO);
         effect.requirements.timeout = effect.requirements.timeout.min(call_timeout);
         if let Some(fields) = effect.requirements.fields.as_object_mut() {
