@@ -193,6 +193,7 @@ class Proxy:
         """Sees each request first, and may delay it or respond instead of the daemon."""
         self.clients = set[object]()
         """The address of each connection."""
+        self.acks_without_pop = 0
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         self.clients.add(request.get_extra_info("peername"))
@@ -232,6 +233,7 @@ class Proxy:
         if is_health and self.health:
             content = json.dumps(json.loads(content) | self.health).encode()
         self.writes += request.method != "GET"
+        self.acks_without_pop += bool(fields.get("acknowledgments")) and fields.get("pop") is False
         self.renewals += request.path.endswith("/extend") and response.ok and json.loads(content)["success"]
         if self.holds_polls and "pollId=" in path:
             self.held_polls += 1

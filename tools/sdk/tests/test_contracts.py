@@ -11,15 +11,16 @@ async def test_nothing_in_the_contract_option_is_ignored(shop: Shop) -> None:
     await shop.client.request("PUT", CONTRACT, {"attemptMaxSeconds": 200, "lease": {"maxTotalSeconds": 900}})
     fields: dict[str, Any] = {
         "retentionHorizonSeconds": "400d",
-        "providerDedupSeconds": "soon",
-        "lease": {"maxTotalSeconds": "1h", "requireProgress": 0},
+        "providerDedupSeconds": "1h",
+        "lease": {"maxTotalSeconds": "1h", "requireProgress": True},
         "postponement": {"maxSeconds": "1h"},
-        "horizon": None,
-        "terminals": {},
     }
     await shop.fails_with("does not match", shop.worker(contract=fields))
     for name in [*fields.keys() - {"lease", "postponement"}, "maxTotalSeconds", "requireProgress", "maxSeconds"]:
         assert f"{name} is" in shop.log()
+    invalid: dict[str, Any] = {"soon": {"providerDedupSeconds": "soon"}, "terminals": {"terminals": {}}}
+    for text, contract in invalid.items():
+        await shop.fails_with(text, shop.worker(contract=contract))
     await shop.fails_with("contradicts", shop.worker(ordered=True, contract={"indeterminate": {"order": "park"}}))
     await shop.fails_with("start is not stored", shop.worker(contract={"start": "new"}))
 

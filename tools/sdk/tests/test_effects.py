@@ -18,12 +18,14 @@ async def test_durable_round_trips(
 ) -> None:
     await shop.client.request("PUT", CONTRACT, {"attempt": "optional", "attemptMaxSeconds": 200})
     await shop.push(string.ascii_letters[:orders])
-    worker = shop.worker(batch=batch, repeatable=repeatable)
+    started, worker = time.monotonic(), shop.worker(batch=batch, repeatable=repeatable)
     await shop.drained()
     worker.terminate()
     assert await exit_status(worker) == 0
     assert shop.provider.charged == list(string.ascii_letters[:orders])
-    assert proxy.writes == requests
+    # One more registers the worker. If the machine is slow, finished work is reported before the end of its batch.
+    assert proxy.writes - proxy.acks_without_pop == requests + 1
+    assert proxy.acks_without_pop <= (0 if min(orders, batch) == 1 else (time.monotonic() - started) / 0.1)
 
 
 async def test_unknown_outcomes_do_not_hold_the_batch_and_are_not_repeated(shop: Shop) -> None:
@@ -61,7 +63,7 @@ async def test_absence_does_not_overrule_a_sign_that_the_effect_happened(shop: S
     assert not (await shop.client.ack(message)).success
     for order, result in zip("abc", ["", '{"id":1}', "é" * 200], strict=True):
         shop.provider.script[order] = [Behaviour(text=result, charge_after=None)]
-    shop.worker(timeout=2)
+    shop.worker(timeout=2, grace=0)
     await shop.reaches("c", "effect_indeterminate")
     keys = [message.operation["id"], *shop.provider.keys.values()]
     await until(lambda: all(any(k in s and "manually" in s for s in shop.log().splitlines()) for k in keys))
@@ -126,7 +128,7 @@ async def test_a_handler_that_hangs_loses_a_lease_that_requires_progress(shop: S
 async def test_an_existing_contract_changes_only_on_request(shop: Shop) -> None:
     before = await shop.client.request("PUT", CONTRACT, {"requiredEffect": "kept", "evidence": {"source": "bank"}})
     await shop.push("a")
-    await shop.fails_with("attemptMaxSeconds is 60", shop.worker(source="shop", contract={"operationKey": "/id"}))
+    await shop.fails_with("does not match", shop.worker(source="shop", contract={"operationKey": "/id"}))
     option = "updateContract" if shop.language == "typescript" else "update_contract"
     assert all(text in shop.log() for text in ("evidence.source is", "operationKey is", option))
     await shop.fails_with("has a contract", shop.worker(consume=True))

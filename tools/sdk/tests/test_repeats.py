@@ -57,7 +57,7 @@ async def test_a_charge_that_appears_before_the_repeat_is_not_repeated(shop: Sho
     await shop.client.step(unknown["id"], "reconcile", outcome="did_not_happen", reconciler="on-call")
     shop.provider.visible_at["ch_1"] = 0
     shop.provider.lookup_fails = lambda: shop.provider.lookups == 1
-    shop.worker(timeout=1, grace=0, confirmed=True)
+    shop.worker(timeout=1, grace=0, confirmed=True, update_contract=True)
     assert (await shop.reaches("a"))["verdict"] == "complete"
     assert shop.provider.calls == ["a"]
     assert shop.provider.database.paid == {"a": "ch_1"}

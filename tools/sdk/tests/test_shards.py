@@ -599,7 +599,7 @@ async def test_an_effect_repeats_its_start_up_only_on_a_shard_that_was_replaced(
     await until(is_settled)
     await second.request("DELETE", contract)
     await push(deployment, ON[1][2])
-    await shop.fails_with("requires a contract", worker)
+    await shop.fails_with("because it was deleted", worker)
     assert sorted(shop.provider.calls) == sorted([A, ON[1][1]])
 
 
