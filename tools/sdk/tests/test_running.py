@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 import socket
 import time
 from functools import partial
@@ -27,7 +28,7 @@ async def test_failover_and_resends_repeat_nothing(shop: Shop, proxy: Proxy) -> 
 
 
 async def test_a_payload_that_keeps_killing_the_process_costs_other_tenants_at_most_one_lease(shop: Shop) -> None:
-    provider, start = shop.provider, partial(shop.worker, consume=True, context=True, concurrency=8, lease=3)
+    provider, start = shop.provider, partial(shop.worker, consume=True, concurrency=8, lease=3)
     provider.script["X"] = [FATAL._replace(seconds=0.2)] * 4 + [DECLINED]
     provider.default = lambda: Behaviour(seconds=0.15)
     pushed = dict[str, float]()
@@ -35,17 +36,18 @@ async def test_a_payload_that_keeps_killing_the_process_costs_other_tenants_at_m
         async with asyncio.timeout(120):
             for number in itertools.count():
                 pushed[str(number)] = time.monotonic()
-                await shop.client.push(QUEUE, {"id": str(number)}, partition=str(number % 19))
+                event = Push(QUEUE, {"id": str(number)}, partition=str(number % 19), transaction_id=f"event-{number}")
+                await shop.client.push_many([event])
                 if number >= 19 and "X" not in provider.calls:
                     await shop.client.push(QUEUE, {"id": "X"}, partition="poison", transaction_id="X")
                 if not provider.script["X"]:
                     break
                 await asyncio.sleep(0.05)
         await shop.drained()
-    # The attempt counts deliveries. What the first crash interrupted was pushed before the second one.
-    repeated = [each for each in shop.reports("context") if each["attempt"] > 1 and each["partition"] != "poison"]
-    assert all(each["attempt"] == 2 for each in repeated), repeated
-    assert all(pushed[each["data"]["id"]] < provider.call_times["X"][1] for each in repeated), repeated
+    # A message runs alone after its lease has expired. What the first crash interrupted was pushed before the second.
+    expired = re.findall(r"alone.*event-(\d+)|event-(\d+).*alone", shop.log())
+    affected = {"".join(ids) for ids in expired} | {id for id in pushed if len(provider.call_times[id]) > 1}
+    assert all(pushed[id] < provider.call_times["X"][1] and len(provider.call_times[id]) <= 2 for id in affected)
     assert await shop.dead_letters() == ["declined"]
 
 
