@@ -136,10 +136,11 @@ impl EffectRunner {
         &self.effect.subscription.options
     }
 
-    /// A delay that keeps a repeated failure from becoming a busy loop.
+    /// A delay that keeps a repeated failure from becoming a busy loop. It is short, because the count of
+    /// deliveries includes those that were returned.
     fn pause(&self, message: &Delivery) -> Duration {
         let delay = self.options().repeat_delay(message);
-        if delay.is_zero() { Duration::from_secs(1) } else { delay }
+        if delay.is_zero() { Duration::from_secs(1) } else { delay.min(Duration::from_secs(10)) }
     }
 
     /// The time to wait if an attempt was declared absent sooner than this worker would have done.
