@@ -159,6 +159,7 @@ class History:
     async def outage(self) -> None:
         """It ends before a job's second retry, because the third one comes after five minutes."""
         self._outage = True
+        await until(lambda: self.events["calls in the outage"])
         await asyncio.sleep(5)
         self._outage = False
 
@@ -182,12 +183,12 @@ class History:
 
     def _draw(self, kills: bool) -> list[tuple[float, Callable[[], Awaitable[None]]]]:
         at = self._rng.uniform
-        plan = [(at(0, 5), partial(self.block, "job", BLOCK_SECONDS)), (at(0, 30), partial(self.block, "effect", 3))]
-        plan += [(at(8, 15), self.outage), (at(5, 35), self.forget_connections)]
+        plan = [(at(0, 5), partial(self.block, "job", BLOCK_SECONDS)), (at(0, 20), partial(self.block, "effect", 3))]
+        plan += [(at(8, 15), self.outage), (at(20, 35), self.forget_connections)]  # this stalls all polls
         plan += [(at(0, 35), each) for each in (self.reset_connections, self.reset_connections)]
         plan += [(at(start, start + 10), self.deploy) for start in (5, 15, 25)]
         if kills:
-            plan += [(at(0, 25), partial(self.kill_worker, kind)) for kind in ("job", "job", "effect")]
+            plan += [(at(0, 20), partial(self.kill_worker, kind)) for kind in ("job", "job", "effect")]
             plan += [(at(20, 35), self.kill_daemon)]
         return sorted(plan, key=lambda entry: entry[0])
 

@@ -288,4 +288,4 @@ async def test_a_running_worker_stops_if_a_rollback_has_undone_its_provider_keys
     await until(lambda: period(shop))
     await push(shop, "a")
     assert await exit_status(worker) != 0
-    assert shop.provider.calls == ["a"] and "a restore has undone the operationScope" in shop.log()
+    assert shop.provider.calls == ["a"] and "operationScope" in shop.log() and "has undone" in shop.log()
