@@ -9,7 +9,7 @@ use crate::format::attribute::policy::Retries;
 use crate::format::contract::{Contract, Order, Route};
 
 impl World {
-    fn report(&mut self, held: &Held, status: AckStatus, delay: Option<RetryAfter>) -> AckVerdict {
+    fn report_ack(&mut self, held: &Held, status: AckStatus, delay: Option<RetryAfter>) -> AckVerdict {
         let call = AckCall { group: GROUP.to_owned(), items: vec![World::item_about(held, status)] };
         let options = AckOptions { counts_per_message: true, accepts_expired: true, long_retries: true };
         self.bench.run_task(AckWork::new(call, &[delay]).with_options(options))[0]
@@ -17,7 +17,7 @@ impl World {
 
     /// Fails a message, and returns its next delivery, which must come after exactly this delay.
     fn fail_for(&mut self, held: &Held, seconds: u64) -> Held {
-        assert!(self.report(held, AckStatus::Failed, None).success());
+        assert!(self.report_ack(held, AckStatus::Failed, None).success());
         if seconds > 0 {
             self.pass(seconds - 1);
             assert!(self.take_messages(1).is_empty(), "{seconds}");
@@ -47,14 +47,14 @@ fn an_expired_lease_is_final() {
     world.bench.core.now = world.bench.core.now.plus_seconds(31);
     let extension = ExtendLease { lease: Reference::Id(held.lease), seconds: 30, accepts_expired: true };
     assert_eq!(world.bench.run_task(extension).renewed, 0);
-    assert!(!world.report(&held, AckStatus::Completed, None).success());
+    assert!(!world.report_ack(&held, AckStatus::Completed, None).success());
 }
 
 #[test]
 fn a_postponing_ack_is_a_failure() {
     let (mut world, held) = delivered(|contract| contract.terminal_after = 1);
     let delay = Some(RetryAfter { ms: 1000, postpones: true });
-    assert!(world.report(&held, AckStatus::Failed, delay).dead_lettered);
+    assert!(world.report_ack(&held, AckStatus::Failed, delay).dead_lettered);
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn long_retries_spread_the_budget_of_the_contract() {
         for seconds in delays {
             held = world.fail_for(&held, *seconds);
         }
-        assert!(world.report(&held, AckStatus::Failed, None).dead_lettered);
+        assert!(world.report_ack(&held, AckStatus::Failed, None).dead_lettered);
     }
 }
 
@@ -104,7 +104,7 @@ fn the_delay_after_an_unknown_outcome_fits_the_window_of_the_provider() {
         assert_eq!(world.step_of(&held, Taking::Attempt { id: "1".to_owned() }), None);
         let unknown = Taking::Unknown { id: "1".to_owned(), reason: "timeout".to_owned() };
         assert_eq!(world.step_of(&held, unknown), None);
-        assert!(world.report(&held, AckStatus::Failed, None).success());
+        assert!(world.report_ack(&held, AckStatus::Failed, None).success());
         let group = world.bench.registered(QUEUE, GROUP).unwrap();
         let retries =
             world.bench.core.state.attributes().get::<Retries>(Owner::Cursor(held.partition, group));
