@@ -17,7 +17,9 @@ const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, tra
     The binary forms of push, pop and transaction are described in docs/PROTOCOL.md.\n\n\
     Requests use HTTP/1.1 without HTTP compression. A JSON body is UTF-8, with or without a byte order \
     mark, and the only transfer coding is `chunked`. Each path segment is decoded once, so `%2F` is a \
-    slash within a name. An unknown path gets 404 `no_such_route` and a wrong method 405; errors are \
+    slash within a name. Any name in a path can also be written as `~base64~` and its UTF-8 in base64url \
+    without padding, which proxies and browsers do not rewrite. A name that starts with `~base64~` must \
+    be. An unknown path gets 404 `no_such_route` and a wrong method 405; errors are \
     JSON even for malformed HTTP. Responses to GET carry `Cache-Control: no-store` (metrics: \
     `no-cache`), and 429 and 503 carry `Retry-After`. A client that half-closes its connection still \
     gets its response, but lists and fetches are then cancelled after a second, and pops at once. For \
