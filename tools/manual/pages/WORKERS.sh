@@ -1,3 +1,3 @@
 omit install 1 "it installs packages"
 start --data data
-block retries
+block ordered-webhooks
