@@ -138,7 +138,7 @@ class Libraries:
             package = home / "node_modules/comb-worker"
             shutil.copytree(self.sdk / "typescript", package, ignore=shutil.ignore_patterns("node_modules", "dist"))
             (package / "node_modules").symlink_to(tools)
-            run(tools / ".bin/tsc", "--noCheck", cwd=package)
+            run("npm", "run", "--silent", "build", cwd=package)
             shutil.copy(tree / "tools/sdk/typescript/examples/quickstart.mjs", home)
             expect_output("is paid", "node", home / "quickstart.mjs")
             (home / "mail.mts").write_text(first_block(tree / "docs/libraries/TYPESCRIPT.md", "ts"))
