@@ -106,7 +106,8 @@ impl Service {
         let seen = current.as_ref().map(|view| view.changed);
         let has_default_order =
             stored.is_none() && effect.is_some_and(|it| !it.states("/indeterminate/order"));
-        let action = WorkerAction::Register { seen, contract: change.cloned(), has_default_order };
+        let action =
+            WorkerAction::Register { seen, contract: change.cloned().map(Box::new), has_default_order };
         let invalid = |error: Error| match effect {
             Some(effect) if error.kind() == ErrorKind::Unprocessable => effect.invalid(&error),
             _ => error,
@@ -120,12 +121,12 @@ impl Service {
                 WorkerOutcome::Refused(refusal) => return Err(invalid(refused(refusal)).into()),
                 WorkerOutcome::Outdated | WorkerOutcome::Start(_) => return Ok(None),
             };
-        if let Some((view, consequences)) = &stored {
+        if let Some((view, consequences)) = stored.as_deref() {
             let start = worker.start.unwrap_or_default();
             let warnings = self.contract_warnings(view, consequences.changes_provider_keys, start).await;
             warnings.iter().for_each(|text| advise(text));
         }
-        let view = stored.map(|(view, _)| view).or(current);
+        let view = stored.map(|stored| stored.0).or(current);
         let effect = plan.zip(view).map(|((effect, (_, times)), view)| {
             effect.advise_on(&view.contract);
             EffectTerms {

@@ -54,7 +54,7 @@ pub(crate) enum WorkerAction {
     /// Registers the group if its contract is still the version from `seen`, and stores `contract` if there is one.
     Register {
         seen: Option<WallTime>,
-        contract: Option<Contract>,
+        contract: Option<Box<Contract>>,
         has_default_order: bool,
     },
 }
@@ -69,7 +69,7 @@ pub(crate) enum WorkerOutcome {
     Registered {
         start: StartPolicy,
         registration: Registration,
-        stored: Option<(ContractView, Consequences)>,
+        stored: Option<Box<(ContractView, Consequences)>>,
     },
 }
 
@@ -119,7 +119,7 @@ impl Task for RegisterWorker {
         }
         let (queue, group) = (self.worker.queue.clone(), self.worker.group.clone());
         let start = self.worker.start.unwrap_or_default();
-        let mut contract = contract.clone();
+        let mut contract = contract.as_deref().cloned();
         // A cluster that is being upgraded cannot store this default yet. `Block` keeps the same order.
         if let Some(contract) = contract.as_mut().filter(|it| it.unknown_order == Order::BlockNamed)
             && *has_default_order
@@ -129,7 +129,7 @@ impl Task for RegisterWorker {
         }
         let stored = match contract {
             Some(contract) => match (PutContract { queue, group, contract, start }).step(cx, uses)? {
-                Ok(stored) => Some(stored),
+                Ok(stored) => Some(Box::new(stored)),
                 Err(refusal) => return Ok(WorkerOutcome::Refused(refusal)),
             },
             None => RegisterGroup { queue, group, start: Some(start) }.step(cx, uses).map(|_| None)?,

@@ -59,7 +59,6 @@ envelope!(
 );
 
 /// The validated options of an effect.
-#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub(crate) struct Declaration {
     /// Names the contract in messages.
     label: String,

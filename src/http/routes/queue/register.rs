@@ -79,7 +79,6 @@ struct Registration {
     start: Option<String>,
     /// In a dry run: the text of the error `start_required`, or null.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[expect(clippy::option_option, reason = "absent and null differ")]
     start_required: Option<Option<String>>,
     /// For a worker: an opaque value for the parameter `registration` of ack-and-pop on this shard.
     #[serde(skip_serializing_if = "Option::is_none")]
