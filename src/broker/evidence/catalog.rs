@@ -233,6 +233,7 @@ pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+    use crate::broker::protocol::BrokerError;
     use crate::broker::tests::bench::Bench;
     use crate::broker::tests::harness::put_contract;
     use crate::engine::machine::Machine as _;
@@ -240,6 +241,15 @@ mod tests {
     use crate::format::contract::Order;
     use crate::format::delta::Delta;
     use crate::format::ledger::LedgerDelta;
+
+    #[test]
+    fn the_order_block_named_waits_until_every_member_can_read_it() {
+        let mut bench = Bench::new();
+        bench.core.state.set_format_version(6);
+        let contract = Contract { unknown_order: Order::BlockNamed, ..Contract::default() };
+        let error = bench.rejection(put_contract("q", "g", contract));
+        assert!(matches!(error, BrokerError::UpgradePending(_)), "{error}");
+    }
 
     #[test]
     fn a_contract_is_whole_after_its_records_arrive_in_any_order() {

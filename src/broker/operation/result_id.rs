@@ -71,6 +71,8 @@ pub(in crate::broker) fn check(operation: &Operation, step: &Step) -> Result<(),
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::format::ledger::Evidence;
+    use crate::types::WallTime;
 
     #[test]
     fn placeholders_statuses_and_documents_are_unusable() {
@@ -88,6 +90,22 @@ mod tests {
             |order-17-None|ch_Nonesuch|cancelled|reports/failed|a@example.com|<a@example.com>|é客|{3F2504E0-4F89-11D3}";
         for id in ids.split('|') {
             assert!(!is_unusable_result(id), "{id}");
+        }
+    }
+
+    #[test]
+    fn an_id_that_is_already_stored_can_be_sent_again() {
+        let evidence = Evidence {
+            result: "402".into(),
+            source: "".into(),
+            observed: WallTime(0),
+            recorded: WallTime(0),
+        };
+        let stored =
+            Operation { evidence: Some(evidence.clone()), handoff: Some("0".into()), ..Operation::default() };
+        for step in [Step::Confirm { evidence }, Step::Handoff { reference: "0".into() }] {
+            assert_eq!(check(&stored, &step), Ok(()));
+            assert!(check(&Operation::default(), &step).is_err());
         }
     }
 

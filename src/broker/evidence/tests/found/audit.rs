@@ -15,7 +15,7 @@ use crate::types::OperationId;
 fn settle(world: &mut World, chance: &mut Chance, name: usize) -> OperationId {
     let horizon = [100_000, 200_000][usize::from(chance.below(2) == 0)];
     world.give_contract(GROUP, contract(|contract| contract.horizon_seconds = horizon));
-    world.push_one("a", &name.to_string());
+    world.push_one("a", &format!("t{name}"));
     let held = world.take_messages(1).remove(0);
     world.confirm(&held);
     assert!(world.say(&held, AckStatus::Completed).success());
