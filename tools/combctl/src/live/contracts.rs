@@ -166,7 +166,12 @@ impl Command {
                 print::result(
                     *output,
                     &current,
-                    &[heading(&current), print::fields(&current["contract"]), gaps(&current)],
+                    &[
+                        heading(&current),
+                        lost_interval::held_work(&current),
+                        print::fields(&current["contract"]),
+                        gaps(&current),
+                    ],
                 )
             }
             Command::Set { key, edits, confirm } => set(session, key, edits, *confirm),

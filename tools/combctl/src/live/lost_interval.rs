@@ -68,6 +68,14 @@ pub(super) fn describe(period: &Value) -> String {
     )
 }
 
+/// The held work of a contract's group. It is empty unless a restore concerns the group.
+pub(super) fn held_work(contract: &Value) -> String {
+    match contract["lostIntervalSince"].is_null() {
+        true => String::new(),
+        false => print::table(HELD, std::slice::from_ref(contract)),
+    }
+}
+
 /// Warns that a list of operations lacks the messages that are in doubt but have no operation yet.
 pub(super) fn warn_of_undelivered(client: &Client, queue: Option<&str>, group: Option<&str>) {
     let Ok(report) = client.get::<Value>(&route()) else { return };

@@ -347,6 +347,8 @@ async fn status_the_list_and_the_release_preview_count_the_work_in_doubt() {
     let status = cli.feed("status", "", 1);
     let shown = format!("{}{}", status.out, status.error);
     assert!(shown.contains("37 undelivered messages") && shown.contains("lookup period"), "{shown}");
+    let contract = cli.text("contracts show Q G");
+    assert!(contract.contains("HELD OPERATIONS") && contract.contains(" 37\n"), "{contract}");
     assert!(
         cli.feed("operations list --state indeterminate", "", 0).error.contains("37 undelivered messages")
     );
