@@ -27,7 +27,7 @@ from typing import Any
 
 from ._intake import POLL_SECONDS
 from ._leases import Batch, Lease
-from ._messages import Json, Message
+from ._messages import Json, Message, random_id
 from ._pops import RETURN_SECONDS
 from ._shards import MapChanged
 from ._source import PREPARE_SECONDS, Source, Steps, sources_of
@@ -383,9 +383,14 @@ class Dispatcher:
         path, sent_at = f"{subscription.pop_path()}&partitions={partitions or 1}", time.monotonic()
         # Without acks, a failed pop would fail the request.
         body = {"steps": steps, "acknowledgments": acks, "pop": bool(partitions and (acks or steps))}
+        is_shared, poll = subscription.reserves and len(batches) > 1, random_id()
         try:
-            is_shared = subscription.reserves and len(batches) > 1
-            response = await (session.try_once(path, body) if is_shared else session.request("POST", path, body))
+            # Each resend of a pop could lease more messages that nobody receives.
+            response = await session.try_once(f"{path}&pollId={poll}", body) if is_shared or partitions else None
+            if not (response or is_shared):
+                response = await session.request("POST", path, body | {"pop": False})
+                if partitions:
+                    await session.intake.give_back(poll, session.route)
         finally:
             source.reports -= 1
         if response:
@@ -404,6 +409,7 @@ class Dispatcher:
             source.reports += len(batches)
             for batch in batches:
                 self._spawn(self._report(source, [batch]))
+            self._spawn(session.intake.give_back(poll, session.route))
         self._receive(source, response, sent_at, end_pop)
 
     async def _release(self, source: Source, batches: dict[Batch, list[Json]], results: list[Json]) -> None:

@@ -76,7 +76,7 @@ class Intake:
         for rounds in itertools.count(1):
             while not self.is_open:
                 await asyncio.sleep(0.02)
-            self._polls[poll := random_id()] = Route(route.shard)
+            self._polls[poll := random_id()] = route
             send = partial(self._transport.request, retry_for=0, limit=POLL_SECONDS + LATE_SECONDS, route=route)
             try:
                 if response := await until(self._closed, send("POST", f"{path}&pollId={poll}", {})):
@@ -88,11 +88,11 @@ class Intake:
                     raise
                 self._transport.warn(error, route.shard)
             await self._transport.back_off(rounds)
-            await self._give_back(poll, Route(route.shard))
+            await self.give_back(poll, route)
 
-    async def _give_back(self, poll: str, route: Route) -> None:
+    async def give_back(self, poll: str, route: Route) -> None:
         """Returns the messages of a poll whose response was not read. If that fails, their leases expire."""
-        request = partial(self._transport.request, retry_for=0, route=route)
+        request = partial(self._transport.request, retry_for=0, route=Route(route.shard))
         with contextlib.suppress(CombError, TimeoutError):
             async with asyncio.timeout(RETURN_SECONDS):
                 if (await request("GET", f"/api/v1/polls/{poll}", None))["leases"]:
@@ -102,7 +102,7 @@ class Intake:
     async def return_polls(self) -> None:
         if self._polls:
             await asyncio.sleep(DISCONNECT_SECONDS)
-            await asyncio.gather(*map(self._give_back, self._polls, self._polls.values()))
+            await asyncio.gather(*map(self.give_back, self._polls, self._polls.values()))
 
     @property
     def takes_suspect(self) -> bool:
