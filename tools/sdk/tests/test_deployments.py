@@ -143,11 +143,11 @@ async def test_each_warning_of_the_daemon_is_logged_once(shop: Shop, proxy: Prox
 
 
 @pytest.mark.parametrize("language", ["python"])
-async def test_an_unknown_ack_status_is_logged(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unknown_ack_status_is_rejected(shop: Shop) -> None:
     await shop.push("a")
     (message,) = await shop.client.pop(QUEUE)
-    await shop.client.ack(message, "complete")
-    assert "unknown ack status 'complete'" in caplog.text
+    with pytest.raises(ConfigurationError, match="'complete' is unknown"):
+        await shop.client.ack(message, "complete")
 
 
 async def test_the_warnings_of_a_client_are_bounded(caplog: pytest.LogCaptureFixture) -> None:

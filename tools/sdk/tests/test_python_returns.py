@@ -23,10 +23,11 @@ def returning(make: Callable[[], object]) -> Callable[..., Awaitable[Any]]:
     return function
 
 
-async def catch_own_cancellation(*_: object) -> None:
+async def catch_own_cancellation(*_: object) -> list[str]:
     asyncio.current_task().cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
+    return []
 
 
 async def test_a_returned_failure_or_unfinished_work_decides_the_outcome(shop: Shop) -> None:

@@ -33,7 +33,8 @@ CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 
 async def _flush(session: Session, batch: Batch) -> list[Json]:
     """Sends the batch's steps now instead of with its acks."""
-    batch.is_flushing = True
+    # The caller needs the result of the last step, even if that was reported early.
+    batch.steps, batch.is_flushing = batch.unreported(batch.steps[:-1]) + batch.steps[-1:], True
     results = await batch.lease.share(batch.steps) if batch.lease.share else None
     results = results or await session.steps(batch.steps)
     log_rejected_steps(batch.steps, results)

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from ._subscription import Session, Subscription
 
 TICK_SECONDS = 0.1
+# If the event loop is blocked for this long, the reports that it has begun are sent from here too.
+TAKEOVER_SECONDS = 0.5
 BLOCKED_SECONDS = CLOSE_SECONDS = 1
 REPORT_INTERVAL_SECONDS = 60
 
@@ -140,7 +142,7 @@ class Keeper:
             while not (batch.is_lost or session.intercept):
                 has_waited = any(batch.finished_work())
                 await asyncio.sleep(TICK_SECONDS)
-                is_under_way = (batch.is_done or batch.is_flushing) and self._blocked_for < 1.5 * TICK_SECONDS
+                is_under_way = (batch.is_done or batch.is_flushing) and self._blocked_for < TAKEOVER_SECONDS
                 if is_under_way or not has_waited:
                     continue
                 steps, acks = batch.finished_work()

@@ -60,7 +60,7 @@ class Source:
         except Rejected as error:
             if error.status not in (400, 403, 409):
                 raise
-            raise ConfigurationError(error.message) from None
+            raise ConfigurationError(str(error)) from None
         subscription.registration, shard_id = registered["registration"], self._current_id()
         if not self.is_prepared or self.shard_id not in ("", shard_id):
             await (subscription.for_shard() if self.is_prepared else subscription).prepare(session, registered)
