@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 from aiohttp import web
-from comb_worker import BlockingClient, Client, NoEffect, Worker
+from comb_worker import BlockingClient, Client, ConfigurationError, NoEffect, Worker
 from doubles import DECLINED, Behaviour, Proxy, serve
 from recurring import NAME, SCHEDULES
 from shop import CONTRACT, QUEUE, Shop, exit_status, until
