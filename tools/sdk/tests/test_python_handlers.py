@@ -83,7 +83,9 @@ async def test_shielded_work_that_outlives_the_timeout_confirms_only_what_it_rec
         await until(lambda: unknown_outcomes(shop))
         release.set()
         await asyncio.gather(*requests, return_exceptions=True)
-        (operation,) = await until(lambda: shop.operations(f"state={'effect_indeterminate' if fails else 'acknowledged'}"))
+        (operation,) = await until(
+            lambda: shop.operations(f"state={'effect_indeterminate' if fails else 'acknowledged'}")
+        )
     assert not resumed and operation.get("evidence", {}).get("resultId") == (None if fails else "ch_1")
 
 

@@ -27,6 +27,7 @@ from ._transport import log, segment
 from ._window import Window
 
 CONTENTION_SECONDS = 0.5
+MAX_PAUSE_SECONDS = 10
 INVALID_PAYLOAD = "invalid payload"
 CONFIRMED_STATES = ("effect_confirmed", "ack_pending", "acknowledged")
 
@@ -231,9 +232,13 @@ class EffectRunner(Subscription):
             delay = self._terms.timeout + self._terms.grace - period["secondsSinceRestore"] if period else 0
             if delay <= 0 and not session.stopping.is_set():
                 return None
-        delay = delay if delay > 0 else self.delay(message) or 1
+        delay = delay if delay > 0 else self._pause(message)
         batch.hand_back(message, max(delay, 1) if period else delay)
         return False
+
+    def _pause(self, message: Message) -> float:
+        """Keeps a repeated failure from becoming a busy loop. It is short, because returned deliveries count too."""
+        return min(self.delay(message) or 1, MAX_PAUSE_SECONDS)
 
     def _remaining_grace(self, record: Json) -> float:
         """The time to wait if an attempt was declared absent sooner than this worker would have done."""
@@ -278,7 +283,7 @@ class EffectRunner(Subscription):
                     batch.acks.append(ack_item(message, "failed", reason, self.backoff(message)))
                 else:
                     # It was confirmed before the step was registered, so the daemon accepts no failure for it.
-                    await session.until_stopped(asyncio.sleep(self.delay(message) or 1))
+                    await session.until_stopped(asyncio.sleep(self._pause(message)))
                 return False
             batch.steps.append({"operationId": record["id"], "step": "commit"})
         batch.confirmed.add(record["id"])
