@@ -20,6 +20,8 @@ import { Terms } from "./terms.js";
 import { Job, now, secondsBetween } from "./time.js";
 
 const CONTENTION_SECONDS = 0.5;
+// The longest delay after a failed lookup. The count of deliveries includes returned ones, so it can be high.
+const PAUSE_SECONDS = 10;
 // The minimum interval between two notes of progress to the renewal thread.
 const PROGRESS_SECONDS = 0.05;
 
@@ -180,7 +182,11 @@ export class Effect extends Subscription<EffectOptions> {
       delay = period ? Math.max(0, terms.timeout + terms.grace - period.secondsSinceRestore) : 0;
       if (!delay && !this.run.isStopping) return undefined;
     }
-    return retry(batch, message, Math.max(delay || this.backoff(message, 1) || 1, period ? 1 : 0));
+    return retry(
+      batch,
+      message,
+      Math.max(delay || Math.min(this.backoff(message, 1) || 1, PAUSE_SECONDS), period ? 1 : 0),
+    );
   }
 
   #isDecodable(message: Message): boolean {

@@ -16,10 +16,8 @@ export class Ledger {
   ) {}
 
   page(filter: Record<string, string | undefined>): Promise<Page> {
-    return this.session.request(
-      "GET",
-      `/api/v1/operations?${query({ queue: this.queue, group: this.group, ...filter })}`,
-    );
+    const { session, queue, group } = this;
+    return session.request("GET", `/api/v1/operations?${query({ queue, group, ...filter })}`);
   }
 
   /** Reads a message of the operation without a lease, unless the daemon retains none. */

@@ -161,13 +161,12 @@ export class Recurring {
   }
 
   async declare(session: Session): Promise<Declared> {
-    const { log } = session;
     const declared = await this.#put(session);
     const { paused, nextRuns } = declared;
     this.#shard = this.#ownerId(session);
     this.#created = await this.#queueCreation(session);
-    if (paused) log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
-    else log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
+    if (paused) session.log.warn(`${this.#label} is paused; \`combctl schedules resume\` resumes it`);
+    else session.log.info(`${this.#label} runs next at ${nextRuns.join(", ")}`);
     return declared;
   }
 }

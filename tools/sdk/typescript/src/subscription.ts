@@ -203,6 +203,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async handleAll(batch: Batch, messages: Message[]): Promise<void> {
     const [partitions, ended] = [new Set(messages.map(({ partitionId }) => partitionId)), new Latch()];
     const earlier = [...partitions].flatMap((id) => this.#running.get(id) ?? []);
+    // An effect does not wait, because the expiry of this lease would count against a message that has not started.
+    if (earlier.length && this.reserve) return batch.handBack(messages[0]!, BRIEF_SECONDS);
     for (const id of partitions) this.#running.set(id, ended);
     try {
       for (const each of earlier) await each.wait(Infinity, this.run.background.signal).catch(() => {});

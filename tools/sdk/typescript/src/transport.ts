@@ -8,6 +8,7 @@ import { ConfigurationError, hasCode, isTransient, Rejected, Unavailable } from 
 import { parse, stringify } from "./json.js";
 import { type Logger, show, standardError, textOf, typeOf } from "./log.js";
 import { Nodes } from "./nodes.js";
+import type { Setup } from "./renewal/protocol.js";
 import { isPresent, isSpread, type KnownMap } from "./shards.js";
 import { createQueue } from "./spread.js";
 import { Job, now, sleep } from "./time.js";
@@ -129,7 +130,8 @@ export class Transport {
   readonly log: Logger;
   readonly connections: Connections;
   readonly credentials: Credentials;
-  readonly tokenFile: string | undefined;
+  /** How the renewal thread gets the token. */
+  readonly tokenSource: Setup["token"];
   readonly #deployment: Deployment;
   readonly #creating = new Map<string, Job>();
   readonly #hasUrl: boolean;
@@ -151,16 +153,13 @@ export class Transport {
     this.#deployment = new Deployment(nodes, this.connections);
     this.#hasUrl = options.url !== undefined;
     const token = options.token || env.COMB_TOKEN;
-    this.tokenFile = token ? undefined : env.COMB_TOKEN_FILE;
-    this.#token = this.tokenFile ? tokenFromFile(this.tokenFile) : token;
+    const file = token ? undefined : env.COMB_TOKEN_FILE;
+    this.#token = file ? tokenFromFile(file) : token;
+    this.tokenSource = file ? { file } : token ? "passed" : undefined;
   }
 
   get deployment(): Deployment {
     return this.redirect ?? (this.#hasUrl ? undefined : Transport.defaultRedirect) ?? this.#deployment;
-  }
-
-  get hasToken(): boolean {
-    return Boolean(this.#token);
   }
 
   /** Sends a request, and resends it for `retryFor` seconds. Each URL is tried at least once. */

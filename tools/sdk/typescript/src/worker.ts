@@ -129,7 +129,7 @@ export class Worker {
     const effect = is.copy(options, EFFECT_CHECKS) as EffectOptions;
     effect.repeatable ||= effect.handoff;
     if (effect.handoff && (effect.confirmed || effect.failed))
-      throw new ConfigurationError("with handoff, no confirmed or failed step would run; remove one of them");
+      throw new ConfigurationError("an effect with handoff cannot have a failed step, and no confirmed step would run");
     return this.#add({ kind: "effect", queue, options: effect });
   }
 

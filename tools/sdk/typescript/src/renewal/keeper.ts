@@ -23,8 +23,7 @@ export class Keeper {
   start(): void {
     const { transport, watchdog } = this.run;
     const { port1, port2: port } = this.#channel;
-    const { credentials, tokenFile, hasToken, deployment } = transport;
-    const token = tokenFile ? { file: tokenFile } : hasToken ? "passed" : undefined;
+    const { credentials, tokenSource: token, deployment } = transport;
     const { mayExit, shared } = watchdog;
     const setup: Setup = { urls: deployment.configured.urls, credentials, token, mayExit, shared };
     const fail = (cause: unknown) => {
