@@ -580,7 +580,7 @@ pub(in crate::broker) fn plan_ack<'a>(
     };
     let fate = decision.fate;
     let is_long = set.options.long_retries && !queue.options.sets_retry_delay();
-    let has_backoff = set.options.long_retries || queue.options.effective_backoff().is_some();
+    let has_backoff = is_long || queue.options.effective_backoff().is_some();
     let delay_of = |index| {
         let (item, changed) = (items.get(index)?, (key, &operations));
         let asked = set.delay_of(index).map(|delay| delay.ms).or(was_rejected.then_some(REJECTED_RETRY_MS));

@@ -37,8 +37,10 @@ fn limited(ids: &[&str], messages: u64, bytes: u64) -> Bench {
 impl Bench {
     /// Pops after exactly this delay, and checks that nothing was available before.
     pub(super) fn pop_after_ms(&mut self, ms: u64) -> PopReply {
+        // A poll does not wait for a long delay.
+        self.pass_ms(ms.saturating_sub(1000));
         self.park(waiting(pop("q")));
-        self.pass_us(ms * 1000 - 1);
+        self.pass_us(ms.min(1000) * 1000 - 1);
         assert!(self.served().is_empty());
         self.pass_us(1);
         self.answers().remove(0).1

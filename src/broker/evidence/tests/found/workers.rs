@@ -23,7 +23,7 @@ impl World {
             assert!(self.take_messages(1).is_empty(), "{seconds}");
             self.pass(1);
         }
-        self.take_messages(1).remove(0)
+        self.take_messages(1).pop().unwrap_or_else(|| panic!("the delay exceeds {seconds} s"))
     }
 }
 
@@ -102,8 +102,10 @@ fn the_delay_after_an_unknown_outcome_fits_the_window_of_the_provider() {
         });
         let held = world.fail_for(&held, 1);
         assert_eq!(world.step_of(&held, Taking::Attempt { id: "1".to_owned() }), None);
-        let unknown = Taking::Unknown { id: "1".to_owned(), reason: "timeout".to_owned() };
-        assert_eq!(world.step_of(&held, unknown), None);
+        let (id, reason) = ("1".to_owned(), "timeout".to_owned());
+        // Without a window, an unknown outcome accepts no ack.
+        let outcome = if repeats { Taking::Unknown { id, reason } } else { Taking::Deny { id, reason } };
+        assert_eq!(world.step_of(&held, outcome), None);
         assert!(world.report_ack(&held, AckStatus::Failed, None).success());
         let group = world.bench.registered(QUEUE, GROUP).unwrap();
         let retries =
