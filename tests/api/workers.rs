@@ -316,7 +316,7 @@ async fn a_pop_tells_a_rename_and_the_deletion_of_its_queue_or_contract() {
     ok(lane.api.post(&format!("{}/rename", group_path(&lane)), &json!({"name": "payments"})).await);
     assert_eq!(third.verdict().await, "group_renamed");
     conflict(&ask(&lane, &effect(json!({}))).await, "group_renamed");
-    ok(lane.api.delete(&format!("/api/v1/former-group-names/{}", lane.group)).await);
+    ok(lane.api.delete(&format!("{}/former-name", group_path(&lane))).await);
     assert_eq!(third.verdict().await, "group_deleted");
 }
 

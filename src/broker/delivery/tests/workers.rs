@@ -111,7 +111,7 @@ fn an_expired_lease_is_lost_once_its_cursor_has_changed() {
             let other = bench.pop(pop("q"));
             bench.ack(&other, "a", Retry);
         },
-        |bench, _| drop(bench.run_task(seek_group(GROUP, "q", None, SeekTo::Time(WallTime(0))))),
+        |bench, _| _ = bench.run_task(seek_group(GROUP, "q", None, SeekTo::Time(WallTime(0)))),
         |bench, reply| _ = bench.ack_as(GROUP, reply.claims[0].partition, "a", Completed, None),
         |bench, _| {
             bench.options("q", |change| change.options.max_wait_seconds = Patch::Set(1));

@@ -19,7 +19,7 @@ use crate::types::QUEUE_MODE_GROUP;
 /// Longer than any valid time.
 const TIME_BYTES_MAX: usize = 100;
 
-const EXAMPLE: &str = r#"{"start":"all","dryRun":true,"worker":{"otherGroups":["mail"],"effect":{"name":"charge",
+const EXAMPLE: &str = r#"{"start":"all","dryRun":false,"worker":{"otherGroups":["mail"],"effect":{"name":"charge",
     "timeoutMs":30000,"graceMs":120000,"leaseSeconds":30,"source":"payments","ordered":true,"repeatable":false,
     "handoff":false,"lookup":false,"confirmed":false,"failed":false,"update":false,
     "contract":{"operationKey":"/order/id"}}}}"#;
