@@ -34,7 +34,7 @@ use crate::types::{LeaseId, QUEUE_MODE_GROUP};
 pub(crate) use super::headers::Replayed;
 pub(crate) use crate::broker::delivery::deliveries::Delivered;
 pub(crate) use crate::broker::protocol::pop::{
-    Autopilot, CLOCK_SKEW_US, Hints, Piece, PopReply, PopTarget, StartRequest,
+    Autopilot, CLOCK_SKEW_US, Hints, Piece, PopReply, PopTarget, StartRequest, Suspicion,
 };
 
 impl From<Subscription> for StartRequest {

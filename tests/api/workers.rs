@@ -382,3 +382,13 @@ async fn a_name_in_a_path_can_be_written_in_base64() {
         assert_eq!(api.get(&format!("/api/v1/pop/queue/~base64~{invalid}")).await.status, 400, "{invalid}");
     }
 }
+
+#[tokio::test]
+async fn work_that_is_leased_during_a_rename_is_acknowledged_under_the_old_name() {
+    let lane = Lane::new("start").group(&testkit::unique("billing"));
+    lane.push(&["a", "b"]).await;
+    let (popped, name) = (lane.pop(1).await, testkit::unique("payments"));
+    ok(lane.api.post(&format!("{}/rename", group_path(&lane)), &json!({"name": name})).await);
+    assert!(testkit::lane::all_succeed(&lane.complete(&popped).await));
+    assert_eq!(lane.group(&name).ids().await, ["b"]);
+}

@@ -511,7 +511,10 @@ pub(in crate::broker) fn plan_ack<'a>(
         return no_partition;
     };
     let names_nothing = set.lease == Reference::Absent && consumer == QUEUE_MODE_GROUP;
-    let Some(consumer) = queue.groups.get(consumer) else {
+    // A lease follows its group through a rename, and its worker still has the old name.
+    let renamed =
+        || cx.state.later_names(&queue.name, consumer).last().filter(|_| set.lease != Reference::Absent);
+    let Some(consumer) = queue.groups.get(consumer).or_else(|| queue.groups.get(renamed()?)) else {
         return AckOutcome::Refused(AckRefusal::NoCursor);
     };
     let key = (partition.id, *consumer);

@@ -35,7 +35,7 @@ use smallvec::SmallVec;
 
 use super::Dispatcher;
 use super::audience::skip_foreign;
-use super::poison::{is_suspect, mark_suspects, note_single_delivery};
+use super::poison::{mark_suspects, note_single_delivery, suspicion};
 use super::pop::PopGroups;
 use super::read_ahead::ReadAheadPass;
 use super::ready::deferred::SLICE;
@@ -45,7 +45,7 @@ use crate::broker::evidence::EvidenceKeeper;
 use crate::broker::evidence::follow::{most_under_contract, pass_aside};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::Contracted;
-use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget};
+use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget, Suspicion};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::reclaim::retention::Retention;
 use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
@@ -79,8 +79,8 @@ struct ClaimBuilder<'a> {
     missing_key: Option<(PartitionId, KeyId)>,
     /// The partitions that were passed over because their messages are only in the archive.
     passed: PassedOver,
-    /// `PopReply::alone` and `PopReply::limited`, as of the last claim.
-    alone: bool,
+    /// `PopReply::suspicion` and `PopReply::limited`, as of the last claim.
+    suspicion: Suspicion,
     limited: bool,
 }
 
@@ -180,7 +180,7 @@ impl Dispatcher {
             lookups,
             missing_key: None,
             passed: PassedOver::default(),
-            alone: false,
+            suspicion: Suspicion::None,
             limited: false,
         };
         let taken = match (&pop.target, groups.first()) {
@@ -210,7 +210,7 @@ impl Dispatcher {
         }
         note_single_delivery(cx, builder.lease, &builder.claims);
         (reply.lease, reply.claims) = (builder.lease, builder.claims);
-        (reply.alone, reply.limited) = (builder.alone, builder.limited);
+        (reply.suspicion, reply.limited) = (builder.suspicion, builder.limited);
         Ok((reply, builder.lookups))
     }
 
@@ -419,7 +419,12 @@ impl Dispatcher {
         let head = wanted.ok().filter(|_| !builder.pop.auto_ack);
         let isolation = head.and_then(|(head, _)| cx.state.isolation(partition, consumer, &cursor, head));
         let has_hints = builder.pop.hints.is_some();
-        let runs_alone = has_hints && is_suspect(cx.state, known, consumer, &cursor, isolation);
+        let suspicion = if has_hints {
+            suspicion(cx.state, known, consumer, &cursor, isolation)
+        } else {
+            Suspicion::None
+        };
+        let runs_alone = suspicion != Suspicion::None;
         let is_only_claim = runs_alone || isolation.is_some();
         if is_only_claim && !builder.claims.is_empty() {
             return TakeOutcome::Done; // the partition stays first in the list for the next pop
@@ -519,7 +524,7 @@ impl Dispatcher {
         }
         builder.batch -= span.messages;
         builder.bytes = builder.bytes.saturating_sub(span.bytes);
-        (builder.alone, builder.limited) = (runs_alone, has_hints && allowed < u32::MAX);
+        (builder.suspicion, builder.limited) = (suspicion, has_hints && allowed < u32::MAX);
         builder.partitions = if is_only_claim { 0 } else { builder.partitions - 1 };
         builder.claims.push(Claim { partition, partition_name, attempt, pieces, contract });
         TakeOutcome::Claimed

@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::lease::held_by;
-use crate::broker::protocol::pop::Claim;
+use crate::broker::protocol::pop::{Claim, Suspicion};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::rules::dead_letter::stage_dead_letter;
 use crate::broker::rules::retry::stage_excuse;
@@ -152,36 +152,37 @@ impl Dispatcher {
     }
 }
 
-/// Whether a message is suspected of crashing its worker, so that its next delivery should be the only one that the
-/// worker's process handles at that time.
-///
 /// A crash lets all leases of the process expire, and the same messages tend to be delivered together again. All
-/// messages of an expired lease are therefore suspects, so that the others lose only that one lease. A message that
-/// has failed in the ordinary way since then is cleared, unless its lease has expired twice or it has one delivery left.
-pub(super) fn is_suspect(
+/// messages of an expired lease are therefore suspects, so that the others lose only that one lease.
+pub(super) fn suspicion(
     state: &State,
     partition: &Partition,
     group: &Group,
     cursor: &CursorState,
     isolation: Option<Isolation>,
-) -> bool {
+) -> Suspicion {
     let key = (partition.id, group.id);
     let history = state.attributes().get::<FailureHistory>(cursor_owner(key));
-    let is_marked = || state.attributes().get::<Suspects>(cursor_owner(key)).is_some();
-    if cursor.lease.is_some() || history.map_or_else(is_marked, |history| history.last_expired) {
-        return true;
-    }
     let is_last = isolation.is_some_and(|isolation| {
         let isolated = state.counted_attempts(key, cursor).saturating_sub(isolation.attempts_before);
         let deliveries = isolation.earlier_deliveries.saturating_add(isolated);
         state.max_deliveries(group).is_some_and(|limit| deliveries >= limit - 1)
     });
-    match history.map_or(0, |history| history.expired_leases) {
+    let recorded = history.map_or(0, |history| history.expired_leases);
+    let is_strong = match recorded.saturating_add(cursor.lease.is_some().into()) {
         // An expiry is recorded only for the first message of a batch, so the later messages have a count of 0.
         0 => is_last && cursor.retries_used == 0,
         // A message in the review queue has a new cursor, which does not include the expiry before its move there.
         1 => is_last || partition.lane_of().is_some(),
         _ => true,
+    };
+    let is_marked = || state.attributes().get::<Suspects>(cursor_owner(key)).is_some();
+    if is_strong {
+        Suspicion::Strong
+    } else if cursor.lease.is_some() || history.map_or_else(is_marked, |history| history.last_expired) {
+        Suspicion::Expired
+    } else {
+        Suspicion::None
     }
 }
 

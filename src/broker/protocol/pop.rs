@@ -240,10 +240,22 @@ pub struct PopReply {
     pub autopilot: Option<Autopilot>,
     /// The pop had to wait for it.
     pub waited: bool,
-    /// For a pop with hints: the claimed partition may have killed its earlier workers.
-    pub alone: bool,
+    /// For a pop with hints: whether the claimed partition may have killed its earlier workers.
+    pub suspicion: Suspicion,
     /// For a pop with hints: the group has a rate limit.
     pub limited: bool,
+}
+
+/// How strongly a message is suspected of crashing its worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Suspicion {
+    /// Its last delivery did not end in an expiry.
+    #[default]
+    None,
+    /// Its lease has expired. That is usually a restart, so the worker separates it from other work only briefly.
+    Expired,
+    /// Its lease has expired twice, or it has one delivery left. The worker runs nothing beside it.
+    Strong,
 }
 
 impl PopReply {

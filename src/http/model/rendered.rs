@@ -96,10 +96,13 @@ pub(crate) struct AckAndPopResponse {
     pop: Option<PopResponse>,
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     pop_error: Option<PopFailure>,
-    /// With `hints`: a lease of these messages has expired, and they may have killed their worker,
+    /// With `hints`: the leases of these messages keep expiring, and they may be killing their workers,
     /// so run nothing else in the process beside them.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     alone: Option<bool>,
+    /// With `hints`, unless `alone` is true: a lease of these messages has expired once, so give them a head start.
+    #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
+    expired: Option<bool>,
     /// With `hints`: the group has a rate limit, so each message needs an attempt or a permit.
     #[cfg_attr(test, serde(skip_serializing_if = "Option::is_none"))]
     limited: Option<bool>,

@@ -1,11 +1,11 @@
-//! What a worker can ask for: acceptance of an expired lease, long retries, postponement, and the hint `alone`.
+//! What a worker can ask for: acceptance of an expired lease, long retries, postponement, and the hints about suspects.
 
 use super::excuses::items;
 use super::policies::queue;
 use crate::broker::delivery::ack::AckWork;
 use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::protocol::AckStatus::{self, Completed, Failed, Retry};
-use crate::broker::protocol::pop::{Hints, Pop, PopReply};
+use crate::broker::protocol::pop::{Hints, Pop, PopReply, Suspicion};
 use crate::broker::protocol::{
     AckCall, AckItem, AckOptions, AckVerdict, OptionsPatch, Patch, Reference, RetryAfter, SeekTo,
 };
@@ -271,15 +271,15 @@ fn after_one_expiry_each_partition_is_delivered_alone_until_it_recovers() {
     let mut bench = queue(&["a", "b"], |_| {});
     bench.push("q", "other", 2);
     let killed = bench.pop(hinted());
-    assert_eq!((killed.claims.len(), killed.alone), (2, false));
+    assert_eq!((killed.claims.len(), killed.suspicion), (2, Suspicion::None));
     bench.expire_leases();
     for _ in 0..2 {
         let reply = bench.pop(hinted());
-        assert_eq!((reply.claims.len(), reply.alone), (1, true));
+        assert_eq!((reply.claims.len(), reply.suspicion), (1, Suspicion::Expired));
         bench.complete(GROUP, &reply);
     }
     bench.push("q", "p", 1);
-    assert!(!bench.pop(hinted()).alone);
+    assert_eq!(bench.pop(hinted()).suspicion, Suspicion::None);
     assert_eq!(bench.count::<Suspects>(), 0);
 }
 
@@ -293,7 +293,8 @@ fn every_message_of_an_expired_lease_is_a_suspect() {
         }
         for id in ["a", "b", "c"] {
             let reply = bench.pop(Pop { batch: 1, ..hinted() });
-            assert!(reply.alone, "{id} after {expiries}");
+            let expected = if (id, expiries) == ("a", 2) { Suspicion::Strong } else { Suspicion::Expired };
+            assert_eq!(reply.suspicion, expected, "{id} after {expiries}");
             bench.ack(&reply, id, Completed);
             bench = bench.recover();
         }
@@ -308,10 +309,10 @@ fn a_suspect_that_is_returned_stays_one_and_one_that_fails_does_not() {
         let reply = bench.pop(hinted());
         bench.tell(&reply, "a", Retry);
         let reply = bench.pop(hinted());
-        assert!(reply.alone);
+        assert_eq!(reply.suspicion, Suspicion::Expired);
         bench.tell(&reply, "a", Failed);
         bench.pass_ms(1000);
         let reply = bench.pop(hinted());
-        assert_eq!((spans(&reply), reply.alone), (span("p", 0, 1), false));
+        assert_eq!((spans(&reply), reply.suspicion), (span("p", 0, 1), Suspicion::None));
     }
 }

@@ -16,7 +16,7 @@ use crate::service::evidence::steps;
 use crate::service::inflight::account::{grow, keep_only};
 use crate::service::json::{Items, Text, envelope, given, parse, put_flag, put_json};
 use crate::service::names::uuid;
-use crate::service::pop::{Claimed, Hints, Popped};
+use crate::service::pop::{Claimed, Hints, Popped, Suspicion};
 use crate::service::workers::Registration;
 use crate::types::LeaseId;
 
@@ -63,7 +63,7 @@ parameters!(WorkerQuery<'a> {
     /// If neither a `failed` ack nor its queue sets a delay, the delays begin at one second and grow so that the allowed
     /// retries span five minutes. Unlimited retries double up to a minute.
     "longRetries" long_retries: bool,
-    /// Add `alone` and `limited` to the response.
+    /// Add `alone`, `expired` and `limited` to the response.
     "hints" hints: bool,
     /// False if the effect has no lookup and must not be repeated. During the lookup period after a restore, new work is then
     /// held too, until the group is released.
@@ -183,23 +183,26 @@ async fn ack_and_pop(request: &mut Request) -> Reply {
     respond(&asked, out, popped)
 }
 
-/// The rendered messages of a pop, with `PopReply::alone` and `PopReply::limited`.
-type Rendered = (Vec<u8>, bool, bool);
+/// The rendered messages of a pop, with `PopReply::suspicion` and `PopReply::limited`.
+type Rendered = (Vec<u8>, Suspicion, bool);
 
 fn render(asked: &Asked, claimed: Claimed<'_>) -> Result<Rendered, Error> {
-    let (alone, limited) = (claimed.reply.alone, claimed.reply.limited);
-    Ok((asked.render(claimed)?.0, alone, limited))
+    let (suspicion, limited) = (claimed.reply.suspicion, claimed.reply.limited);
+    Ok((asked.render(claimed)?.0, suspicion, limited))
 }
 
 /// Completes a response that holds the results of the report.
 fn respond(asked: &Asked, mut out: Vec<u8>, popped: Result<Popped<Rendered>, Error>) -> Reply {
     out.extend_from_slice(b",\"pop\":");
     match popped {
-        Ok(Popped::Messages { rendered: (pop, alone, limited), guard, permit }) => {
-            grow(&mut out, pop.len() + r#","alone":false,"limited":false}"#.len());
+        Ok(Popped::Messages { rendered: (pop, suspicion, limited), guard, permit }) => {
+            grow(&mut out, pop.len() + r#","alone":false,"expired":true,"limited":false}"#.len());
             out.extend_from_slice(&pop);
             if asked.pop.hints.is_some() {
-                put_flag(&mut out, "alone", alone);
+                put_flag(&mut out, "alone", suspicion == Suspicion::Strong);
+                if suspicion == Suspicion::Expired {
+                    put_flag(&mut out, "expired", true);
+                }
                 put_flag(&mut out, "limited", limited);
             }
             out.push(b'}');

@@ -3,7 +3,8 @@
 A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
 so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
-A batch is a suspect if its lease has expired. Within two deliveries of
+One expired lease is usually a restart. Such a batch waits and runs alone for at most a second, and if it needs longer,
+the next ones run like any others. A batch whose lease has expired twice gets more. Within two deliveries of
 `maxDeliveries`, it starts only when the worker is empty, and other messages wait until it is acknowledged. If the
 worker is not empty after 10 seconds, it resumes, and waits twice as long the next time.
 

@@ -26,6 +26,7 @@ class Lease:
     """Sends steps with those of other batches. After None, the caller must send them itself."""
     is_ending: bool = False
     is_suspect: bool = False
+    runs_alone: bool = False
     permitted_until: float = 0
     renewed_at: float = 0
 

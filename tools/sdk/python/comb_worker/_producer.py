@@ -154,7 +154,11 @@ class Producer(ABC):
                 body = (f'{{"{name}":[' + ",".join([entry.items for entry in request.entries]) + "]}").encode()
                 oldest = min((entry.plan for entry in request.entries), key=lambda plan: plan.version)
                 route = Route(channel.shard, oldest, {partition.key[0] for partition in request.partitions})
-                results = await self._transport.send("POST", path, body, retry_for=0, route=route, token=channel.token)
+                # A small push on a dead connection must fail in time for a resend.
+                limit = RESPONSE_SECONDS / (3 if len(body) < 2**20 else 1)
+                results = await self._transport.send(
+                    "POST", path, body, retry_for=0, route=route, token=channel.token, limit=limit
+                )
                 if self._delayed:
                     results = results["results"]
                 if not isinstance(results, list) or len(results) != request.messages:

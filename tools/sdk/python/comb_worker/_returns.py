@@ -95,7 +95,7 @@ def _unfinished(result: object) -> str | None:
         return "a function that was not called; check its decorators for a missing ()"
     if _is_unchecked(result):
         return f"a {name} that has failed or is still running; wait for it, and raise if it fails"
-    if name == "Response" and getattr(result, "status_code", None) in range(400, 600):
+    if name.endswith("Response") and getattr(result, "status_code", getattr(result, "status", 0)) in range(400, 600):
         return "a failed HTTP response; call its raise_for_status()"
     return None
 
@@ -117,7 +117,7 @@ def checked(result: Any) -> Any:
             raise error if isinstance(error, Exception) else RuntimeError(f"the function returned {error!r}")
         if part is not result and _is_work(part) and not (isinstance(part, FUTURES) and part.done()):
             raise TypeError("the function returned nested futures or coroutines; return them in a flat list")
-    if problem := _unfinished(result):
+    if problem := next(filter(None, map(_unfinished, (result, *_members(result)))), None):
         raise TypeError(f"the function returned {problem}")
     return result
 

@@ -240,7 +240,8 @@ class Subscription(ABC):
 
     def lease_of(self, session: Session, response: Json, sent_at: float) -> Lease:
         """The lease of a pop. The keeper renews it until it is removed from there."""
-        lease = Lease(response["pop"]["leaseId"], is_suspect=response.get("alone", False))
+        alone = response.get("alone", False)
+        lease = Lease(response["pop"]["leaseId"], is_suspect=alone or "expired" in response, runs_alone=alone)
         lease.renewed_at = session.keeper.arrival(sent_at)
         lease.permit(response)
         session.keeper.leases[lease] = self, replace(session, waiting=lambda response: response)
@@ -262,7 +263,7 @@ class Subscription(ABC):
 
     async def handle_all(self, session: Session, batch: Batch) -> None:
         first, intake = batch.messages[0], session.intake
-        if not (batch.lease.is_suspect and intake.is_open):
+        if not (batch.lease.is_suspect and (intake.is_open if batch.lease.runs_alone else intake.takes_suspect)):
             await self._handle_each(session, batch, lambda: intake.is_open)
         elif not intake.takes_suspect:
             batch.hand_back(first, delay=1)
@@ -272,14 +273,14 @@ class Subscription(ABC):
                 await self._handle_suspect(session, batch)
 
     async def _handle_suspect(self, session: Session, batch: Batch) -> None:
-        intake = session.intake
-        if not self.reserves and await self._is_near_limit(session, batch.messages[0]):
+        intake, is_brief = session.intake, not batch.lease.runs_alone
+        if not (is_brief or self.reserves) and await self._is_near_limit(session, batch.messages[0]):
             await self._handle_in_empty_worker(session, batch)
             return
         seconds = DRAIN_SECONDS if self.reserves else intake.separation(batch.messages[0].delivery_attempt)
-        await intake.drain(int(self.reserves), seconds)
+        await intake.drain(int(self.reserves), seconds := BRIEF_SECONDS if is_brief else seconds)
         with contextlib.ExitStack() as timers:
-            if not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
+            if is_brief or not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
                 loop = asyncio.get_running_loop()
                 timers.callback(loop.call_later(seconds, intake.reopen, self.options.lease).cancel)
             await self._handle_each(session, batch, lambda: not session.stopping.is_set())

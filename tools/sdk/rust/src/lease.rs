@@ -24,6 +24,7 @@ const REMEMBER_FOR: Duration = Duration::from_secs(600);
 pub(crate) struct Lease {
     pub(crate) renewal: AbortHandle,
     pub(crate) is_suspect: bool,
+    pub(crate) runs_alone: bool,
     pub(crate) permit_due: Option<Instant>,
     _hold: Option<Hold>,
 }
@@ -42,7 +43,8 @@ impl Lease {
         };
         Lease {
             renewal: tokio::spawn(renewal).abort_handle(),
-            is_suspect: popped.alone,
+            is_suspect: popped.alone || popped.expired,
+            runs_alone: popped.alone,
             permit_due: permit_due(popped.limited),
             _hold: popped.hold.take(),
         }

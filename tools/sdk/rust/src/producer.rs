@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::connections::RESPONSE_TIMEOUT;
 use crate::delays::{MAX_OPERATIONS, TIMERS_PATH, TimerResults};
 use crate::error::Error;
 use crate::message::{Push, PushResult};
@@ -113,7 +114,10 @@ impl Producer {
 
     async fn post(&self, body: Vec<u8>, channel: &ChannelId) -> Outcome {
         let path = if self.delayed { TIMERS_PATH } else { "/api/v1/push" };
-        let request = Outgoing::new(Method::POST, path, body, channel.token.as_deref());
+        // A small push on a dead connection must fail in time for a resend.
+        let deadline = RESPONSE_TIMEOUT / if body.len() < 1 << 20 { 3 } else { 1 };
+        let mut request = Outgoing::new(Method::POST, path, body, channel.token.as_deref());
+        request.deadlines = (deadline, deadline);
         let target = Target::Routed(channel.shard, channel.rules);
         if !self.delayed {
             return self.transport.send(target, &request, Duration::ZERO).await;

@@ -553,6 +553,8 @@ pub(crate) struct Response {
     #[serde(default)]
     pub(crate) alone: bool,
     #[serde(default)]
+    pub(crate) expired: bool,
+    #[serde(default)]
     pub(crate) limited: bool,
     #[serde(skip)]
     pub(crate) hold: Option<Hold>,
@@ -635,6 +637,9 @@ pub(crate) async fn handle_all<H: Handler>(
         return handle_each(handler, session, lease, batch, messages).await;
     };
     let Some(mut turn) = Box::pin(Turn::take(session)).await else {
+        if !lease.runs_alone && session.intake.is_open() {
+            return Box::pin(handle_each(handler, session, lease, batch, messages)).await;
+        }
         batch.acks.push(first.hand_back().delay(Some(Duration::from_secs(session.takes_messages().into()))));
         return Ok(());
     };
@@ -643,14 +648,15 @@ pub(crate) async fn handle_all<H: Handler>(
         transaction_id = first.original_id(),
         "running a message alone, because its lease has expired"
     );
-    if !H::RESERVES && Box::pin(is_near_limit(session, first)).await {
+    if lease.runs_alone && !H::RESERVES && Box::pin(is_near_limit(session, first)).await {
         return Box::pin(handle_in_empty_worker(handler, session, &mut turn, lease, messages)).await;
     }
     let separation = if H::RESERVES { DRAIN } else { session.intake.separation(first.delivery_attempt) };
+    let separation = if lease.runs_alone { separation } else { BRIEF };
     turn.drain(H::RESERVES.into(), separation).await;
     let mut work = Box::pin(handle_each(handler, session, lease, batch, messages));
     // Each crash costs an effect a failure, and its timeout limits the wait.
-    if !H::RESERVES {
+    if !(H::RESERVES && lease.runs_alone) {
         for limit in [separation, session.subscription().options.lease] {
             match timeout(limit, &mut work).await {
                 Ok(result) => return result,

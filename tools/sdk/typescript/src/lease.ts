@@ -28,7 +28,7 @@ export class Lease {
   constructor(
     readonly run: Run,
     private readonly terms: LeaseTerms,
-    readonly isSuspect: boolean,
+    readonly suspicion?: "expired" | "alone",
   ) {
     this.id = terms.id;
     this.#validUntil = terms.since + terms.seconds;

@@ -112,6 +112,7 @@ export interface Report {
   pop: Pop;
   popError?: { status: number; code: string; error: string };
   alone?: boolean;
+  expired?: boolean;
   limited?: boolean;
 }
 

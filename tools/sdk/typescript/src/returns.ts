@@ -47,8 +47,8 @@ export function checkSuccess(result: unknown): void {
   const parts: unknown[] = [result, ...members(result), ...(fields as unknown[])];
   const failure = parts.find((part) => isError(part) || isRejection(part));
   if (failure) throw isError(failure) ? failure : (failure as PromiseRejectedResult).reason;
-  if (result instanceof Response && result.status >= 400)
-    throw new Error(`the function returned a response with the status ${result.status}`);
+  const failed = parts.find((part): part is Response => part instanceof Response && part.status >= 400);
+  if (failed) throw new Error(`the function returned a response with the status ${failed.status}`);
   const isIterator = /Generator|Iterator Helper/.test(Object.prototype.toString.call(result));
   if (isIterator || typeof result === "function")
     throw new TypeError("the function returned an iterator or a function, which never runs; do the work first");

@@ -218,7 +218,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async #handleBatch(batch: Batch, messages: Message[]): Promise<void> {
     const { intake } = this.run;
     const first = messages[0]!;
-    if (!batch.lease.isSuspect || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
+    const isSeparated = batch.lease.suspicion === "alone" ? intake.isOpen : batch.lease.suspicion && intake.takesSuspect;
+    if (!isSeparated) return this.#handleEach(batch, messages, () => intake.isOpen);
     if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
       `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its lease has expired`,
@@ -227,12 +228,12 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   async #handleSuspect(batch: Batch, messages: Message[]): Promise<void> {
-    const { intake } = this.run;
-    if (!this.reserve && (await this.#isNearLimit(messages[0]!))) return this.#handleInEmptyWorker(batch, messages);
-    const seconds = this.reserve ? DRAIN_SECONDS : intake.separation(messages[0]!.deliveryAttempt);
+    const [{ intake }, first, isBrief] = [this.run, messages[0]!, batch.lease.suspicion === "expired"];
+    if (!isBrief && !this.reserve && (await this.#isNearLimit(first))) return this.#handleInEmptyWorker(batch, messages);
+    const seconds = isBrief ? BRIEF_SECONDS : this.reserve ? DRAIN_SECONDS : intake.separation(first.deliveryAttempt);
     await intake.drain(Number(this.reserve), seconds);
     // Each crash costs an effect a failure, and its timeout limits the wait.
-    const timer = this.reserve ? undefined : setTimeout(() => intake.reopen(this.#lease), seconds * 1000);
+    const timer = this.reserve && !isBrief ? undefined : setTimeout(() => intake.reopen(this.#lease), seconds * 1000);
     await this.#handleEach(batch, messages, () => !this.run.isStopping).finally(() => clearTimeout(timer));
   }
 
@@ -281,7 +282,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
 
   async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
     for (const message of messages) {
-      if (batch.lease.isSuspect && batch.acks.length && !this.reserve) {
+      if (batch.lease.suspicion && batch.acks.length && !this.reserve) {
         // The next message may kill the process again, which must not repeat the finished ones.
         await this.#sendAcks(batch);
       }
@@ -304,10 +305,11 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   /** Starts to renew the lease of a pop that was first sent at the time `sent`. */
-  keepLease(id: string, { alone = false, limited }: Report, sent: number): Lease {
+  keepLease(id: string, { alone, expired, limited }: Report, sent: number): Lease {
     const { run, queue, path, source, reserve } = this;
     const [seconds, since] = [this.#lease, Math.max(sent, run.watchdog.arrival)];
-    const lease = new Lease(run, { id, queue, shard: source.shard, seconds, since, path, reserve }, alone);
+    const suspicion = alone ? "alone" : expired ? "expired" : undefined;
+    const lease = new Lease(run, { id, queue, shard: source.shard, seconds, since, path, reserve }, suspicion);
     lease.permittedUntil = permittedUntil(limited);
     return lease;
   }
