@@ -14,14 +14,12 @@ pub use crate::broker::state::gap_replay::{
     timers_by_message,
 };
 pub use crate::broker::state::inventory::{
-    QueuePart, groups_of, has_retries, has_reused_name, is_matched, only_recipient, other_shards, own_shard,
+    QueuePart, groups_of, has_reused_name, is_matched, is_paused, only_recipient, other_shards, own_shard,
     timer_prefix, unfinished_messages,
 };
 pub use crate::broker::state::lost_settings::suspend_expiry;
 pub use crate::broker::state::usage::Tally;
-pub use crate::embedded::{
-    held_queues, import_for_group, lost_since, register_group, replay_letter, retained,
-};
+pub use crate::embedded::{copy, preview_options, register_group, replay_letter};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
 pub use crate::format::attribute::parity::Parity;
@@ -30,6 +28,7 @@ pub use crate::format::headers::split_headers;
 pub use crate::io::origin::write as write_origin;
 pub use crate::io::removal_marker::exists as is_removed_member;
 pub use crate::log::content::{Content, compress_segment};
+pub use crate::service::configure::options_value;
 
 /// Partition tables, for offline commands.
 pub mod tables {

@@ -350,24 +350,6 @@ impl Comb {
     }
 }
 
-/// The queues with a group that is not released after a restore, if there are any or a lookup period runs.
-///
-/// # Errors
-/// The directory is closed.
-#[cfg(feature = "unstable")]
-pub fn held_queues(comb: &Comb) -> Result<Option<Vec<String>>, Error> {
-    let report = comb.executor.run(comb.service.lost_interval(Default::default()))?;
-    let queues: Vec<_> = report.groups.iter().map(|group| group.queue.to_string()).collect();
-    Ok((!queues.is_empty() || report.period.is_some() || report.was_ended).then_some(queues))
-}
-
-/// The time of the restored data, while a lookup period runs.
-#[cfg(feature = "unstable")]
-#[must_use]
-pub fn lost_since(comb: &Comb) -> Option<crate::types::WallTime> {
-    Some(comb.executor.run(comb.service.lost_interval(Default::default())).ok()?.period?.since)
-}
-
 /// Replays a dead letter to a queue and partition. Returns whether that has stored a message, or `None` if there is no such
 /// dead letter.
 ///

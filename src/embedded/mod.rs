@@ -6,6 +6,8 @@
 
 mod ack;
 mod controls;
+#[cfg(feature = "unstable")]
+mod copy;
 mod evidence;
 mod executor;
 mod kv;
@@ -37,16 +39,16 @@ use crate::sync::Mutex;
 use crate::wiring::{follow_memory_limit, load_broker_settings, start_storage};
 
 pub use self::ack::{Ack, Acked};
-pub use self::evidence::{Contract, Evidence, Operation, Step};
 #[cfg(feature = "unstable")]
-pub use self::evidence::{held_queues, lost_since, replay_letter};
+pub use self::copy::{copy, preview_options};
+#[cfg(feature = "unstable")]
+pub use self::evidence::replay_letter;
+pub use self::evidence::{Contract, Evidence, Operation, Step};
 pub use self::kv::{Entry, Put};
 #[cfg(feature = "unstable")]
 pub use self::pop::register_group;
 pub use self::pop::{Extended, Message, Pop, Start};
 pub use self::push::{Push, Pushed};
-#[cfg(feature = "unstable")]
-pub use self::push::{import_for_group, retained};
 pub use self::transaction::{Committed, Transaction};
 
 /// Stops storage and waits until it has released the directory.

@@ -113,15 +113,11 @@ impl Comb {
     /// # Errors
     /// An id is missing or malformed, or see [`Comb::push_batch`].
     pub fn import(&self, message: Push, message_id: &str) -> Result<Pushed, Error> {
-        self.import_for(message, message_id, None)
-    }
-
-    fn import_for(&self, message: Push, message_id: &str, group: Option<&str>) -> Result<Pushed, Error> {
         let id = uuid(message_id).map(MessageId).filter(|_| !message.transaction_id.is_empty());
         let id =
             id.ok_or_else(|| Error::bad_body("an import needs a transactionId, and a UUID as messageId"))?;
         let item = message.item(&self.service.config.limits, format_args!("message"))?;
-        let imported = self.executor.run(self.service.import(Item { id: Some(id), ..item }, group))?;
+        let imported = self.executor.run(self.service.import(Item { id: Some(id), ..item }, None))?;
         Ok(Pushed {
             message_id: id.text(),
             transaction_id: message.transaction_id,
@@ -130,15 +126,6 @@ impl Comb {
             payload_differs: false,
         })
     }
-}
-
-/// Like [`Comb::import`], for a message that only this consumer group receives.
-///
-/// # Errors
-/// As [`Comb::import`].
-#[cfg(feature = "unstable")]
-pub fn import_for_group(comb: &Comb, message: Push, message_id: &str, group: &str) -> Result<Pushed, Error> {
-    comb.import_for(message, message_id, Some(group))
 }
 
 pub(super) fn payloads(messages: &[Push]) -> Vec<&str> {
@@ -173,29 +160,4 @@ pub(super) fn results(
         })
     };
     places.iter().enumerate().map(result).collect()
-}
-
-/// For each queue, partition and offset, whether a message is stored there.
-///
-/// # Errors
-/// The directory is closed.
-#[cfg(feature = "unstable")]
-pub fn retained(comb: &Comb, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, Error> {
-    use crate::service::messages::{Fetch, FetchEntry};
-    use crate::types::Offset;
-
-    // An offset after the end reads nothing, and the response has the bounds.
-    let entry = |(queue, partition, _): &(&str, &str, u64)| FetchEntry {
-        queue: (*queue).to_owned(),
-        partition: (*partition).to_owned(),
-        offset: Offset(u64::MAX),
-        bytes: 1,
-    };
-    let (ticket, entries) = (comb.service.fetch_ticket()?, places.iter().map(entry).collect());
-    let fetch = Fetch { ticket, entries, messages: 1, bytes: 1, min_bytes: 0, wait_us: 0 };
-    let found = comb.executor.run(comb.service.fetch(fetch, true))?;
-    let has = |(it, (.., offset)): (crate::service::messages::Fetched, &(&str, &str, u64))| {
-        (it.bounds.start..it.bounds.next).contains(&Offset(*offset))
-    };
-    Ok(found.into_iter().zip(places).map(has).collect())
 }

@@ -266,6 +266,7 @@ impl From<BrokerError> for Error {
             BrokerError::PayloadDiffers(_) => (ErrorKind::Conflict, "payload_differs", None),
             BrokerError::TimerConflict(_) => (ErrorKind::Conflict, "timer_conflict", None),
             BrokerError::StaleRegistration { cause, .. } => (ErrorKind::Conflict, cause.code(), None),
+            BrokerError::CopyConflict(_) => (ErrorKind::Conflict, "copy_conflict", None),
             BrokerError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),
         };
         Error::new(kind, code, error.to_string()).retry_in(retry_seconds)

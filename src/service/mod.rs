@@ -14,6 +14,7 @@ pub(crate) mod ack;
 pub(crate) mod batch;
 pub(crate) mod configure;
 pub(crate) mod controls;
+pub(crate) mod copy;
 mod corruption;
 pub(crate) mod dead_letters;
 pub(crate) mod disk_use;

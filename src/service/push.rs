@@ -6,14 +6,11 @@ use std::pin::pin;
 use smol_str::SmolStr;
 use tokio::time::Instant;
 
-use super::batch::{Item, Place, PushBatch};
+use super::batch::{Place, PushBatch};
 use super::duplicates::{Differences, has_duplicates};
-use super::evidence::lookup::REPLAY_PREFIX;
-use super::names::check_names;
 use super::{Error, Service};
 use crate::broker::protocol::{ItemPosition, Pushed};
 pub(crate) use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::queue::import::{ImportMessage, Imported};
 use crate::broker::queue::push::check::{BatchHandling, CheckPush};
 use crate::broker::queue::push::combined::CombinedPush;
 pub(crate) use crate::types::is_automatic;
@@ -98,20 +95,6 @@ impl Service {
                 }
             }
         }
-    }
-
-    /// Stores one exported message under its own message id, even if another message has its transaction id.
-    pub(crate) async fn import(&self, item: Item<'_>, only_for: Option<&str>) -> Result<Imported, Error> {
-        check_names(item.queue, "", only_for.unwrap_or_default(), self.config.limits.name_bytes)?;
-        let is_replay = item.transaction_id.starts_with(REPLAY_PREFIX);
-        let (handle, mut groups) = (self.handle()?, self.push_batch()?);
-        groups.put(item, format_args!("message"))?;
-        let task = groups.finish().0.pop().and_then(ImportMessage::new).expect("one item makes one group");
-        let task = match only_for {
-            Some(group) => task.only_for(group, is_replay),
-            None => task,
-        };
-        self.timed(&self.meters().requests.push_us, pin!(handle.run(task))).await
     }
 
     pub(crate) fn push_batch(&self) -> Result<PushBatch<'_>, Error> {

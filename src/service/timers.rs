@@ -35,10 +35,10 @@ use crate::service::json::from_text;
 use crate::types::WallTime;
 
 const KEY_BYTES_MAX: usize = 512;
-const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+pub(super) const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// With every byte escaped, the key of a delayed push still fits a row.
-const DELAYED_ID_BYTES_MAX: usize = 16 << 10;
+pub(super) const DELAYED_ID_BYTES_MAX: usize = 16 << 10;
 
 /// Far enough for any reminder, and it still rejects a timestamp that was sent as a delay.
 const DELAYED_HORIZON_DAYS: u32 = 3653;

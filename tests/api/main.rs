@@ -9,6 +9,7 @@ mod binary;
 mod conflation;
 mod console;
 mod controls;
+mod copies;
 mod doubtful_repeats;
 mod doubtful_values;
 mod duplicates;

@@ -114,6 +114,9 @@ pub enum BrokerError {
     /// A timer operation has the transaction id or the key of another message.
     #[error("{0}")]
     TimerConflict(String),
+    /// A request of a copy does not fit the progress or the cursors of its queue.
+    #[error("{0}")]
+    CopyConflict(String),
     /// The request needs offloaded messages, and the archive does not deliver them.
     #[error(
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"

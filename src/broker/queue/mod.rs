@@ -3,9 +3,9 @@
 //! Every request that adds messages does so through `append`, which checks the limits, deduplicates and stages them.
 
 pub(super) mod append;
+pub(crate) mod copy;
 pub mod dead_letters;
 pub(crate) mod ephemeral;
-pub(crate) mod import;
 mod metering;
 pub mod push;
 pub mod queues;

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use super::policies::cursor_owner;
 use super::registration::targets;
 use super::{Queue, State};
 use crate::auth::QueueScope;
@@ -14,13 +13,13 @@ use crate::format::attribute::controls::GroupControls;
 use crate::format::attribute::dispatch::FormerCounts;
 use crate::format::attribute::former_name::FormerName;
 use crate::format::attribute::partitions::Predecessors;
-use crate::format::attribute::policy::{Audience, Retries};
+use crate::format::attribute::policy::Audience;
 use crate::format::attribute::policy_definition::{FIELDS, PolicyDefinition};
 use crate::format::delta::StartPolicy;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
-use crate::types::{GroupId, Offset, PartitionId, QueueOptions, enum_table};
+use crate::types::{Offset, PartitionId, QueueOptions, enum_table};
 
 enum_table! {
     /// A part of the state of a queue.
@@ -105,11 +104,12 @@ pub fn has_reused_name(state: &State, partition: PartitionId) -> bool {
     state.attributes.get::<Predecessors>(Owner::Partition(partition)).is_some()
 }
 
-/// Whether a group has unfinished deliveries, failures or a wait for a retry in a loaded partition.
+/// Whether a group is paused in a queue until it is resumed.
 #[must_use]
-pub fn has_retries(state: &State, partition: PartitionId, group: GroupId) -> bool {
-    state.attributes.get::<Retries>(cursor_owner((partition, group))).is_some()
-        || state.resident_cursor((partition, group)).is_some_and(|it| it.retries_used > 0 || it.attempts > 0)
+pub fn is_paused(state: &State, queue: &Queue, group: &str) -> bool {
+    let mut controls = state.attributes.of::<GroupControls>(Owner::Queue(queue.id));
+    controls
+        .any(|(_, it)| *it.group == *group && it.pause.as_ref().is_some_and(|pause| pause.until.is_none()))
 }
 
 impl QueuePart {
@@ -211,7 +211,7 @@ mod tests {
 
     fn attributes(part: QueuePart) -> &'static str {
         match part {
-            QueuePart::Messages => "keyChange firstOffset",
+            QueuePart::Messages => "keyChange firstOffset copyProgress",
             QueuePart::Options => {
                 "queuePolicy dispatchOptions completedBytes partitionIdle ownOptions keyRequired suspendedExpiry"
             }

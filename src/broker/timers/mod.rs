@@ -8,6 +8,7 @@
 
 mod agenda;
 mod collisions;
+pub(crate) mod copy;
 mod fire;
 mod pauses;
 pub(crate) mod query;

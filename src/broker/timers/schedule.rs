@@ -118,6 +118,7 @@ pub(crate) enum TimerOutcome {
 pub(in crate::broker) struct TimerRider<'a> {
     timers: &'a mut Timers,
     ops: &'a [TimerOp],
+    checks_ids: bool,
 }
 
 impl<'a> TimerRider<'a> {
@@ -127,7 +128,12 @@ impl<'a> TimerRider<'a> {
         ops: &'a mut [TimerOp],
     ) -> Result<TimerRider<'a>, BrokerError> {
         cx.encrypt_overtaken(ops.iter_mut().filter_map(|op| Some(&mut op.schedule.as_mut()?.message)))?;
-        Ok(TimerRider { timers, ops })
+        Ok(TimerRider { timers, ops, checks_ids: true })
+    }
+
+    /// Skips `collisions`, for timers whose ids and keys the caller has checked.
+    pub(super) fn unchecked(self) -> TimerRider<'a> {
+        TimerRider { checks_ids: false, ..self }
     }
 }
 
@@ -176,7 +182,7 @@ impl Rider for TimerRider<'_> {
             if let Some(Schedule { message, .. }) = &op.schedule {
                 check_appendable(cx, message)?;
             }
-            let taken = collisions.check(cx, op, (&key, current))?;
+            let taken = if self.checks_ids { collisions.check(cx, op, (&key, current))? } else { None };
             if taken.is_none() {
                 freed += current.map_or(0, |row| row.memory_bytes() + TIMER_BYTES);
             }

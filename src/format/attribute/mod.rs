@@ -6,6 +6,7 @@
 pub(crate) mod catalog;
 pub(crate) mod contract_options;
 pub(crate) mod controls;
+pub(crate) mod copy;
 pub(crate) mod delivery;
 pub(crate) mod dispatch;
 pub(crate) mod encryption;
@@ -91,6 +92,7 @@ const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<shards::UnroutedIds>(5),
     AttributeKind::of::<shards::ShardHistory>(6),
     AttributeKind::of::<shards::PeerAuthorities>(6),
+    AttributeKind::of::<copy::CopyProgress>(7),
     AttributeKind::of::<manifest::TableFile>(4),
     AttributeKind::of::<manifest::ManifestPart>(4),
     AttributeKind::of::<manifest::SpanList>(4),

@@ -46,7 +46,7 @@ pub(super) fn has_reserved_id(cx: &Staging<'_>, batch: &PushGroup) -> bool {
 }
 
 /// The verdict of a message whose id this timer has reserved.
-pub(super) fn verdict(row: &Row) -> Option<PushVerdict> {
+pub(in crate::broker) fn verdict(row: &Row) -> Option<PushVerdict> {
     let timer = Timer::decode(row.key(), row.value()).ok()?;
     let (hash, id, _) = entry::peek(timer.entry).ok()?;
     let original = Original::Timer(identity(timer.queue, timer.partition, hash));

@@ -35,8 +35,7 @@ const PARTITIONS_PER_STEP: usize = 1024;
 #[derive(Debug)]
 pub struct PushWork {
     pub batches: Vec<PushGroup>,
-    /// `None` turns off routing, so that the batches go to the partitions that they name.
-    pub(super) routes: Option<PushRoutes>,
+    routes: PushRoutes,
     /// Whether the push may start before tasks that were queued earlier.
     pub(super) is_quick: bool,
     /// Whether the result names the partitions that `autoPartitions` chose.
@@ -56,7 +55,7 @@ impl PushWork {
         PushWork {
             verdicts: Vec::with_capacity(groups.len()),
             batches: groups,
-            routes: Some(PushRoutes::default()),
+            routes: PushRoutes::default(),
             is_quick: false,
             reports_routes: false,
             admitted: None,
@@ -88,8 +87,8 @@ pub(in crate::broker) fn push(
     let step_end = stored + PARTITIONS_PER_STEP;
     // Admission needs all batches. After that, a step prepares only those that it can store.
     let end = if is_admitted { step_end } else { usize::MAX };
-    if let Some(routes) = work.routes.as_mut().filter(|_| !is_admitted) {
-        routes.apply(cx, &mut work.batches);
+    if !is_admitted {
+        work.routes.apply(cx, &mut work.batches);
     }
     let end = end.min(work.batches.len());
     let unstored = work.batches.get_mut(stored..end).unwrap_or_default();
@@ -121,8 +120,8 @@ pub(in crate::broker) fn push(
         }
         match store_batch(cx, (&prepared, admitted), batch, &plan) {
             Ok(()) => {
-                if let Some(routes) = work.routes.as_mut().filter(|_| !plan.elsewhere.is_empty()) {
-                    routes.note_elsewhere(work.verdicts.len(), plan.elsewhere);
+                if !plan.elsewhere.is_empty() {
+                    work.routes.note_elsewhere(work.verdicts.len(), plan.elsewhere);
                 }
                 work.verdicts.push(plan.verdicts);
             }
@@ -137,7 +136,7 @@ pub(in crate::broker) fn push(
     count_push(cx, &work.batches, &work.verdicts);
     (work.admitted, work.memory) = (None, None);
     outcome.map(|()| {
-        let routes = work.routes.take().unwrap_or_default();
+        let routes = std::mem::take(&mut work.routes);
         let chosen = if work.reports_routes { routes.chosen(&work.batches) } else { Default::default() };
         let duplicates = routes.duplicates(&work.batches, &work.verdicts);
         Pushed { verdicts: routes.restore(std::mem::take(&mut work.verdicts)), chosen, duplicates }

@@ -30,7 +30,7 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
 
 /// Routes a push of one message by changing its partition name, which needs no regrouping.
 #[inline]
-pub(super) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
+pub(in crate::broker::queue) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
     if push.partition == DEFAULT_PARTITION
         && let count @ 1.. = auto_partitions(cx, &push.queue)
     {

@@ -11,9 +11,9 @@ use crate::broker::protocol::{
     TransactionReply,
 };
 use crate::broker::queue::append::append_due_timers;
+use crate::broker::queue::copy::CopyMessages;
 use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
 use crate::broker::queue::dead_letters::removal::Replay;
-use crate::broker::queue::import::ImportMessage;
 use crate::broker::queue::push::PushWork;
 use crate::broker::queue::push::check::CheckPush;
 use crate::broker::queue::push::combined::CombinedPush;
@@ -197,7 +197,7 @@ fn send(bench: &mut Bench, sender: Sender, batch: PushGroup, ack: TransactionAck
         Sender::Combined => bench
             .attempt(&mut CombinedPush::new(vec![batch]))
             .and_then(|mut task| Ok(task.results.remove(0)?.is_none().then_some('u'))),
-        Sender::Import => bench.attempt(&mut ImportMessage::new(batch).unwrap()).map(|_| None),
+        Sender::Import => bench.attempt(&mut CopyMessages::single(batch, true, None)).map(|_| None),
         Sender::Transaction | Sender::Consumer => {
             let acks = matches!(sender, Sender::Consumer).then_some(ack).into_iter().collect();
             let transaction = Transaction { acks, pushes: vec![batch], ..Transaction::default() };

@@ -3,7 +3,7 @@
 use crate::broker::protocol::pop::{Pop, PopTicket};
 use crate::broker::protocol::{AckRefusal, AckStatus, Patch, PushVerdict};
 use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork};
-use crate::broker::queue::import::ImportMessage;
+use crate::broker::queue::copy::{Copied, CopyMessages};
 use crate::broker::staging::tombstones::PREDECESSORS_MAX;
 use crate::broker::state::journal::{DELTA_BYTES, Fit};
 use crate::broker::state::slack::Slack;
@@ -127,12 +127,14 @@ fn a_repeated_import_is_a_duplicate_after_a_removal() {
     let group = bench.group_named("q", "p", &[1], &["a"]);
     let mut again = bench.group_named("q", "p", &[1], &["a"]);
     again.items[0].id = group.items[0].id;
-    assert!(!bench.run_task(ImportMessage::new(group).unwrap()).duplicate);
+    let import =
+        |bench: &mut Bench, message| bench.run_task(CopyMessages::single(message, true, None)).unwrap()[0];
+    assert!(matches!(import(&mut bench, group), Copied::Stored(_)));
     let reply = bench.pop(pop("q"));
     bench.complete(GROUP, &reply);
     bench.pass_us(SWEEP_US);
     assert_eq!(partitions(&bench), 0);
-    assert!(bench.run_task(ImportMessage::new(again).unwrap()).duplicate);
+    assert!(matches!(import(&mut bench, again), Copied::Duplicate(_)));
 }
 
 #[test]

@@ -1,13 +1,14 @@
-//! `POST /api/v1/import`: stores one exported message, even if another message has its transaction id.
+//! Stores exported messages: a single one, or a batch together with the progress of its copy.
 
 use hyper::StatusCode;
 use serde_json::value::RawValue;
 
 use crate::http::codec::parameters::parameters;
-use crate::http::codec::response::{Reply, json_status};
+use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::queue::PushResult;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::batch::Item;
+use crate::service::copy::{CopyRequest, CopyResponse};
 #[cfg(test)]
 use crate::service::headers::Headers;
 use crate::service::headers::{self};
@@ -29,11 +30,33 @@ pub(super) fn routes() -> Vec<Route> {
             .responds::<Vec<PushResult>>(StatusCode::CREATED, "The message is durable.")
             .example_body(IMPORT_EXAMPLE)
             .strictness(Strictness::Query),
+        Route::post("/api/v1/copy", copy)
+            .rules(Level::WriteOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .id("copyMessages")
+            .summary("Store exported messages together with the progress of their copy")
+            .details(
+                "`combctl import` and `replay` use it. The new items, the cursors that pass them and the progress \
+                 commit together or not at all. An item is skipped if a push of it would be a duplicate, or if its \
+                 partition retains a message with its transaction id and the same or a later message id; with \
+                 `repeatsId`, only the same message id counts. A repeat of the latest request stores nothing. A queue \
+                 keeps the progress of its last 64 copies until it is deleted. 409 `copy_conflict` means that the \
+                 queue's progress is not `previous`, or that a group of `finishedBy` is missing, has a contract or has \
+                 yet to finish an earlier message. A cluster must have format version 7.",
+            )
+            .body::<CopyRequest>()
+            .returns::<CopyResponse>()
+            .example_body(COPY_EXAMPLE)
+            .strictness(Strictness::Query),
     ]
 }
 
 const IMPORT_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","payload":{"total":19.99},"transactionId":"order-4711",
     "headers":{"tenant":"acme"},"messageId":"0193aaaa-0000-7000-8000-000000000002"}"#;
+
+const COPY_EXAMPLE: &str = r#"{"queue":"orders","copyId":"0193aaaa-0000-7000-8000-000000000001","previous":null,
+    "progress":"line 1","fresh":false,"dryRun":false,"items":[{"partition":"eu","transactionId":"order-4712",
+    "messageId":"0193aaaa-0000-7000-8000-000000000003","repeatsId":false,"payload":{"total":19.99},
+    "headers":{"tenant":"acme"},"onlyForGroup":"billing","finishedBy":[]}]}"#;
 
 parameters!(ImportQuery<'a> {
     /// The only consumer group that receives the message, as after a replay to that group. A transaction id that starts
@@ -87,4 +110,9 @@ async fn import(request: &mut Request) -> Reply {
         original: Default::default(),
     };
     Ok(json_status(StatusCode::CREATED, &[PushResult::single(item.queue, item.transaction_id, verdict)]))
+}
+
+async fn copy(request: &mut Request) -> Reply {
+    let received = request.json_body().await?;
+    Ok(json_value(&request.app.copy(&received.bytes).await?))
 }
