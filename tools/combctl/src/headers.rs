@@ -7,6 +7,9 @@ use serde_json::{Value, json};
 
 pub(crate) type Headers = BTreeMap<String, String>;
 
+/// The header in which a replayed dead letter keeps its first transaction id.
+pub(crate) const ORIGINAL_ID: &str = "comb-original-id";
+
 /// The headers and the document of a stored, decrypted payload.
 pub(crate) fn split(stored: &[u8]) -> (Headers, &[u8]) {
     match comb::unstable::split_headers(stored) {

@@ -3,10 +3,8 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use comb::engine::{Layout, superblock};
-use comb::io::{OsFs, Usage, keep_large_blocks_apart, memory_limit};
+use comb::io::{Usage, keep_large_blocks_apart, memory_limit};
 use comb::log::files::UNFINISHED_SALVAGE;
-use comb::types::{LogId, WallTime};
 use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::{identify, reject_corrupt_tail};
@@ -36,11 +34,6 @@ fn memory_share() -> u64 {
 /// The text of an error. The user cannot change the settings of this broker.
 pub(crate) fn explain(error: &comb::Error) -> String {
     error.to_string().replace("aise memory.limit", "aise the memory that this command may use")
-}
-
-/// The id of the log in a directory that this command has opened.
-pub(crate) fn log_of(path: &Path) -> Option<LogId> {
-    superblock::read(&OsFs::buffered(), &Layout::new(path)).ok().flatten().map(|(block, _)| block.log)
 }
 
 /// A data directory that is locked until this is dropped.
@@ -104,31 +97,5 @@ impl Inside {
         self.comb.borrow().close()?;
         self.comb.replace(builder.open()?);
         write(&self.comb.borrow())
-    }
-
-    pub(crate) fn held_queues(&self) -> Result<Option<Vec<String>>, Failure> {
-        comb::unstable::held_queues(&self.comb.borrow()).map_err(|error| Failure::Plain(error.to_string()))
-    }
-
-    /// The time of its data, if it was restored lately.
-    pub(crate) fn lost_since(&self) -> Option<comb::types::WallTime> {
-        comb::unstable::lost_since(&self.comb.borrow())
-    }
-
-    /// For each queue, partition and offset, whether a message is stored there.
-    pub(crate) fn retained(&self, places: &[(&str, &str, u64)]) -> Result<Vec<bool>, comb::Error> {
-        if places.is_empty() { Ok(Vec::new()) } else { comb::unstable::retained(&self.comb.borrow(), places) }
-    }
-
-    /// Registers a group with a start time, or else at the first message.
-    pub(crate) fn register(&self, queue: &str, group: &str, since: Option<WallTime>) -> Result<(), Failure> {
-        let registered = comb::unstable::register_group(&self.comb.borrow(), queue, group, since);
-        registered.map_err(|error| Failure::Plain(explain(&error)))
-    }
-
-    /// Sets `encryptionEnabled` on a queue.
-    pub(crate) fn encrypt(&self, queue: &str) -> Result<(), Failure> {
-        let configured = self.comb.borrow().configure(queue, serde_json::json!({"encryptionEnabled": true}));
-        configured.map(drop).map_err(|error| Failure::Plain(error.to_string()))
     }
 }

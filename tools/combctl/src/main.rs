@@ -18,11 +18,7 @@ mod archive;
 mod arguments;
 mod cluster;
 mod completeness;
-mod conflicts;
-mod copied_timers;
 mod copy;
-mod copy_effects;
-mod destination;
 mod directory;
 mod disk_use;
 mod dump;
@@ -33,20 +29,16 @@ mod files;
 mod frame_copies;
 mod frame_repair;
 mod gaps;
-mod group_copy;
 mod groups;
 mod headers;
 mod help;
 mod history;
 mod history_check;
-mod import_guard;
-mod import_line;
 mod index;
 mod inside;
 mod inspect;
 mod keys;
 mod left_behind;
-mod letter_replays;
 mod listing;
 mod live;
 mod losses;
@@ -56,14 +48,9 @@ mod manual;
 mod member;
 mod mend;
 mod messages;
-mod ndjson;
-mod originals;
 mod output;
 mod partitions;
-mod pending_timers;
-mod precheck;
 mod progress;
-mod push;
 mod range;
 mod records;
 mod remote;
@@ -77,9 +64,9 @@ mod spellings;
 mod spool;
 mod stray_blocks;
 mod table;
-mod target_view;
 mod timeline;
 mod token;
+mod transfer;
 mod unreadable;
 mod verify;
 
@@ -105,8 +92,8 @@ escapes. `--json` prints an array for a list and an object for anything else; `p
 per line. Long lists are read in pages, and are not snapshots. Input files are UTF-8, or UTF-16 with a byte
 order mark. A closed pipe counts as success.
 
---url may have a reverse proxy's path prefix. `COMB_URL` does not redirect file commands; `export` uses it only
-if no directory is given and ./data does not exist.
+--url may have a reverse proxy's path prefix. `COMB_URL` does not redirect file commands. `export` reads its
+daemon unless --data or --from is given.
 
 File commands see the commits that a cluster member has applied. `backup`, `restore` and `salvage` also read its
 Raft log, which must fit in memory, and so do `export`, `replay` and `evidence` if it has stopped. Changed
@@ -351,19 +338,30 @@ Examples:
   combctl --data /var/lib/comb/data dump --file segments/0000000000000001.seg
   combctl --data /var/lib/comb/data dump --operation 0b9f7c1e-5d0a-4f3b-9a55-6f2f5f1d8c11")]
     Dump(dump::Selection),
-    /// Print the messages of a queue as NDJSON, for `import`.
+    /// Print the messages and timers of a queue as NDJSON, for `import`.
     ///
-    /// By default, output is ordered by partition and offset. Unreadable messages are skipped and reported on standard
-    /// error. With --url instead of --data, the messages are read from that daemon.
+    /// It reads the source that --url, --data or --from names, or else COMB_URL or COMB_DATA, or else ./data. By default,
+    /// output is ordered by partition and offset. Unreadable messages are skipped and reported on standard error.
     ///
     /// A line has `queue`, `partition`, `offset`, `transactionId`, `messageId`, `createdAt`, `producerSub`, any
     /// `headers`, and `payload`, which is unchanged except for line breaks. A message that reuses a transaction id
     /// has `"repeatsId":true`, except with `--order log`; finding these takes 10 to 40 bytes of memory per message.
-    /// A dead letter that was replayed to one group has `onlyForGroup`, which `import` obeys.
-    /// With `--url` it is no snapshot, and the daemon decrypts. It stops with status 2 at a message that it cannot
-    /// decrypt. In partition order, offloaded messages are first copied to TMPDIR. Resume with the same selection,
-    /// and with times instead of ages; that omits later messages of finished partitions, with status 1, and fails if
-    /// the last partition was removed. Standard error names the queue's other state, which is not copied.
+    /// A dead letter that was replayed to one group has `onlyForGroup`. Pending timers and delayed messages come last,
+    /// with `timerKey` and `deliverAt` instead of `offset`. A selection by offset or seq has none, and --since and
+    /// --before apply to the time at which they were set.
+    ///
+    /// The first line describes the queue in `source`. If the whole queue is selected, that includes its options, and
+    /// `finishedBy` lists the groups that have finished a message. Standard error names the state that is not exported.
+    ///
+    /// The lines of an encrypted queue are plaintext and have `"encrypted":true`, and their file gets the mode 0600.
+    /// The export stops with status 2 at a message that it cannot decrypt. With `--url` it is no snapshot, and the
+    /// daemon decrypts all but the timers, whose `encryptedPayload` needs the key in `import`. In partition order,
+    /// offloaded messages are first copied to TMPDIR.
+    ///
+    /// An export that has failed or was killed ends with an incomplete line or a mark of blanks, and FILE.unfinished
+    /// exists beside its --output. `import` rejects these, but a filter such as `jq` removes the signs. Resume with the
+    /// same selection; that omits later messages of finished partitions, with status 1, and fails if the last
+    /// partition was removed.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
 With --url also: 3 not found, 4 access denied, 5 daemon unavailable.
@@ -385,21 +383,26 @@ Examples:
         #[command(flatten)]
         archive: archive::MessageSource,
     },
-    /// Push exported messages to a daemon or an offline data directory.
+    /// Store exported messages and timers in a daemon or an offline data directory.
     ///
-    /// An interrupted import can be repeated: the target deduplicates by transaction id, and after its
-    /// dedupWindowSeconds, exported lines are skipped while it retains their copies. Otherwise resume with --skip.
-    /// Requests that are too large for the target are split.
+    /// It reads and checks the whole input before it writes, and keeps a pipe in TMPDIR for that. The target commits
+    /// the progress with the messages, so after any interruption the same input continues exactly. With another
+    /// input, a message is skipped if the target retains it, or has its transaction id in the deduplication window.
+    /// Copies keep their message ids, and get new offsets and times, so age limits and retries start again.
     ///
-    /// It uses `queue`, `partition`, `transactionId`, `headers` and `payload`, and rejects fields that `export`
-    /// does not write. Messages that share a transaction id are all stored if they differ in `messageId` or
-    /// `offset`. If the target holds another payload under an id, or has only the id left, the line is named and
-    /// the exit status is 1; in the first case, import it with `"repeatsId":true` to store it. The same status follows
-    /// a line that is skipped because it would replace a pending timer. Requests of up to 4 MiB are sent one at a
-    /// time, and retried for at least 30 seconds. A message that is too large stops the command.
+    /// An empty target gets the options of a whole queue, except those that it has set itself. The groups that it
+    /// lacks are created, unless a part of the queue goes --into another one. Under the same name they also pass the
+    /// messages that they have finished, and stay paused. If that is impossible, or if dead letters, schedules,
+    /// streams or evidence would stay behind, nothing is stored until you name the part with --without. A queue that
+    /// is the source itself, or was restored from it, only gets the messages and timers that it lacks.
+    ///
+    /// A line needs `queue`, `transactionId` and `payload`, and may have only the fields that `export` writes.
+    /// Messages that share a transaction id are all stored if they differ in `messageId` or `offset`. If the target
+    /// has another payload under an id or another timer under a key, or has only the id left, the line is named and
+    /// the exit status is 1. Requests are sent one at a time, split if they are too large, and retried for at least
+    /// 30 seconds. A message that is too large stops the command.
     #[command(after_help = "\
-Exit status: 0 success, 1 messages skipped because their transaction id is in use,
-2 incomplete (standard error has the number of stored messages).
+Exit status: 0 success, 1 messages skipped because their transaction id is in use, 2 rejected or incomplete.
 
 Examples:
   combctl import orders.ndjson --to http://127.0.0.1:6632
@@ -413,42 +416,30 @@ Examples:
         #[arg(long, default_value_t = 0, value_name = "LINES")]
         skip: u64,
         #[command(flatten)]
-        target: push::Target,
+        target: transfer::Target,
     },
-    /// Export and import in one step.
+    /// Export from a data directory or an archive, and import in the same step.
     ///
-    /// It also copies the queue's pending timers and delayed messages, unless you select by offset or seq.
-    /// For timers, `--since` and `--before` apply to the time at which they were set. It keeps a timer that the
-    /// target has under the same key, and exits with 1 if that has another transaction id; with `--to-data` it
-    /// copies no timers, and exits with 1. Within the deduplication window, a replay into the source queue stores
-    /// nothing.
+    /// See `export` for the selection, and `import` for what the target gets. It needs no temporary copy, and also
+    /// carries the options and groups of a queue without messages.
     ///
-    /// At the end it creates the consumer groups that the target lacks, unless a part of the queue goes --into
-    /// another one. If the whole queue goes to a daemon under its own name, they also get their cursors, except
-    /// under a contract, for streams, and in partitions that had other messages. Otherwise only groups with
-    /// unfinished messages are created, and get all copies. Groups that exist are not changed. A new group is
-    /// paused until it has its cursors, so after an interruption it waits until the replay is repeated.
-    ///
-    /// An interrupted replay can be repeated like an import. A failed replay prints the --after value to resume
-    /// with, which also works after the deduplication window. With --progress-file, a killed replay resumes too.
+    /// A repeated replay stores exactly the messages that no earlier one has stored, even if the source has received
+    /// more, or the target has removed the copies. In an unfinished one, an age such as `--since 1h` keeps its first
+    /// meaning. A repeated move stops if the source has finished or cancelled work meanwhile.
     #[command(after_help = "\
-Exit status: 0 success, 1 messages, timers or groups that standard error names are missing, 2 incomplete.
+Exit status: 0 success, 1 messages that standard error names are missing, 2 rejected or incomplete.
 
 Examples:
+  combctl --data /var/lib/comb/data replay orders --to http://new-host:6632
   combctl --data /backup/comb replay orders --offsets 100-199 --to http://127.0.0.1:6632 --into orders-again
   combctl --data /backup/comb replay orders --since 2026-01-31T08:00:00Z --to-data /var/lib/comb-new
   combctl --data /backup/comb replay orders --seq 4711-4720 --rate 100
-  combctl --data /backup/comb replay orders --after customer-42:117
-  combctl --data /backup/comb replay orders --progress-file orders.progress
   combctl replay orders --from s3://backups/comb --as-of 2h --into orders-again")]
     Replay {
         #[command(flatten)]
         selection: export::Selection,
         #[command(flatten)]
-        target: push::Target,
-        /// Record progress in this file, and resume from it if it exists. Use the same selection as before.
-        #[arg(long, value_name = "FILE", value_parser = arguments::path())]
-        progress_file: Option<PathBuf>,
+        target: transfer::Target,
         #[command(flatten)]
         archive: archive::MessageSource,
     },
@@ -479,12 +470,11 @@ fn main() -> ExitCode {
             ["since", "before"].map(|name| Some(options.get_raw(name)?.next()?.to_string_lossy().into()));
     }
     let has_data = matches.value_source("data") == Some(ValueSource::CommandLine);
-    // `COMB_URL` must not redirect an export that has a directory to read.
-    let lacks_directory =
-        matches.value_source("data") == Some(ValueSource::DefaultValue) && !args.data.exists();
-    let exports_live =
-        !has_data && (args.connection.url.is_some() || (lacks_directory && Connection::is_in_environment()));
-    match check_target(&args, has_data, exports_live).and_then(|()| run(&args, has_data, exports_live)) {
+    let has_data_variable = matches.value_source("data") == Some(ValueSource::EnvVariable);
+    let exports_live = !has_data && (args.connection.url.is_some() || Connection::is_in_environment());
+    match check_target(&args, (has_data, has_data_variable), exports_live)
+        .and_then(|()| run(&args, has_data, exports_live))
+    {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         // Whoever reads the output has seen enough.
@@ -497,7 +487,11 @@ fn main() -> ExitCode {
 }
 
 /// Rejects a `--data` or `--url` that the command would ignore, because it would then act on other data.
-fn check_target(args: &Args, has_data: bool, exports_live: bool) -> Result<(), Failure> {
+fn check_target(
+    args: &Args,
+    (has_data, has_data_variable): (bool, bool),
+    exports_live: bool,
+) -> Result<(), Failure> {
     let has_url = args.connection.url.is_some();
     let has_archive = match &args.command {
         Command::Inspect { archive, .. }
@@ -524,10 +518,18 @@ fn check_target(args: &Args, has_data: bool, exports_live: bool) -> Result<(), F
         Command::Live(_) | Command::Cluster(cluster::Command::Live(_)) | Command::Shards(_) => (has_data
             && !has_url)
             .then_some("this command connects to a running daemon; use --url instead of --data"),
+        // The directory that happens to be here may have nothing to do with the daemon that would get its messages.
+        Command::Replay { .. } if !has_data && !has_data_variable && !has_archive => {
+            Some("name the source with --data or --from")
+        }
         Command::Import { target, .. } | Command::Replay { target, .. } => {
             (has_url && target.is_explicit()).then_some("use only one of --url, --to and --to-data")
         }
-        Command::Export { .. } => None,
+        Command::Export { .. } if has_url => {
+            (has_data || has_archive).then_some("use only one of --url, --data and --from")
+        }
+        Command::Export { .. } => (connects && has_data_variable)
+            .then_some("both COMB_URL and COMB_DATA are set; name the source with --url or --data"),
         _ => (has_url && !has_data && !has_archive).then_some(
             "this command does not connect to a daemon; remove --url, or select a directory with --data",
         ),
@@ -555,7 +557,7 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
         Command::Export { selection, file, order, archive } => {
             let is_live = exports_live && archive.source.from.is_none();
             order.check(selection, file, is_live)?;
-            selection.check_times();
+            selection.check_times()?;
             let (printer, selection) = file.open(selection)?;
             let is_whole = if is_live {
                 live::export(&args.connection, &selection, printer)?
@@ -568,19 +570,12 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             Ok(file.finish().map(|()| is_whole)?)
         }
         Command::Import { file, skip, target } => {
-            push::import(file, *skip, target, &args.connection, &args.keys, &output)
+            transfer::import((file, *skip), target, (&args.connection, &args.keys), &output)
         }
-        Command::Replay { selection, target, progress_file, archive } => {
+        Command::Replay { selection, target, archive } => {
+            selection.check_times()?;
             archive.read(&args.data, selection, |directory| {
-                push::replay(
-                    directory,
-                    selection,
-                    target,
-                    progress_file.as_deref(),
-                    &args.connection,
-                    &args.keys,
-                    &output,
-                )
+                transfer::replay(directory, selection, target, (&args.connection, &args.keys), &output)
             })
         }
         Command::Token(arguments) => token::run(arguments, &output),

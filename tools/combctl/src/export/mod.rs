@@ -1,5 +1,6 @@
 //! `combctl export`: messages of a queue, as lines that can be pushed again.
 
+mod description;
 mod earlier;
 mod order;
 mod pipeline;
@@ -8,6 +9,7 @@ mod render;
 mod resume;
 mod scope;
 mod stretches;
+mod timers;
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,9 +25,11 @@ use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-pub(crate) use self::pipeline::{Exported, each_message};
+pub(crate) use self::description::{Contract, Description, Group, Marks, StoredQueue, Whole};
+pub(crate) use self::pipeline::{Exported, Position, each_line};
 pub(crate) use self::printer::{INTERRUPTED, Printer};
-pub(crate) use self::resume::{OutputFile, ProgressFile, creation_time, unfinished_mark};
+pub(crate) use self::resume::{OutputFile, unfinished_mark};
+pub(crate) use self::timers::{TimerHead, stored_timers};
 use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::headers::{self, Headers};
@@ -120,7 +124,7 @@ impl After {
     pub(crate) fn lost(&self) -> Failure {
         Failure::Plain(format!(
             "cannot resume after offset {} of partition {:?}: that message is gone, and its partition may have been created \
-             again, so later messages could be skipped; start again without --after, and with a new --output or --progress-file",
+             again, so later messages could be skipped; start again without --after, and with a new --output",
             self.offset, self.partition
         ))
     }
@@ -142,7 +146,7 @@ impl Selection {
             crate::output::warn(&format!(
                 "messages before the resume position that no run has copied: at least {missing}. They were unreadable or not \
                  selected, or were added to finished partitions; to get them, start again without --after, \
-                 and with a new --output or --progress-file. A target must then start empty, or it stores them out of order"
+                 and with a new --output. A target must then start empty, or it stores them out of order"
             ));
         }
         missing
@@ -159,12 +163,13 @@ impl Selection {
         self.after.as_ref().is_some_and(|after| after.seen.is_none())
     }
 
-    /// Warns if the range of times selects nothing.
-    pub(crate) fn check_times(&self) {
-        if self.since.zip(self.before).is_some_and(|(since, before)| since >= before) {
-            crate::output::warn(
-                "--since is not earlier than --before, so no message is selected; a date means the start of that day",
-            );
+    /// Fails if the range of times selects nothing.
+    pub(crate) fn check_times(&self) -> Result<(), Failure> {
+        match self.since.zip(self.before).is_some_and(|(since, before)| since >= before) {
+            false => Ok(()),
+            true => Err(Failure::Plain(
+                "--since is not earlier than --before, so no message is selected; a date means the start of that day".into(),
+            )),
         }
     }
 
@@ -270,26 +275,43 @@ pub(crate) struct Head<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) repeats_id: bool,
     pub(crate) transaction_id: &'a str,
-    /// After `transaction_id`, so that `mark_repeat` cannot match the name of a header.
+    /// After `transaction_id`, so that `add_field` cannot match the name of a header.
     #[serde(skip_serializing_if = "Headers::is_empty")]
     pub(crate) headers: &'a Headers,
 }
 
 impl Head<'_> {
     pub(crate) fn line(&self, payload: &str) -> String {
-        let mut line = Vec::with_capacity(payload.len() + 320);
-        serde_json::to_writer(&mut line, self).expect("strings and numbers can be serialized");
-        line.pop();
-        line.extend_from_slice(br#","payload":"#);
-        line.extend(payload.bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
-        line.push(b'}');
-        String::from_utf8(line).expect("only ASCII characters were replaced")
+        with_payload(self, payload)
     }
 }
 
-/// Sets `repeatsId` in a line. The pattern cannot occur in an earlier field, where quotes are escaped.
-fn mark_repeat(line: &mut String) {
-    *line = line.replacen(r#","transactionId":"#, r#","repeatsId":true,"transactionId":"#, 1);
+/// An object on one line, with a payload that is unchanged except for line breaks.
+pub(crate) fn with_payload(head: &impl Serialize, payload: &str) -> String {
+    let mut line = Vec::with_capacity(payload.len() + 320);
+    serde_json::to_writer(&mut line, head).expect("strings and numbers can be serialized");
+    line.pop();
+    line.extend_from_slice(br#","payload":"#);
+    line.extend(payload.bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
+    line.push(b'}');
+    String::from_utf8(line).expect("only ASCII characters were replaced")
+}
+
+/// Whether two payloads have the same value. An export replaces line breaks between tokens.
+pub(crate) fn is_same_json(a: &str, b: &str) -> bool {
+    let parse = |text| serde_json::from_str::<Value>(text).ok();
+    a.replace(['\n', '\r'], " ") == b.replace(['\n', '\r'], " ")
+        || parse(a).is_some_and(|a| Some(a) == parse(b))
+}
+
+pub(crate) fn now() -> WallTime {
+    WallTime(jiff::Timestamp::now().as_microsecond().unsigned_abs())
+}
+
+/// Adds a field to a line, before its transaction id. The pattern cannot occur in an earlier text, where quotes are escaped.
+fn add_field(line: &mut String, name: &str, value: &Value) {
+    let at = line.find(r#","transactionId":"#).expect("every line has a transaction id");
+    line.insert_str(at, &format!(",\"{name}\":{value}"));
 }
 
 /// Sets `onlyForGroup` in a line.
@@ -306,7 +328,7 @@ pub(crate) fn with_raw(object: &Value, field: &str, json: &str) -> String {
 /// Runs the command; whether every message could be read.
 ///
 /// # Errors
-/// As `each_message`.
+/// As `each_line`.
 pub(crate) fn run(
     directory: &mut Directory,
     selection: &Selection,
@@ -320,19 +342,24 @@ pub(crate) fn run(
              duplicates; to split or combine exports, omit --order",
         );
     }
+    let stored = StoredQueue::read(directory, selection)?;
+    if stored.is_encrypted {
+        lines.protect()?;
+    }
     let progress =
         if lines.is_file() { Progress::new("exporting") } else { Progress::beside_output("exporting") };
-    let mut expired = crate::copy_effects::Expired::new(&directory.state, &selection.queue);
-    let lost = each_message(directory, selection, order, Some(keys), &progress, |message| {
-        expired.note(message.line);
-        lines.put(message.line)?;
-        if order == Order::Partition {
-            lines.note_place(message.partition, message.offset, message.seen);
+    let mut is_described = selection.after.is_some();
+    let lost = each_line(directory, (selection, &stored), order, keys, &progress, |exported| {
+        lines.put(exported.line)?;
+        is_described = true;
+        if let Some(offset) = exported.offset.filter(|_| order == Order::Partition) {
+            lines.note_place(exported.partition, offset, exported.seen);
         }
         Ok(())
     })?;
     lines.end()?;
-    expired.report();
-    left_behind::report(&directory.state, selection, None);
+    // Only a line can carry the description.
+    let description = stored.description.as_ref().filter(|_| is_described);
+    left_behind::report(&directory.state, &selection.queue, selection.is_whole_queue(), description);
     Ok(lost == 0)
 }

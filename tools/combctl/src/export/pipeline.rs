@@ -8,21 +8,25 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::thread;
 
+use comb::broker::state::State;
 use comb::encryption::Keyring;
 use comb::engine::Layout;
 use comb::format::file_header::FileKind;
-use comb::types::{FileNumber, Offset, WallTime};
+use comb::types::{FileNumber, Offset, PartitionId, WallTime};
+use comb::unstable::tables::{load_named, load_partitions};
 use comb::unstable::{RemoteSegments, only_recipient};
 
 use super::earlier::EarlierIds;
 use super::order::{Finder, LogOrder, PartitionOrder, Pieces};
 use super::render::{Outcome, Piece, Renderer};
 use super::stretches::{Part, Stretches};
-use super::{Order, Selection};
+use super::timers::{line_of, stored_timers};
+use super::{Marks, Order, Selection, StoredQueue};
 use crate::directory::Directory;
 use crate::failure::Failure;
+use crate::messages::Messages;
 use crate::output::warn;
-use crate::partitions::Loading;
+use crate::partitions::{Loading, load_only};
 use crate::progress::Progress;
 use crate::sorter::{buffer_bytes, temporary_bytes};
 
@@ -31,30 +35,96 @@ const JOB_BYTES: u64 = 512 << 10;
 
 const JOBS_PER_WORKER: usize = 3;
 
-/// An exported message.
+/// Where a line is in its source. No two lines have the same order, and it does not change while they are retained.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Position {
+    /// The id of its partition and its offset. A timer comes after all of these.
+    pub(crate) order: (u64, u64),
+    /// When the message was stored, or the timer was set.
+    pub(crate) time: WallTime,
+}
+
+/// An exported message or timer.
 pub(crate) struct Exported<'a> {
     pub(crate) partition: &'a str,
-    pub(crate) offset: Offset,
+    /// `None` for a timer.
+    pub(crate) offset: Option<Offset>,
     /// A time at which the partition existed.
     pub(crate) seen: WallTime,
+    pub(crate) position: Position,
+    /// An earlier message may be missing, because it is unreadable.
+    pub(crate) follows_loss: bool,
     pub(crate) line: &'a str,
 }
 
-/// Hands out the selected messages. With `keys` they are decrypted. Returns how many are corrupt or were passed
-/// over by a resumed run; those are named on standard error.
+/// Hands out the decrypted lines of the selected messages, and then those of the timers. Returns how many messages are
+/// corrupt or were passed over by a resumed run; those are named on standard error.
 ///
 /// # Errors
-/// There is no such queue or partition, a file is unavailable, or `each` fails. All earlier messages were handed out.
-pub(crate) fn each_message(
+/// There is no such queue or partition, a file is unavailable, or `each` fails. All earlier lines were handed out.
+pub(crate) fn each_line(
     directory: &mut Directory,
-    selection: &Selection,
+    source @ (selection, stored): (&Selection, &StoredQueue),
     order: Order,
-    keys: Option<&Keyring>,
+    keys: &Keyring,
     progress: &Progress,
-    each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
+    mut each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
-    let is_live = directory.live.is_some();
-    read_all(directory, selection, order, keys, progress, each).map_err(|it| explain_removal(it, is_live))
+    // The output that a run resumes has the description.
+    let description = stored.description.clone().filter(|_| selection.after.is_none());
+    let (mut marks, is_live) =
+        (Marks { description, is_encrypted: stored.is_encrypted }, directory.live.is_some());
+    // A timer creates its queue and its partition only when it fires.
+    let has_only_timers = !stored_timers(&directory.state, selection)?.is_empty()
+        && match &selection.partition {
+            Some(name) => load_named(&mut directory.state, &selection.queue, name)?.is_none(),
+            None => stored.description.is_none(),
+        };
+    let lost = match has_only_timers {
+        true => 0,
+        false => read_all(directory, source, (order, keys), &mut marks, progress, &mut each)
+            .map_err(|failure| explain_removal(failure, is_live))?,
+    };
+    for (position, timer) in stored_timers(&directory.state, selection)? {
+        let (mut line, partition) = (line_of(&timer, position.time, keys)?, timer.partition);
+        marks.add_to(&mut line, &[]);
+        each(&Exported {
+            partition,
+            offset: None,
+            seen: position.time,
+            position,
+            follows_loss: lost > 0,
+            line: &line,
+        })?;
+    }
+    Ok(lost)
+}
+
+/// The cursors of the tracked groups in the partition of the last line.
+#[derive(Default)]
+struct Cursors<'a> {
+    partition: Option<PartitionId>,
+    next: Vec<(&'a str, Offset)>,
+}
+
+impl<'a> Cursors<'a> {
+    fn finished_by(
+        &mut self,
+        (stored, order): (&'a StoredQueue, Order),
+        (messages, state): (&mut Messages, &mut State),
+        (id, offset): (PartitionId, Offset),
+    ) -> Result<Vec<&'a str>, Failure> {
+        if stored.finished > 0 && self.partition.replace(id) != Some(id) {
+            // The search for runs is ahead, and may have released the partition. In partition order it needs the others.
+            if order == Order::Log { load_only(state, &[id]) } else { load_partitions(state, &[id]) }?;
+            let cursors = stored
+                .tracked
+                .iter()
+                .map(|(name, reader)| Ok((&**name, reader.cursor(messages, state, id)?)));
+            self.next = cursors.collect::<Result<_, Failure>>()?;
+        }
+        Ok(self.next.iter().filter(|(_, next)| offset < *next).map(|(name, _)| *name).collect())
+    }
 }
 
 /// A running daemon removes the files that it has compacted.
@@ -70,9 +140,9 @@ fn explain_removal(failure: Failure, is_live: bool) -> Failure {
 
 fn read_all(
     directory: &mut Directory,
-    selection: &Selection,
-    order: Order,
-    keys: Option<&Keyring>,
+    (selection, stored): (&Selection, &StoredQueue),
+    (order, keys): (Order, &Keyring),
+    marks: &mut Marks,
     progress: &Progress,
     mut each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
@@ -95,7 +165,7 @@ fn read_all(
         }
     };
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
-    let mut removals = Removals::new(directory);
+    let (mut removals, mut cursors) = (Removals::new(directory), Cursors::default());
     let (mut earlier, state) = (EarlierIds::new(directory), &mut directory.state);
     let (mut losses, mut unindexed) = (Losses::new(&selection.queue), Losses::new(&selection.queue));
     thread::scope(|scope| {
@@ -138,19 +208,33 @@ fn read_all(
             {
                 let partition = &*stretch.name;
                 match outcome {
-                    Outcome::Line { mut line, ids } => {
+                    Outcome::Line { mut line, ids, created } => {
                         losses.flush();
                         // In log order, this would hold the ids of all partitions at once.
                         if order == Order::Partition
                             && earlier.is_repeat(&mut messages, state, &stretch, ids)?
                         {
-                            super::mark_repeat(&mut line);
+                            super::add_field(&mut line, "repeatsId", &true.into());
                         }
                         if let Some(group) = only_recipient(state, stretch.partition, offset) {
                             super::mark_recipient(&mut line, group);
                         }
                         seen = seen.max(stretch.last_pushed);
-                        each(&Exported { partition, offset, seen, line: &line })?;
+                        let place = (stretch.partition, offset);
+                        marks.add_to(
+                            &mut line,
+                            &cursors.finished_by((stored, order), (&mut messages, state), place)?,
+                        );
+                        let position = Position { order: (stretch.partition.0, offset.0), time: created };
+                        let follows_loss = losses.count + unindexed.count > 0;
+                        each(&Exported {
+                            partition,
+                            offset: Some(offset),
+                            seen,
+                            position,
+                            follows_loss,
+                            line: &line,
+                        })?;
                     }
                     Outcome::Lost { segment, cause } => {
                         removals.check(segment)?;

@@ -3,10 +3,10 @@
 //! Every write but the last ends within a line, so a killed export leaves an incomplete line. An export that fails ends its
 //! last line, because it may be resumed, and then writes [`INTERRUPTED`].
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 
 use comb::telemetry::escape;
 use comb::types::{Offset, WallTime};
@@ -60,6 +60,19 @@ impl Printer {
 
     fn new(out: File, kind: Kind) -> Printer {
         Printer { out, kind, buffer: Vec::new(), has_written: false, is_closed: false, place: None }
+    }
+
+    /// Lets only its owner read the output, if that is a file. Call it before the first line.
+    pub(crate) fn protect(&self) -> io::Result<()> {
+        let is_open = || self.out.metadata().map(|it| it.is_file() && it.permissions().mode() & 0o077 != 0);
+        // Some file systems accept the change and ignore it.
+        if is_open()? && (self.out.set_permissions(Permissions::from_mode(0o600)).is_err() || is_open()?) {
+            return Err(io::Error::other(
+                "the queue is encrypted, and other users could read its plaintext in this file; write to a file of your own, \
+                 or to a pipe",
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn is_file(&self) -> bool {

@@ -13,7 +13,7 @@ use comb::format::file_header::FileKind;
 use comb::format::run::RUN_HEADER_BYTES;
 use comb::index::runs::Run;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
-use comb::types::{FileNumber, Offset};
+use comb::types::{FileNumber, Offset, WallTime};
 
 use super::Message;
 use super::earlier::Ids;
@@ -51,6 +51,7 @@ pub(super) enum Outcome {
     Line {
         line: String,
         ids: Ids,
+        created: WallTime,
     },
     /// The message is corrupt.
     Lost {
@@ -83,18 +84,13 @@ pub(super) struct Renderer<'a> {
     layout: Layout,
     view: View,
     queue: &'a str,
-    keys: Option<&'a Keyring>,
+    keys: &'a Keyring,
     open: Mutex<HashMap<FileNumber, Arc<Segment>>>,
     open_max: usize,
 }
 
 impl<'a> Renderer<'a> {
-    pub(super) fn new(
-        directory: &Directory,
-        queue: &'a str,
-        keys: Option<&'a Keyring>,
-        open_max: usize,
-    ) -> Self {
+    pub(super) fn new(directory: &Directory, queue: &'a str, keys: &'a Keyring, open_max: usize) -> Self {
         Renderer {
             layout: directory.layout.clone(),
             view: directory.view.clone(),
@@ -156,7 +152,7 @@ impl<'a> Renderer<'a> {
     }
 
     pub(super) fn render(&self, job: &[Piece]) -> Vec<(Arc<Stretch>, Offset, Outcome)> {
-        let (mut outcomes, mut decryptor) = (Vec::new(), self.keys.map(Keyring::decryptor));
+        let (mut outcomes, mut decryptor) = (Vec::new(), self.keys.decryptor());
         for (&Piece { ref stretch, run, first, last, .. }, bytes) in job.iter().zip(self.read(job)) {
             let bytes = match bytes {
                 Err(error) if !is_loss(&error) => {
@@ -177,15 +173,11 @@ impl<'a> Renderer<'a> {
                         entry,
                         is_repeat: false,
                     };
-                    let line = match &mut decryptor {
-                        Some(decryptor) => {
-                            decryptor.entry(entry).map(|entry| Message { entry: &entry, ..message }.line())
-                        }
-                        None => Ok(message.line()),
-                    };
+                    let line =
+                        decryptor.entry(entry).map(|entry| Message { entry: &entry, ..message }.line());
                     let outcome = line.map_or_else(
                         |error| Outcome::Failed(error.into()),
-                        |line| Outcome::Line { line, ids: Ids::of(entry) },
+                        |line| Outcome::Line { line, ids: Ids::of(entry), created: run.created },
                     );
                     outcomes.push((Arc::clone(stretch), offset, outcome));
                     next = offset.next();

@@ -1,4 +1,4 @@
-//! Where an interrupted export or replay continues.
+//! Where an interrupted export continues.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -15,8 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::scope::Scope;
 use super::{After, Printer, Selection};
 use crate::failure::Failure;
-use crate::live::deployment::spread::Counts;
-use crate::live::{Client, Route};
 
 /// Where an export goes.
 #[derive(Clone, Debug, Args)]
@@ -53,7 +51,7 @@ impl OutputFile {
         if bytes > 0 && !self.resume {
             return Err(rejected("already exists; continue it with --resume, or name another file"));
         }
-        let end = line_start(&file, bytes)?;
+        let end = end_of_messages(&file, bytes)?;
         let scope =
             fs::read(unfinished_mark(path)).ok().and_then(|it| serde_json::from_slice::<Scope>(&it).ok());
         scope.filter(|_| end > 0).map_or(Ok(()), |scope| scope.resume(&mut selection))?;
@@ -142,6 +140,20 @@ fn count_lines(file: &File, end: u64) -> io::Result<Option<(u64, String)>> {
     Ok(Some((count, newest)))
 }
 
+/// The position after the last complete line that is not a timer. A resumed export prints all timers again.
+fn end_of_messages(file: &File, bytes: u64) -> io::Result<u64> {
+    let mut end = line_start(file, bytes)?;
+    while end > 0 {
+        let start = line_start(file, end - 1)?;
+        let line: serde_json::Value = serde_json::from_slice(&read(file, start, end)?).unwrap_or_default();
+        if line.get("timerKey").is_none() {
+            break;
+        }
+        end = start;
+    }
+    Ok(end)
+}
+
 /// The position after the last line break before `end`, or 0.
 fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
     while end > 0 {
@@ -152,130 +164,4 @@ fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
         end = start;
     }
     Ok(0)
-}
-
-/// The `--progress-file` of a replay. It never names a message that the target has not confirmed.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ProgressFile {
-    #[serde(skip)]
-    path: PathBuf,
-    /// Describes the source and the target.
-    replay: String,
-    /// The log id of an offline target.
-    target_log: Option<String>,
-    /// When the queue of a running target was created, if the token may read that.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    target_created: Option<String>,
-    /// The target queue, until its creation time has been asked for.
-    #[serde(skip)]
-    new_target: Option<String>,
-    after: Option<String>,
-    /// How many messages are stored. Files of version 0.4.0 and earlier lack it.
-    pub(crate) messages: Option<u64>,
-    /// What the shards of a deployment have stored beyond that.
-    #[serde(default, skip_serializing_if = "Counts::is_empty")]
-    pub(crate) stored: Counts,
-    /// The selection, until a run has reached its end.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    unfinished: Option<Scope>,
-}
-
-/// `None` if the queue does not exist.
-pub(crate) fn creation_time(client: &Client, queue: &str) -> Result<Option<String>, Failure> {
-    match client.get::<serde_json::Value>(&Route::api(&["resources", "queues", queue])) {
-        Err(Failure::NotFound(_)) => Ok(None),
-        found => Ok(found?.get("createdAt").and_then(serde_json::Value::as_str).map(str::to_owned)),
-    }
-}
-
-impl ProgressFile {
-    /// Reads or creates the file, and removes from the selection what is already stored.
-    pub(crate) fn open(
-        path: &Path,
-        replay: String,
-        target_log: Option<String>,
-        selection: &mut Selection,
-    ) -> Result<ProgressFile, Failure> {
-        let rejected = |problem: &str| {
-            Failure::Plain(format!("{} {problem}; name another --progress-file", path.display()))
-        };
-        let mut file = ProgressFile {
-            path: path.to_owned(),
-            replay,
-            target_log,
-            target_created: None,
-            new_target: None,
-            after: None,
-            messages: Some(0),
-            stored: Counts::default(),
-            unfinished: None,
-        };
-        let bytes = match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            bytes => bytes.map_err(|error| with_path(&error, "reading", path))?,
-        };
-        if !bytes.is_empty() {
-            let saved: ProgressFile =
-                serde_json::from_slice(&bytes).map_err(|_| rejected("is not a progress file"))?;
-            if saved.replay != file.replay {
-                return Err(rejected(&format!("belongs to the replay of {}", saved.replay)));
-            }
-            if saved.after.is_some() && saved.target_log.is_some() && saved.target_log != file.target_log {
-                return Err(rejected("belongs to an earlier target at the same path, which was replaced"));
-            }
-            if let Some(scope) = saved.unfinished.as_ref().filter(|_| saved.has_progress()) {
-                scope.resume(selection)?;
-            }
-            file.target_created = saved.target_created;
-            (file.after, file.messages, file.stored) = (saved.after, saved.messages, saved.stored);
-        }
-        if let Some(after) = &file.after {
-            selection.after = Some(after.parse().map_err(Failure::Plain)?);
-            selection.copied = file.messages;
-            crate::output::warn(&format!(
-                "resuming after {after:?}; if the target has lost the earlier messages, delete {} and repeat",
-                path.display()
-            ));
-        }
-        file.unfinished = Some(Scope::of(selection));
-        file.save(file.after.clone())?;
-        Ok(file)
-    }
-
-    /// Fails if the target's queue has been deleted since an earlier run stored messages in it.
-    pub(crate) fn check_target(&mut self, client: Option<&Client>, queue: &str) -> Result<(), Failure> {
-        self.new_target = self.target_created.is_none().then(|| queue.to_owned());
-        let now = client.filter(|_| self.target_created.is_some()).map(|client| creation_time(client, queue));
-        match now {
-            Some(Ok(now)) if now != self.target_created => Err(Failure::Plain(format!(
-                "the target's queue {queue:?} was deleted after the earlier run, with the messages that it had stored; \
-                 delete {} and repeat",
-                self.path.display()
-            ))),
-            _ => Ok(()),
-        }
-    }
-
-    /// Call it after messages were stored, because the first ones may create the queue.
-    pub(crate) fn note_target(&mut self, client: Option<&Client>) {
-        if let Some((client, queue)) = client.zip(self.new_target.take()) {
-            self.target_created = creation_time(client, &queue).ok().flatten();
-        }
-    }
-
-    pub(crate) fn has_progress(&self) -> bool {
-        self.after.is_some() || !self.stored.is_empty()
-    }
-
-    /// Without a place, the earlier one stays.
-    pub(crate) fn save(&mut self, after: Option<String>) -> io::Result<()> {
-        self.after = after.or(self.after.take());
-        replace(&self.path, self).map_err(|error| with_path(&error, "writing", &self.path))
-    }
-
-    /// Call it when the replay has reached its end. A later one can then select other messages.
-    pub(crate) fn finish(&mut self) -> io::Result<()> {
-        self.unfinished = None;
-        self.save(None)
-    }
 }

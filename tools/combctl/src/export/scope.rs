@@ -1,4 +1,4 @@
-//! The selection of an unfinished export or replay, which the run that resumes it must cover.
+//! The selection of an unfinished export, which the run that resumes it must cover.
 
 use comb::http::wire_time;
 use comb::types::WallTime;
@@ -55,7 +55,7 @@ impl Scope {
         }
         Err(Failure::Plain(format!(
             "the unfinished run selected {}, and this one would leave out some of that; repeat its selection, or start again \
-             with a new --output or --progress-file",
+             with a new --output",
             self.options()
         )))
     }

@@ -9,8 +9,8 @@ use comb::broker::state::State;
 use comb::cursor::read_body;
 use comb::format::run::{RunForm, Runs};
 use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
+use comb::unstable::has_reused_name;
 use comb::unstable::tables::load_named;
-use comb::unstable::{QueuePart, has_reused_name};
 
 use super::Selection;
 use crate::directory::Directory;
@@ -58,15 +58,8 @@ impl<'a> Stretches<'a> {
         let committed = selection.seq.map(|seqs| committed(directory, seqs)).transpose()?.map(Rc::new);
         let state = &mut directory.state;
         let queue = state.queue_named(&selection.queue).map(|queue| queue.id);
-        let queue = queue.ok_or_else(|| {
-            let timers = match QueuePart::Timers.count(state, &selection.queue) {
-                Some(count @ 1..) => {
-                    format!(", only timers and delayed messages for it ({count}), which `replay` copies")
-                }
-                _ => String::new(),
-            };
-            Failure::Plain(format!("there is no queue {:?}{timers}", selection.queue))
-        })?;
+        let queue =
+            queue.ok_or_else(|| Failure::Plain(format!("there is no queue {:?}", selection.queue)))?;
         let mut named = |name: &str| {
             let known = load_named(state, &selection.queue, name)?;
             known.ok_or_else(|| Failure::Plain(format!("the queue has no partition {name:?}")))

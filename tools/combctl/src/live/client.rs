@@ -391,7 +391,7 @@ impl Client {
     }
 
     /// Describes an error response, or one that did not come from Comb.
-    pub(super) fn rejection(&self, response: &Response<Bytes>) -> Failure {
+    pub(crate) fn rejection(&self, response: &Response<Bytes>) -> Failure {
         let status = response.status();
         let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         // The key-value, timer and lock routes put the code in `error` and the text in `detail`.

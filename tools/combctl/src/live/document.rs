@@ -28,6 +28,11 @@ impl Document {
         (self.value.is_some() || self.file.is_some()).then(|| self.read()).transpose()
     }
 
+    /// Whether the command line has this value.
+    pub(super) fn is_argument(&self, text: &str) -> bool {
+        self.value.as_deref() == Some(text)
+    }
+
     /// The value as JSON text, with its numbers and key order unchanged.
     pub(super) fn read(&self) -> Result<String, Failure> {
         let text = match self.value.as_deref() {

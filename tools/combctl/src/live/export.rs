@@ -1,9 +1,10 @@
 //! `combctl export --url`: the same lines as from a data directory, read from a running daemon.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
 use comb::types::{Offset, WallTime};
 
+use super::description::{self, LiveQueue};
 use super::fetch::{self, RESPONSE_BYTES, Record};
 use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
@@ -20,6 +21,9 @@ struct Exporter<'a> {
     client: &'a Client,
     selection: &'a Selection,
     printer: Printer,
+    queue: LiveQueue,
+    /// The message ids of the timers that have not been printed as messages.
+    pending: HashSet<String>,
     has_skipped: bool,
     /// The partitions that were removed after they were listed.
     removed: u64,
@@ -65,39 +69,60 @@ pub(crate) fn export(
         queue.ok()?.get("createdAt").cloned()
     };
     let born = birth();
-    let mut exporter = Exporter { client, selection, printer, has_skipped: false, removed: 0 };
+    let (queue, timers) = (LiveQueue::read(client, selection)?, description::timers(client, selection)?);
+    if queue.needs_protection {
+        printer.protect()?;
+    }
+    let pending = timers.iter().map(|(id, _)| id.clone()).collect();
+    let mut exporter =
+        Exporter { client, selection, printer, queue, pending, has_skipped: false, removed: 0 };
     let (mut preceding, mut late) = (0, 0);
     // Partitions are listed in the order of their creation, to which `--after` refers.
-    Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
-        let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();
-        if let Some(since) = selection.since {
-            partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
-        }
-        // The first offset of each partition from a time on. Only the counts of the passed messages need them.
-        let offsets = |time: Option<WallTime>| -> Result<Vec<u64>, Failure> {
-            let Some(time) = time.filter(|_| after.is_some()) else { return Ok(vec![u64::MAX; page.len()]) };
-            let mut located = page.clone();
-            partitions.locate(&mut located, &Position::Time(input::timestamp(time)))?;
-            Ok(located.iter().map(|partition| partition.next).collect())
-        };
-        let bounds = offsets(selection.late_since())?.into_iter().zip(offsets(selection.before)?);
-        let mut selected = VecDeque::new();
-        for ((partition, start), (newer, too_new)) in page.into_iter().zip(starts).zip(bounds) {
-            let resumed = after.take_if(|after| after.partition == partition.name);
-            if only.is_some_and(|name| name != partition.name) {
-                continue;
+    let mut is_listed = false;
+    let listed =
+        Partitions { only: only.filter(|_| after.is_none()), ..partitions }.pages(None, |mut page| {
+            is_listed = true;
+            let starts: Vec<u64> = page.iter().map(|partition| partition.next).collect();
+            if let Some(since) = selection.since {
+                partitions.locate(&mut page, &Position::Time(input::timestamp(since)))?;
             }
-            let lowest = partition.next.max(selection.offsets.first);
-            let end = partition.end.min(selection.offsets.last.saturating_add(1));
-            let first = resumed.map_or(0, |after| after.offset.0.saturating_add(1));
-            let first = if after.is_some() { end } else { first.max(lowest) };
-            let passed = first.min(end).min(too_new);
-            preceding += passed.saturating_sub(lowest);
-            late += passed.saturating_sub(lowest.max(newer));
-            selected.extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
-        }
-        exporter.page(selected).map(|()| true)
-    })?;
+            // The first offset of each partition from a time on. Only the counts of the passed messages need them.
+            let offsets = |time: Option<WallTime>| -> Result<Vec<u64>, Failure> {
+                let Some(time) = time.filter(|_| after.is_some()) else {
+                    return Ok(vec![u64::MAX; page.len()]);
+                };
+                let mut located = page.clone();
+                partitions.locate(&mut located, &Position::Time(input::timestamp(time)))?;
+                Ok(located.iter().map(|partition| partition.next).collect())
+            };
+            let bounds = offsets(selection.late_since())?.into_iter().zip(offsets(selection.before)?);
+            let mut selected = VecDeque::new();
+            for ((partition, start), (newer, too_new)) in page.into_iter().zip(starts).zip(bounds) {
+                let resumed = after.take_if(|after| after.partition == partition.name);
+                if only.is_some_and(|name| name != partition.name) {
+                    continue;
+                }
+                let lowest = partition.next.max(selection.offsets.first);
+                let end = partition.end.min(selection.offsets.last.saturating_add(1));
+                let first = resumed.map_or(0, |after| after.offset.0.saturating_add(1));
+                let first = if after.is_some() { end } else { first.max(lowest) };
+                let passed = first.min(end).min(too_new);
+                preceding += passed.saturating_sub(lowest);
+                late += passed.saturating_sub(lowest.max(newer));
+                selected
+                    .extend((first < end).then_some((Partition { next: start, end, ..partition }, first)));
+            }
+            exporter.page(selected).map(|()| true)
+        });
+    match listed {
+        // A timer creates its queue and its partition only when it fires.
+        Err(Failure::NotFound(_)) if !is_listed && !timers.is_empty() => {}
+        listed => drop(listed?),
+    }
+    for (_, mut line) in timers.into_iter().filter(|(id, _)| exporter.pending.contains(id)) {
+        exporter.queue.marks.add_to(&mut line, &[]);
+        exporter.printer.put(&line)?;
+    }
     exporter.printer.end()?;
     if born.is_some_and(|born| birth().is_some_and(|now| now != born)) {
         return Err(Failure::Plain(format!(
@@ -112,10 +137,13 @@ pub(crate) fn export(
         ));
     }
     exporter.has_skipped |= selection.report_passed(preceding, late) > 0;
-    match inventory::left_behind(client, &selection.queue) {
-        Ok(left) => left.report(&selection.queue),
-        Err(failure) => {
-            warn(&format!("only messages are copied, and what else the queue has is unknown: {failure}"))
+    if selection.is_whole_queue() {
+        // Only a line can carry the description.
+        let description =
+            exporter.queue.description.as_ref().filter(|_| exporter.queue.marks.description.is_none());
+        match inventory::left_behind(client, &selection.queue, description) {
+            Ok(left) => left.report(&selection.queue),
+            Err(failure) => warn(&format!("what else the queue has is unknown: {failure}")),
         }
     }
     Ok(!exporter.has_skipped)
@@ -181,6 +209,7 @@ impl Exporter<'_> {
     ) -> Result<(), Failure> {
         let Selection { queue, before, .. } = self.selection;
         let (mut bytes, mut repeats) = (RESPONSE_BYTES, Repeats::default());
+        let cursors = self.queue.cursors(self.client, queue, &partition)?;
         let is_single = partition.next + 1 == partition.end;
         while partition.next.max(first) < partition.end {
             let entry =
@@ -224,7 +253,13 @@ impl Exporter<'_> {
                     // A response has microseconds, and a line milliseconds.
                     let created_at = &[record.ts.get(..MILLISECONDS_END).unwrap_or_default(), "Z"].concat();
                     let head = Head { created_at, repeats_id, ..record.head(queue, &partition.name) };
-                    self.printer.put(&head.line(record.payload.get()))?;
+                    let finished = cursors.iter().filter(|(_, next)| record.offset < *next);
+                    let mut line = head.line(record.payload.get());
+                    self.queue
+                        .marks
+                        .add_to(&mut line, &finished.map(|(name, _)| &**name).collect::<Vec<_>>());
+                    self.printer.put(&line)?;
+                    self.pending.remove(&record.message_id);
                     let seen = self.selection.after.as_ref().and_then(|after| after.seen);
                     let seen = seen.unwrap_or_default().max(created(record)?);
                     self.printer.note_place(&partition.name, Offset(record.offset), seen);

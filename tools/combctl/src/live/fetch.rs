@@ -1,6 +1,5 @@
 //! Reads messages by offset, which takes no lease, moves no cursor and creates nothing.
 
-use comb::types::DEFAULT_PARTITION;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -79,46 +78,15 @@ pub(crate) fn read<'a>(
     // An export has the original id of a replayed message in its stored form, so that an import keeps it.
     for record in entries.iter_mut().flat_map(|entry| &mut entry.records) {
         record.headers.extend(
-            record.original_transaction_id.take().map(|id| (crate::import_guard::ORIGINAL_ID.to_owned(), id)),
+            record.original_transaction_id.take().map(|id| (crate::headers::ORIGINAL_ID.to_owned(), id)),
         );
     }
     Ok(entries)
 }
 
-/// The message at each queue, partition and offset, if there is a readable one.
-pub(crate) fn one_each(
-    client: &Client,
-    places: &[(&str, &str, u64)],
-) -> Result<Vec<Option<Record>>, Failure> {
-    let mut found = Vec::with_capacity(places.len());
-    while let rest @ [_, ..] = &places[found.len()..] {
-        let entries = read(client, rest.iter().take(ENTRIES_MAX).copied(), 1)?;
-        if entries.is_empty() {
-            return Err(Failure::Plain("the daemon's response to a read has no entries".into()));
-        }
-        for (index, (entry, (.., offset))) in entries.into_iter().zip(rest).enumerate() {
-            // The response was full.
-            if index > 0
-                && entry.records.is_empty()
-                && entry.error.is_none()
-                && *offset < entry.high_watermark
-            {
-                break;
-            }
-            found.push(entry.records.into_iter().next().filter(|record| record.offset == *offset));
-        }
-    }
-    Ok(found)
-}
-
 /// A message that was found by its transaction id.
 #[derive(Deserialize)]
 pub(crate) struct Message {
-    pub(crate) id: Option<String>,
-    pub(crate) partition: String,
-    offset: u64,
-    #[serde(rename = "createdAt")]
-    pub(crate) created_at: String,
     pub(crate) payload: Box<RawValue>,
     /// The `name` and the `state` of each group that receives it, or its latest replay.
     #[serde(default, rename = "consumerGroups")]
@@ -138,28 +106,4 @@ pub(crate) fn with_id(
     }
     let route = Route::api(&["messages"]).with("queue", queue).with("transactionId", transaction_id);
     Ok(client.get::<Found>(&route.optional("partition", &partition))?.messages)
-}
-
-/// Whether only one group receives the message with this transaction id, if the partition has one.
-pub(crate) fn is_restricted(
-    client: &Client,
-    (queue, partition): (&str, &str),
-    transaction_id: &str,
-) -> Result<Option<bool>, Failure> {
-    let Some(found) = with_id(client, queue, Some(partition), transaction_id)?.pop() else { return Ok(None) };
-    let record = one_each(client, &[(queue, partition, found.offset)])?.pop().flatten();
-    Ok(record.map(|it| it.only_for_group.is_some()))
-}
-
-/// The payload of the message with this transaction id and offset, if it is in an automatic partition.
-pub(crate) fn routed_payload(
-    client: &Client,
-    queue: &str,
-    transaction_id: &str,
-    offset: u64,
-) -> Result<Option<Box<RawValue>>, Failure> {
-    Ok(with_id(client, queue, None, transaction_id)?
-        .into_iter()
-        .find(|it| it.offset == offset && it.partition.starts_with(DEFAULT_PARTITION))
-        .map(|it| it.payload))
 }

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
+use encoding_rs::{Encoding, UTF_8};
 use jiff::Timestamp;
 
 use crate::failure::Failure;
@@ -49,7 +50,7 @@ pub(super) fn invalid(path: &Path, cause: impl Display) -> Failure {
 
 /// Reads a file, or standard input for `-`. The text is UTF-8, or UTF-16 with a byte order mark.
 pub(super) fn read(path: &Path) -> Result<String, Failure> {
-    unicode(&read_bytes(path)?)
+    decode(&read_bytes(path)?, UTF_8)
         .ok_or_else(|| invalid(path, "invalid text encoding; save it as uncompressed UTF-8"))
 }
 
@@ -63,19 +64,9 @@ pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, Failure> {
     bytes.map_err(|error| invalid(path, error))
 }
 
-pub(super) fn unicode(bytes: &[u8]) -> Option<String> {
-    let utf16 = |decode: fn([u8; 2]) -> u16| {
-        let (units, rest) = bytes.as_chunks();
-        String::from_utf16(&units.iter().copied().map(decode).collect::<Vec<_>>())
-            .ok()
-            .filter(|_| rest.is_empty())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    let text = text.filter(|text| !text.contains('\0'))?;
+/// Decodes text without replacing a character. A byte order mark overrides the encoding.
+pub(super) fn decode(bytes: &[u8], encoding: &'static Encoding) -> Option<String> {
+    let (text, _, has_errors) = encoding.decode(bytes);
     // Concatenated files have a byte order mark in later lines too.
-    Some(text.split_inclusive('\n').map(|line| line.trim_start_matches('\u{feff}')).collect())
+    (!has_errors && !text.contains('\0')).then(|| text.replace("\n\u{feff}", "\n"))
 }

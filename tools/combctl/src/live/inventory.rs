@@ -6,17 +6,21 @@ use serde_json::{Value, json};
 use super::print::{number, rows, text};
 use super::record;
 use super::{Client, Route, contracts, groups, policies, queues, schedules};
+use crate::export::Description;
 use crate::failure::Failure;
 use crate::left_behind::LeftBehind;
 
 /// The lease time of a queue that was never configured.
-const IMPLICIT_LEASE_SECONDS: u64 = 60;
+pub(crate) const IMPLICIT_LEASE_SECONDS: u64 = 60;
 
 /// What an export leaves behind. A part whose count the token may not read is named without one.
-pub(super) fn left_behind(client: &Client, queue: &str) -> Result<LeftBehind, Failure> {
+pub(super) fn left_behind(
+    client: &Client,
+    queue: &str,
+    description: Option<&Description>,
+) -> Result<LeftBehind, Failure> {
     let groups = groups::matching(client, Some(queue), None)?;
-    let count = |part| (part, count(client, queue, &groups, part).ok().flatten());
-    Ok(LeftBehind(QueuePart::ALL.map(count).into()))
+    Ok(LeftBehind::new(description, |part| count(client, queue, &groups, part).ok().flatten()))
 }
 
 /// Whether a group is registered for a queue, and the token may see that.
@@ -28,7 +32,7 @@ pub(super) fn is_paused(row: &Value) -> bool {
     row["paused"] == true
 }
 
-pub(super) fn count_schedules(
+pub(crate) fn count_schedules(
     client: &Client,
     queue: Option<&str>,
     is_counted: fn(&Value) -> bool,
@@ -36,20 +40,22 @@ pub(super) fn count_schedules(
     Ok(schedules::all(client, queue)?.into_iter().filter(is_counted).count())
 }
 
-fn count(client: &Client, queue: &str, groups: &[Value], part: QueuePart) -> Result<Option<u64>, Failure> {
+pub(super) fn count(
+    client: &Client,
+    queue: &str,
+    groups: &[Value],
+    part: QueuePart,
+) -> Result<Option<u64>, Failure> {
     let get = |route: Route| client.get::<Value>(&route);
     let matching = |route, list: &str, is_counted: &dyn Fn(&Value) -> bool| {
         get(route).map(|response| rows(&response[list]).iter().filter(|row| is_counted(row)).count())
     };
     let controls = || Route::api(&["group-controls"]).with("queue", queue);
     let count = match part {
-        QueuePart::Messages | QueuePart::Audiences => 0,
+        QueuePart::Messages | QueuePart::Timers | QueuePart::Audiences => 0,
         // No route counts these for one queue.
         QueuePart::Traces | QueuePart::FormerCounts | QueuePart::RemovedIds => {
             return Ok(None);
-        }
-        QueuePart::Timers => {
-            return Ok(get(Route::api(&["timers", queue]).with("mode", "count"))?["count"].as_u64());
         }
         QueuePart::DeadLetters => {
             let listing = get(Route::api(&["dlq"]).with("queue", queue).with("limit", 1))?;

@@ -2,14 +2,12 @@
 
 use std::collections::VecDeque;
 
-use comb::types::WallTime;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan};
 use super::print::{self, Column, count, number, plain, rows, short};
 use super::{Client, Route, Session, operations};
-use crate::export::parse_time;
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -30,23 +28,6 @@ fn route() -> Route {
 /// The lookup period, or null.
 pub(super) fn period(client: &Client) -> Value {
     client.get::<Value>(&route()).map(|mut report| report["lookupPeriod"].take()).unwrap_or_default()
-}
-
-/// The queues with a group that is not released, if there are any or the daemon was restored lately.
-pub(crate) fn held_queues(client: &Client) -> Result<Option<Vec<String>>, Failure> {
-    let report: Value = client.get(&route())?;
-    let queues: Vec<_> =
-        rows(&report["groups"]).iter().map(|row| print::text(&row["queue"]).to_owned()).collect();
-    let was_restored =
-        !queues.is_empty() || !report["lookupPeriod"].is_null() || report["lookupsEnded"] == true;
-    Ok(was_restored.then_some(queues))
-}
-
-/// The time of the restored data, and when the daemon began to run on it, if it can say so.
-pub(crate) fn times(client: &Client) -> Option<(WallTime, WallTime)> {
-    let report = client.get::<Value>(&route()).ok()?;
-    let time = |name: &str| parse_time(report.get("lookupPeriod")?.get(name)?.as_str()?);
-    time("lostSince").zip(time("beganAt"))
 }
 
 /// A sentence about a lookup period, or nothing for null.

@@ -13,6 +13,7 @@ mod controls;
 mod decisions;
 mod demo;
 pub(crate) mod deployment;
+mod description;
 mod dlq;
 mod document;
 mod edits;
@@ -52,7 +53,7 @@ pub(crate) use self::client::{Client, Route};
 pub(crate) use self::confirm::{Confirm, Plan};
 pub(crate) use self::connection::Connection;
 pub(crate) use self::export::export;
-pub(crate) use self::inventory::has_group;
+pub(crate) use self::inventory::{IMPLICIT_LEASE_SECONDS, count_schedules, has_group};
 use crate::failure::Failure;
 use crate::output::Output;
 

@@ -18,8 +18,7 @@ use super::input::{self, name};
 use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
 use super::{Client, Route, Session, deployment, timers};
-use crate::conflicts::is_same_json;
-use crate::export::with_raw;
+use crate::export::{is_same_json, with_raw};
 use crate::failure::{Code, Failure};
 use crate::headers::HeaderArgs;
 use crate::output::warn;
@@ -334,6 +333,12 @@ impl Push {
                     "it is one JSON array; add --array split for a message per element, or --array whole",
                 ));
             }
+            (_, None) if payloads.iter().any(|payload| is_sqs_response(payload)) => {
+                return Err(invalid(
+                    "it is the output of SQS's receive-message; push its bodies with `jq -c '.Messages[].Body | fromjson? // .'`, \
+                     or add --array whole to push it as one message",
+                ));
+            }
             (_, Some("split")) => {
                 let elements: Vec<&RawValue> =
                     serde_json::from_str(&text).map_err(|_| invalid("--array split needs one JSON array"))?;
@@ -434,6 +439,12 @@ fn documents(text: &str) -> Result<Vec<Cow<'_, str>>, String> {
         documents.push(document.get().into());
     }
     Ok(documents)
+}
+
+/// Whether a payload is a batch of messages from `aws sqs receive-message`.
+fn is_sqs_response(payload: &str) -> bool {
+    let first = || serde_json::from_str::<Value>(payload).unwrap_or_default()["Messages"][0].clone();
+    payload.contains("\"ReceiptHandle\"") && first()["ReceiptHandle"].is_string()
 }
 
 fn id_in(payload: &str, field: &str) -> Option<String> {

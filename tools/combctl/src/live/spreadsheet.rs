@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use clap::Args;
-use encoding_rs::{Encoding, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_8};
 use serde_json::Value;
 
 use super::input;
@@ -24,7 +24,7 @@ pub(super) struct Csv {
     /// Field delimiter, or `tab`. Commas, semicolons, tabs and bars are detected.
     #[arg(long, value_name = "CHAR", value_parser = delimiter, conflicts_with_all = ["text", "array", "payload"])]
     delimiter: Option<u8>,
-    /// Text encoding, such as windows-1250 or shift_jis. Unicode and Western European text are detected.
+    /// Text encoding, such as windows-1252 or shift_jis. The default is UTF-8, or UTF-16 with a byte order mark.
     #[arg(long, value_name = "NAME", value_parser = encoding, conflicts_with_all = ["text", "array", "payload"])]
     encoding: Option<&'static Encoding>,
     /// Line of the column names. All later rows are then data, including totals.
@@ -203,31 +203,9 @@ impl Csv {
         if bytes.starts_with(b"PK\x03\x04") || bytes.starts_with(b"\xd0\xcf\x11\xe0") {
             return Err(input::invalid(path, "it is a workbook or an archive; save the sheet as CSV"));
         }
-        if let (None, Some(text)) = (self.encoding, input::unicode(&bytes)) {
-            return Ok(text);
-        }
-        let (text, _, has_errors) = self.encoding.unwrap_or(WINDOWS_1252).decode(&bytes);
-        // Other code pages, and UTF-8 with a stray byte, read as symbols or as words of accented letters.
-        let is_western = || {
-            text.split(|c: char| c.is_ascii()).all(|run| {
-                run.chars().count() < 3
-                    && run.chars().all(|c| ('À'..='ÿ').contains(&c) || "€£°–—‘’“”\u{a0}".contains(c))
-            }) && bytes.utf8_chunks().all(|chunk| chunk.valid().is_ascii())
-        };
-        if has_errors || text.contains('\0') || (self.encoding.is_none() && !is_western()) {
-            return Err(input::invalid(
-                path,
-                "unknown text encoding; save it as CSV UTF-8, or set --encoding",
-            ));
-        }
-        if self.encoding.is_none() {
-            let word = text.split(|c: char| c.is_ascii() && !c.is_alphabetic()).find(|word| !word.is_ascii());
-            warn(&format!(
-                "reading the input as windows-1252, as in {:?}; --encoding sets another",
-                word.unwrap_or_default()
-            ));
-        }
-        Ok(text.into_owned())
+        let remedy =
+            "invalid text encoding; save it as CSV UTF-8, or set --encoding, for example to windows-1252";
+        input::decode(&bytes, self.encoding.unwrap_or(UTF_8)).ok_or_else(|| input::invalid(path, remedy))
     }
 
     /// `keys` are the columns that name partitions and transaction ids.
@@ -311,13 +289,14 @@ impl Csv {
         let text = if declared.is_some() { rest } else { text };
         let delimiter = self.delimiter.or(declared).map_or_else(|| detect_delimiter(text), Ok)?;
         let rows: Vec<Row> = rows(&normalize(text, delimiter.into())?, delimiter).collect();
-        if let Some(row) = rows.iter().find(|row| row.resembles_several(delimiter.into())) {
-            warn(&format!(
-                "line {} starts a quoted value whose lines look like rows; it is read as one value, so check its quotes",
+        match rows.iter().find(|row| self.header_line.is_none() && row.resembles_several(delimiter.into())) {
+            None => Ok(rows),
+            Some(row) => Err(format!(
+                "line {} starts a quoted value whose lines look like rows; check its quotes, or push it as one value with \
+                 --header-line",
                 row.line
-            ));
+            )),
         }
-        Ok(rows)
     }
 
     /// The index of the first row that has the named columns, or else of the first that fills most columns.

@@ -241,7 +241,7 @@ fn import_in_doubt(
     keys: &KeySource,
     in_doubt: &mut LostWork,
 ) -> Result<(), Failure> {
-    crate::push::import_into(file, target, keys)?;
+    crate::transfer::import_into(file, target, keys)?;
     let mut copy = Loading::InPlace.during(|| Directory::open(target))?;
     in_doubt.extend(&mut copy)?;
     save_state(&mut copy)?;

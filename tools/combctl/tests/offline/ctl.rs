@@ -38,6 +38,16 @@ impl Said {
     }
 }
 
+/// The lines of an export, without what they say about their queue and its groups.
+pub(crate) fn message_lines(export: &str) -> Vec<Value> {
+    let read = |line| {
+        let mut line: serde_json::Map<_, _> = serde_json::from_str(line).unwrap();
+        line.retain(|field, _| field != "source" && field != "finishedBy");
+        line.into()
+    };
+    export.lines().map(read).collect()
+}
+
 /// Runs it on a directory that may change meanwhile.
 pub(crate) fn ctl(data: &Path, arguments: &[&str]) -> Said {
     let mut command = Command::new(env!("CARGO_BIN_EXE_combctl"));

@@ -1,5 +1,7 @@
 //! Offline commands on encrypted data.
 
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES, wait};
 
 use crate::ctl::{Said, ctl};
-use crate::live::Cli;
+use crate::live::{Cli, finish};
 use crate::setups::{last_change, target};
 
 async fn encrypted(keys: &KeyFile) -> Lane {
@@ -69,32 +71,47 @@ async fn copies_stay_encrypted_and_only_reading_payloads_needs_the_key() {
 }
 
 #[tokio::test]
-async fn a_replay_to_a_daemon_needs_an_encrypted_queue() {
+async fn a_copy_keeps_a_queue_encrypted_or_stops() {
     let keys = KeyFile::new(&[1]);
     let source = encrypted(&keys).await;
-    source.api.daemon.terminate(Duration::from_secs(20));
-    let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &[&keys.flag()]].concat()));
-    let (lane, url) = (Lane::on(Arc::clone(&daemon), "copy"), daemon.url());
-    let replay = ["replay", &source.queue, "--into", &lane.queue, "--to", &url, &keys.flag()];
-    let said = ctl(&source.api.daemon.data(), &replay);
-    assert!(said.status == 2 && said.error.contains("encryptionEnabled=true"), "{said:?}");
-    lane.configure(json!({"encryptionEnabled": true})).await;
-    let said = ctl(&source.api.daemon.data(), &replay);
-    assert_eq!(said.status, 0, "{said:?}");
-    daemon.terminate(Duration::from_secs(20));
-    assert_encrypted(&daemon.data(), &lane.queue, &keys, 1);
+    let (from, data, (_home, file)) = (Cli::of(&source), source.api.daemon.data(), target());
+    let offline = format!("--data {} {}", data.display(), keys.flag());
+    for command in ["export Q".to_owned(), format!("{offline} export Q")] {
+        finish(from.command(&command).stdout(File::create(&file).unwrap()), 0);
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{command}");
+        std::fs::remove_file(&file).unwrap();
+        from.text(&format!("{command} -o {}", file.display()));
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600, "{command}");
+        std::fs::remove_file(&file).unwrap();
+    }
+    from.text("push Q 1 --id later --delay 1h");
+    let lines = from.text("export Q");
+    for command in [format!("import - {}", keys.flag()), format!("{offline} replay {}", source.queue)] {
+        let keyless = Cli::of(&Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "keyless"));
+        assert!(keyless.feed(&command, &lines, 2).error.contains("--without encryption"));
+        assert!(keyless.rows("queues list").is_empty());
+        let daemon = Arc::new(Daemon::start(&[SMALL_FILES, &[&keys.flag()]].concat()));
+        let cli = Cli::of(&Lane::on(Arc::clone(&daemon), "plain"));
+        cli.text("push Q 1");
+        assert!(cli.feed(&format!("{command} --into Q"), &lines, 2).error.contains("encryptionEnabled=true"));
+        assert_eq!(cli.feed(&format!("{command} --json"), &lines, 0).json()["stored"], 2);
+        daemon.terminate(Duration::from_secs(20));
+        assert_encrypted(&daemon.data(), &source.queue, &keys, 1);
+    }
 }
 
 #[tokio::test]
 async fn status_reports_a_missing_key_until_it_is_added_or_its_queue_is_deleted() {
     let keys = KeyFile::new(&[1]);
     let lane = encrypted(&keys).await;
+    Cli::of(&lane).text("schedules set Q nightly 1 --every 1h");
     let daemon = &lane.api.daemon;
     daemon.kill();
     keys.write(&[2]);
     daemon.restart();
     let cli = Cli::of(&lane);
     crate::live::problems::expect(&lane, "encryption_key_missing").await;
+    cli.fails("config export", 2, "would lack schedule");
     let said = cli.feed("status", "", 1);
     assert!(said.out.contains("encryption key missing") && said.error.contains(FIRST_KEY_ID), "{said:?}");
     keys.write(&[2, 1]);

@@ -196,8 +196,8 @@ async fn an_import_does_not_count_an_unreadable_message_as_present() {
     let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
     let expected = json!({"stored": 0, "duplicates": MESSAGES - 1, "conflicts": 1});
     let said = Cli::of(&new).feed("import - --json", &lines, 1);
-    assert!(said.json() == expected && said.error.contains("has an unreadable message"), "{said:?}");
+    assert!(said.json() == expected && said.error.contains("removed or unreadable"), "{said:?}");
     new.api.daemon.kill();
-    let offline = format!("import - --json --to-data {}", new.api.daemon.data().display());
+    let offline = format!("import - --json --again --to-data {}", new.api.daemon.data().display());
     assert_eq!(Cli::of(&new).feed(&offline, &lines, 1).json(), expected);
 }

@@ -77,7 +77,7 @@ async fn import_accepts_byte_order_marks_and_blank_lines() {
         assert_eq!(exported(&daemon.data(), queue), json!([["a", "größe"], ["b", "größe"]]));
     }
     let error = import("latin1", &[text.as_bytes(), b"\"gr\xf6\xdfe\""].concat()).error;
-    assert!(["line 6", "UTF-8", "--skip 4"].iter().all(|part| error.contains(part)), "{error}");
+    assert!(["line 6", "UTF-8", "nothing was stored"].iter().all(|part| error.contains(part)), "{error}");
 }
 
 #[tokio::test]

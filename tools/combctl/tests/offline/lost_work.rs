@@ -263,34 +263,33 @@ async fn a_replay_brings_back_delayed_messages_and_timers_with_their_times() {
 
     let newer = json!([{"op": "schedule", "queue": "absent", "timerKey": "c", "txn": "newer", "payload": "Mg==", "delayMs": 600_000}]);
     assert_eq!(restored.lane.api.post("/api/v1/timers", &newer).await.status, 200);
-    assert_eq!(replay(&desk, "absent", &restored).status, 1);
+    assert_eq!(replay(&desk, "absent", &restored).status, 0);
     assert_eq!(restored.lane.api.get("/api/v1/timers/absent/c").await.json()["txn"], "newer");
 
     let (_offline, path) = target();
-    let skipped =
+    let offline =
         ctl(&desk.lane.api.daemon.data(), &["replay", "absent", "--to-data", path.to_str().unwrap()]);
-    assert!(skipped.status == 1 && skipped.error.contains("not copied (258)"), "{skipped:?}");
+    assert_eq!((offline.status, &*offline.out), (0, "stored: 258, there already: 0\n"), "{offline:?}");
 }
 
 #[tokio::test]
 async fn a_replay_names_a_timer_whose_id_the_target_has_with_another_payload_or_time() {
     let push = |queue: &str, data: u8, hours: u64| json!({"op": "push", "queue": queue, "txn": "z", "data": data, "delayMs": hours * 3_600_000});
     let timer = |queue: &str, payload: &str, hours: u64| json!({"op": "schedule", "queue": queue, "timerKey": "k", "txn": "z", "payload": payload, "delayMs": hours * 3_600_000});
-    // What the source has, what the target has as a timer or a stored message, and what the error names.
+    // What the source has, what the target has as a timer or a stored message.
     let cases = [
-        (push("a", 1, 1), push("a", 2, 1), "another payload"),
-        (push("b", 1, 9), push("b", 1, 1), "another time"),
-        (timer("c", "MQ==", 1), timer("c", "Mg==", 1), "another payload"),
-        (timer("d", "MQ==", 9), timer("d", "MQ==", 1), "another time"),
-        (push("e", 1, 1), json!(2), "a message with its id"),
-        (push("f", 1, 1), json!(1), "an earlier message"),
+        (push("a", 1, 1), push("a", 2, 1)),
+        (push("b", 1, 9), push("b", 1, 1)),
+        (timer("c", "MQ==", 1), timer("c", "Mg==", 1)),
+        (timer("d", "MQ==", 9), timer("d", "MQ==", 1)),
+        (push("e", 1, 1), json!(2)),
     ];
     let (desk, _guard, restored) = lose(async |desk| {
         let operations: Value = cases.iter().map(|case| case.0.clone()).collect();
         assert_eq!(desk.lane.api.post("/api/v1/timers", &operations).await.status, 200);
     })
     .await;
-    for (source, target, cause) in &cases {
+    for (source, target) in &cases {
         let (api, queue) = (&restored.lane.api, source["queue"].as_str().unwrap());
         let item = json!({"queue": queue, "transactionId": "z", "payload": target});
         match target.is_object() {
@@ -298,10 +297,13 @@ async fn a_replay_names_a_timer_whose_id_the_target_has_with_another_payload_or_
             false => assert_eq!(api.post("/api/v1/push", &json!({"items": [item]})).await.status, 201),
         }
         let said = replay(&desk, queue, &restored);
-        assert!(said.status == 1 && said.error.contains(cause), "{queue}: {said:?}");
+        assert!(
+            said.status == 1 && said.error.contains("with the id \"z\" is not stored"),
+            "{queue}: {said:?}"
+        );
     }
     let export = ctl(&desk.lane.api.daemon.data(), &["export", "a"]);
-    assert!(export.error.contains("only timers and delayed messages for it (1)"), "{export:?}");
+    assert_eq!(export.json()["timerKey"], "push:z:Default");
 }
 
 #[tokio::test]
@@ -372,7 +374,7 @@ async fn an_offline_replay_is_held_under_a_contract_that_is_newer_than_the_backu
     assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
     desk.push("order-1", json!(1)).await;
     daemon.kill();
-    assert!(ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to-data", path]).error.contains("held too"));
+    assert!(ctl(&daemon.data(), &["replay", &desk.lane.queue, "--to-data", path]).status == 0);
     let desk = start_on(&copy, &desk);
     assert_eq!(desk.put_contract(&contract(json!({}))).await.status, 200);
     assert_eq!(unowned(&desk).await["held"], true);

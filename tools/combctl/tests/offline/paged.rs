@@ -117,9 +117,11 @@ async fn the_export_of_one_partition_follows_its_changes_since_it_was_stored() {
     for (name, count) in
         [("order-1", 2), ("order-2", 2), ("order-3", 1), ("order-4", 1), ("order-6", 1), ("new", 1)]
     {
-        let expected = Vec::from_iter(all.lines().filter(|line| line.contains(&format!("\"{name}\""))));
+        let expected = Vec::from_iter(
+            crate::ctl::message_lines(&all).into_iter().filter(|line| line["partition"] == name),
+        );
         let one = run(&data, &["export", &lane.queue, "--partition", name]);
-        assert_eq!((Vec::from_iter(one.lines()), expected.len()), (expected, count), "{name}");
+        assert_eq!((crate::ctl::message_lines(&one), expected.len()), (expected, count), "{name}");
     }
     assert_eq!(ctl(&data, &["export", &lane.queue, "--partition=order-5"]).status, 2);
 }

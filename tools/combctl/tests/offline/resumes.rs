@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::ctl::ctl;
 use crate::live::Cli;
@@ -32,32 +32,19 @@ async fn an_unfinished_export_is_not_finished_by_a_narrower_one() {
 
 #[tokio::test]
 async fn a_resumed_replay_keeps_the_time_of_its_age() {
-    let ((daemon, lane), (new, _), (_home, progress)) = (small("aged"), small("target"), target());
-    lane.api.push_items(hundred(&lane)).await;
+    let ((daemon, lane), (new, copy)) = (small("aged"), small("target"));
     let (data, url) = (daemon.data(), new.url());
-    let replay = [
-        "--json",
-        "replay",
-        &lane.queue,
-        "--to",
-        &url,
-        "--progress-file",
-        progress.to_str().unwrap(),
-        "--since",
-    ];
+    let replay = ["--json", "replay", &lane.queue, "--to", &url, "--into", &copy.queue, "--since", "10s"];
+    lane.api.push_items(hundred(&lane)).await;
     let mut slow = Command::new(env!("CARGO_BIN_EXE_combctl"));
     let mut slow =
-        slow.arg("--data").arg(&data).args(replay).args(["1h", "--rate=1", "--batch=80"]).spawn().unwrap();
-    testkit::wait::until(async || fs::read_to_string(&progress).is_ok_and(|text| text.contains(":79@")))
-        .await;
+        slow.arg("--data").arg(&data).args(replay).args(["--rate=1", "--batch=80"]).spawn().unwrap();
+    testkit::wait::block_until(|| ctl(&new.data(), &["export", &copy.queue]).out.lines().count() == 80);
     slow.kill().unwrap();
     slow.wait().unwrap();
-    let narrower = ctl(&data, &[&replay[..], &["0s"]].concat());
-    assert!(narrower.status == 2 && narrower.error.contains("the unfinished run"), "{narrower:?}");
-    // As if the messages had been newer than this age at first.
-    fs::write(&progress, fs::read_to_string(&progress).unwrap().replace("\"1h\"", "\"0s\"")).unwrap();
-    assert_eq!(ctl(&data, &[&replay[..], &["0s"]].concat()).json(), json!({"stored": 20, "duplicates": 0}));
-    assert!(serde_json::from_slice::<Value>(&fs::read(&progress).unwrap()).unwrap()["unfinished"].is_null());
+    testkit::wait::block_until(|| ctl(&data, &["export", &lane.queue, "--since", "10s"]).out.is_empty());
+    assert_eq!(ctl(&data, &replay).json(), json!({"stored": 20, "duplicates": 80}));
+    assert_eq!(ctl(&data, &replay).json(), json!({"stored": 0, "duplicates": 0}));
 }
 
 #[tokio::test]

@@ -1,7 +1,8 @@
 //! Builds a queue with every kind of state, copies it in each way, and sends the same requests to both sides. They
-//! respond alike, or the command has named the difference. `COMB_ROUND_TRIPS` sets the number of seeds.
+//! respond alike, or the command has named the difference. An interrupted copy, when repeated, stores each message
+//! exactly once. `COMB_ROUND_TRIPS` sets the number of seeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
@@ -21,6 +22,9 @@ use crate::setups::{lane_on, target};
 
 /// The queue and its policy have the same names on every daemon.
 const QUEUE: &str = "moved";
+
+/// Accepts the loss of the parts that would otherwise stop a move.
+const WITHOUT: &str = "--without dead-letters,evidence,schedules,streams";
 
 /// The parts that `combctl config` copies.
 const SETTINGS: [QueuePart; 4] =
@@ -115,7 +119,16 @@ async fn probe(lane: &Lane, part: QueuePart) -> Value {
                 .take()
         }
         QueuePart::Policies => listed(lane, "policies", "/policies", &["name", "quotas"]).await,
-        QueuePart::Groups => listed(lane, "consumer-groups", "", &["name", "totalLag"]).await,
+        QueuePart::Groups => {
+            // The source gets these messages between the copies, and no group reads them.
+            let busy = Cli::of(lane).text("export Q").matches(r#""partition":"busy""#).count() as u64;
+            let rows = listed(lane, "consumer-groups", "", &["name", "totalLag"]).await;
+            rows.as_array()
+                .unwrap()
+                .iter()
+                .map(|row| json!([row[0], row[1].as_u64().unwrap() - busy]))
+                .collect()
+        }
         QueuePart::Subscriptions => listed(lane, "subscriptions", "/groups", &["consumerGroup"]).await,
         QueuePart::Pauses => {
             let rows = listed(lane, &of_queue("group-controls"), "/groups", &["paused"]).await;
@@ -164,13 +177,83 @@ fn names(report: &str, part: QueuePart) -> bool {
     report.lines().any(|line| line.contains("not copied from") && line.contains(&format!(" {start}")))
 }
 
-/// Starts a replay that is too slow to finish, and kills it once it has stored something.
-async fn interrupt_replay(lane: &Lane, line: &str, progress: &Path) {
-    let mut command = Cli::of(lane).command(&format!("{line} --rate 1 --batch 2"));
-    let mut child = command.stderr(Stdio::null()).spawn().unwrap();
-    until(async || fs::read_to_string(progress).is_ok_and(|text| text.contains('@'))).await;
+/// The progress of the copies into the queue.
+async fn progress(lane: &Lane) -> Value {
+    post(lane, "/api/v1/copy", json!({"queue": QUEUE})).await["target"]["copies"].take()
+}
+
+/// Starts a copy that is too slow to finish, and kills it and its target once it has stored something more.
+async fn interrupt(target: &Lane, line: &str, chance: &mut Chance) {
+    let (before, batch) = (progress(target).await, chance.between(1, 5));
+    let mut command =
+        Cli::of(target).command(&format!("{line} --rate {} --batch {batch}", chance.between(1, 20)));
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    until(async || progress(target).await != before).await;
     child.kill().unwrap();
     child.wait().unwrap();
+    target.api.daemon.kill_and_restart_in_place();
+}
+
+/// The partition and the transaction id of each exported message and timer.
+fn message_ids(exported: &Said) -> Vec<String> {
+    exported
+        .lines()
+        .iter()
+        .map(|line| json!([line["partition"], line["transactionId"]]).to_string())
+        .collect()
+}
+
+/// Removes the messages and timers of a queue, and returns their ids.
+fn take_messages(cli: &Cli) -> Vec<String> {
+    let (exported, mut partitions) = (cli.feed("export Q", "", 0), BTreeSet::new());
+    for line in exported.lines() {
+        let field = |name: &str| line[name].as_str().unwrap().to_owned();
+        if line["timerKey"].is_null() {
+            partitions.insert(field("partition"));
+        } else {
+            cli.text(&format!("timers cancel Q --id {} --yes", field("transactionId")));
+        }
+    }
+    for partition in partitions {
+        cli.text(&format!("queues delete-partition Q {partition} --yes"));
+    }
+    message_ids(&exported)
+}
+
+/// Interrupts and repeats each kind of copy. Between the runs the source gets more messages, and the target removes all
+/// that it has, and their ids.
+async fn assert_exactly_once(source: &Lane, seed: u64, chance: &mut Chance) {
+    let (from, (_home, file)) = (Cli::of(source), target());
+    from.text(&format!("export Q -o {}", file.display()));
+    let in_file = message_ids(&from.feed("export Q", "", 0));
+    let replay = format!("--data {} replay Q", source.api.daemon.data().display());
+    for line in [format!("import {}", file.display()), replay.clone()] {
+        let (copy, mut stored) = (fresh(), Vec::new());
+        let (cli, command) = (Cli::of(&copy), format!("{line} {WITHOUT}"));
+        copy.configure(json!({"dedupWindowSeconds": 0})).await;
+        for run in 0..chance.between(1, 4) {
+            interrupt(&copy, &command, chance).await;
+            stored.extend(take_messages(&cli));
+            source
+                .partition(&format!("p{}", chance.between(0, 3)))
+                .push(&[&format!("{}-{run}", line == replay)])
+                .await;
+        }
+        for _ in 0..2 {
+            cli.text(&command);
+            stored.extend(take_messages(&cli));
+        }
+        let mut expected =
+            if line == replay { message_ids(&from.feed("export Q", "", 0)) } else { in_file.clone() };
+        // Under the source's contract, a replayed dead letter is stored with its original id.
+        expected
+            .iter_mut()
+            .filter(|id| id.contains("dlq:"))
+            .for_each(|id| *id = json!(["p2", "t0"]).to_string());
+        stored.sort();
+        expected.sort();
+        assert_eq!(stored, expected, "seed {seed}: {line}");
+    }
 }
 
 /// Exports to a file that is cut at a random byte, as by a kill, and resumed after another push.
@@ -190,16 +273,13 @@ async fn copy_messages(source: &Lane, chance: &mut Chance) -> Vec<(Lane, String,
     for from in [format!("--url {}", source.api.daemon.url()), data.clone()] {
         let (copy, file) = (fresh(), home.path().join(copies.len().to_string()));
         let report = export_in_two_runs(source, &from, &file, chance).await;
-        Cli::of(&copy).text(&format!("import {} --to {}", file.display(), copy.api.daemon.url()));
+        Cli::of(&copy).text(&format!("import {} {WITHOUT}", file.display()));
         copies.push((copy, report, false));
     }
-    let (copy, progress) = (fresh(), home.path().join("progress"));
+    let (copy, line) = (fresh(), format!("{data} replay Q {WITHOUT}"));
     Cli::of(&copy).feed("config apply - --yes", Cli::of(source).text("config export"), 0);
-    let line =
-        format!("{data} replay Q --to {} --progress-file {}", copy.api.daemon.url(), progress.display());
-    interrupt_replay(source, &line, &progress).await;
-    copy.api.daemon.kill_and_restart_in_place();
-    let report = Cli::of(source).feed(&line, "", 0).error;
+    interrupt(&copy, &line, chance).await;
+    let report = Cli::of(&copy).feed(&line, "", 0).error;
     copies.push((copy, report, true));
     copies
 }
@@ -211,6 +291,7 @@ async fn round_trip(seed: u64) {
         source.api.daemon.kill();
         source.api.daemon.restart();
     }
+    assert_exactly_once(&source, seed, &mut chance).await;
     let partial = copy_messages(&source, &mut chance).await;
     let mut whole = Vec::new();
     for command in ["backup", "restore", "salvage"] {
@@ -248,7 +329,15 @@ async fn round_trip(seed: u64) {
     }
     // Each probe can tell that its part is missing, except for the parts that every way copies.
     let blind: Vec<_> = QueuePart::ALL.into_iter().filter(|part| !differed.contains(part)).collect();
-    assert_eq!(blind, [QueuePart::Messages, QueuePart::Audiences]);
+    let carried = [
+        QueuePart::Messages,
+        QueuePart::Timers,
+        QueuePart::Options,
+        QueuePart::Groups,
+        QueuePart::Pauses,
+        QueuePart::Audiences,
+    ];
+    assert_eq!(blind, carried);
     assert!(expected["message"].as_array().unwrap().len() >= 12);
 }
 

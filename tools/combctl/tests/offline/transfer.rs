@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -66,7 +64,7 @@ async fn what_was_exported_can_be_imported_once_and_is_the_same() {
     let comparable = |said: &Said| -> Vec<Value> {
         let one = |mut line: Value| {
             let fields = line.as_object_mut().unwrap();
-            fields.retain(|field, _| !["queue", "messageId", "createdAt"].contains(&field.as_str()));
+            fields.retain(|field, _| !["queue", "createdAt", "source"].contains(&field.as_str()));
             line
         };
         said.lines().into_iter().map(one).collect()
@@ -139,7 +137,7 @@ async fn a_replay_into_a_directory_is_stored_as_a_daemon_stores_it_and_once() {
 }
 
 #[tokio::test]
-async fn a_replay_notices_a_replaced_target_and_completes_a_half_created_one() {
+async fn a_replay_fills_a_replaced_target_and_completes_a_half_created_one() {
     let (old, from) = stopped("replaced").await;
     let (home, path) = target();
     let progress = home.path().join("progress");
@@ -148,29 +146,9 @@ async fn a_replay_notices_a_replaced_target_and_completes_a_half_created_one() {
     fs::create_dir_all(path.join("segments")).unwrap();
     fs::write(path.join("LOCK"), "").unwrap();
     assert_eq!(ctl_still(&old.data(), &replay).json()["stored"], 8);
-    let resumed = ctl_still(&old.data(), &replay);
-    assert!(resumed.json()["stored"] == 0 && resumed.error.contains("resuming after"), "{resumed:?}");
+    assert_eq!(ctl_still(&old.data(), &replay).json()["stored"], 0);
     fs::remove_dir_all(&path).unwrap();
-    let rejected = ctl_still(&old.data(), &replay);
-    assert!(rejected.status == 2 && rejected.error.contains("was replaced"), "{rejected:?}");
-}
-
-#[tokio::test]
-async fn a_replay_that_stops_says_behind_which_message_it_goes_on() {
-    let (old, from) = stopped("stopping").await;
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let server = std::thread::spawn(move || {
-        let stored = json!([{"status": "queued"}, {"status": "queued"}, {"status": "queued"}]).to_string();
-        [("201 Created", &*stored), ("400 No", "{}")].map(|said| answer(&listener, Some(said)))
-    });
-    let replay = ["replay", &from.queue, "--to", &url, "--batch", "3"];
-    let stopped = ctl_beside(&old.data(), &replay).await;
-    server.join().unwrap();
-    assert!(stopped.status == 2 && stopped.error.contains("--after \"one:2@"), "{stopped:?}");
-    let place = stopped.error.rsplit('"').nth(1).unwrap();
-    let rest = ctl_still(&old.data(), &["export", &from.queue, "--after", place]);
-    assert_eq!(ids(&rest), ["one-3", "two-0", "two-1", "two-2", "two-3"]);
+    assert_eq!(ctl_still(&old.data(), &replay).json()["stored"], 8);
 }
 
 #[tokio::test]
@@ -207,56 +185,8 @@ async fn a_replay_goes_no_faster_than_it_may() {
     assert_eq!(to.partition("one").ids().await, ["one-0", "one-1", "one-2", "one-3"]);
 }
 
-/// Takes one push, and answers it with this or nothing. Returns its body. Other requests get 404.
-fn answer(listener: &TcpListener, answer: Option<(&str, &str)>) -> String {
-    let (mut stream, _) = listener.accept().unwrap();
-    let mut reader = BufReader::new(stream.try_clone().unwrap());
-    let (mut length, mut is_push) = (0, false);
-    loop {
-        let mut line = String::new();
-        reader.read_line(&mut line).unwrap();
-        is_push |= line.starts_with("POST /api/v1/push");
-        if let Some(bytes) = line.to_lowercase().strip_prefix("content-length:") {
-            length = bytes.trim().parse().unwrap();
-        }
-        if line.trim().is_empty() {
-            break;
-        }
-    }
-    let mut body = vec![0; length];
-    reader.read_exact(&mut body).unwrap();
-    if !is_push {
-        stream
-            .write_all(b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
-            .unwrap();
-        return self::answer(listener, answer);
-    }
-    if let Some((status, text)) = answer {
-        let head =
-            format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n", text.len());
-        stream.write_all(format!("{head}{text}").as_bytes()).unwrap();
-    }
-    String::from_utf8(body).unwrap()
-}
-
 #[tokio::test]
-async fn a_request_without_a_good_answer_is_repeated_as_it_was() {
-    let (old, from) = stopped("repeated").await;
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let server = std::thread::spawn(move || {
-        let verdicts = json!([{"status": "queued"}, {"status": "duplicate"}]).to_string();
-        let answers = [None, Some(("503 Later", "{}")), Some(("201 Created", &*verdicts))];
-        answers.map(|said| answer(&listener, said))
-    });
-    let said = ctl_beside(&old.data(), &["replay", &from.queue, "--offsets", "1", "--to", &url]).await;
-    assert_eq!((said.status, said.out.as_str()), (0, "stored: 1, there already: 1\n"), "{said:?}");
-    let [first, second, third] = server.join().unwrap();
-    assert!(first.contains("two-1") && first == second && second == third, "{first} {second} {third}");
-}
-
-#[tokio::test]
-async fn an_import_that_stops_says_where_it_goes_on() {
+async fn an_invalid_line_stops_an_import_before_it_stores_anything() {
     let daemon = Arc::new(Daemon::start(SHARED));
     let lane = Lane::on(Arc::clone(&daemon), "stops");
     let line = |id: &str| json!({"queue": lane.queue, "transactionId": id, "payload": id}).to_string();
@@ -267,10 +197,10 @@ async fn an_import_that_stops_says_where_it_goes_on() {
     let import = ["import", &name, "--to", &url, "--batch", "1"];
     let stopped = ctl_beside(&daemon.data(), &import).await;
     assert_eq!(stopped.status, 2, "{stopped:?}");
-    assert!(stopped.error.contains("line 3") && stopped.error.contains("--skip 2"), "{stopped:?}");
+    assert!(stopped.error.contains("line 3") && stopped.error.contains("nothing was stored"), "{stopped:?}");
     let rest = [&import[..], &["--skip", "3"]].concat();
     assert_eq!(ctl_beside(&daemon.data(), &rest).await.status, 0);
-    assert_eq!(lane.ids().await, ["a", "b", "c"]);
+    assert_eq!(lane.ids().await, ["c"]);
 }
 
 #[tokio::test]

@@ -177,6 +177,14 @@ impl Config {
     }
 
     pub(super) fn export(session: &Session) -> Result<Config, Failure> {
+        if let Some(row) = schedules::all(&session.client, None)?.iter().find(|row| row["payload"].is_null())
+        {
+            return Err(Failure::Plain(format!(
+                "the file would lack schedule {} of queue {}, whose encryption key is missing; give the daemon that key, or \
+                 delete the schedule",
+                row["name"], row["queue"]
+            )));
+        }
         let mut config = Config::outline(session)?;
         let controls: Value = session.client.get(&Route::api(&["group-controls"]))?;
         if let paused @ 1.. = rows(&controls["groups"]).iter().filter(|row| is_paused(row)).count() {

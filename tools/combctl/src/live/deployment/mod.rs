@@ -272,6 +272,12 @@ impl Client {
         if let Scope::Shard(_, shard) = self.scope { Some(shard) } else { None }
     }
 
+    /// That number, if other shards have parts of this queue.
+    pub(super) fn spread_shard(&self, queue: &str) -> Option<u8> {
+        let Scope::Shard(known, shard) = &self.scope else { return None };
+        lock(known).map.as_ref().filter(|map| map.shards_of(queue).len() > 1).map(|_| *shard)
+    }
+
     /// Puts that number before a text.
     pub(crate) fn label(&self, text: &str) -> String {
         self.number().map_or_else(|| text.to_owned(), |shard| format!("shard {shard}: {text}"))

@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::live::print::{rows, text};
 use crate::live::{Client, Route, queues};
 
-/// Resumes a push or an import that some shards have taken further than others.
+/// Resumes a push that some shards have taken further than others.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Stored {
     /// With shards: skip this many further messages of each shard, as the error of a failed run says.
@@ -89,7 +89,7 @@ pub(crate) fn route(map: &ShardMap, queue: &str, partition: &str, id: &mut Strin
 }
 
 /// The options to send to a shard that would otherwise have `own`, so that it has those of `model`.
-pub(in crate::live) fn options_like(model: &Value, own: &Value) -> Value {
+pub(crate) fn options_like(model: &Value, own: &Value) -> Value {
     let mut options = model.clone();
     // An option that is off must not get this daemon's default, and the default delay must not be enforced.
     for (key, off) in queues::optional_options() {

@@ -237,10 +237,10 @@ impl Set {
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (schedule, client) = (&self.schedule, &session.client);
         let payload = self.payload.read_optional()?;
-        if self.skip_if_unfinished && payload.as_deref() == Some("false") {
-            warn(
-                "--skip-if-unfinished takes no value, so it is on and the payload is false; to turn it off, leave it out",
-            );
+        if self.skip_if_unfinished && self.payload.is_argument("false") {
+            return Err(Failure::Plain(
+                "--skip-if-unfinished takes no value; to turn it off, leave it out, and pass a payload of false with --file".into(),
+            ));
         }
         let body = definition::request(&self.headers.added_to(json!({
             "cron": self.cron,

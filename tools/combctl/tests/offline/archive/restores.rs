@@ -122,7 +122,7 @@ fn an_archive_of_format_version_1_is_restored() {
     assert_eq!(archive.ctl(&["verify"]).status, 0);
     let (_home, restored) = archive.restore(&[]);
     assert_eq!(
-        ctl(&restored, &["export", "orders"]).out,
-        fs::read_to_string(fixture.join("orders.ndjson")).unwrap()
+        crate::ctl::message_lines(&ctl(&restored, &["export", "orders"]).out),
+        crate::ctl::message_lines(&fs::read_to_string(fixture.join("orders.ndjson")).unwrap())
     );
 }

@@ -221,8 +221,9 @@ fn csv_is_read_as_spreadsheets_save_it() {
         excel.chars().map(|c| c as u8).collect(),
         unicode.encode_utf16().flat_map(u16::to_le_bytes).collect(),
     ];
-    for file in files {
-        let out = cli.feed(&format!("{push} --dry-run"), file, 0).out;
+    assert!(cli.feed(push, &files[1], 2).error.contains("--encoding"));
+    for (file, encoding) in files.into_iter().zip(["", " --encoding windows-1252", ""]) {
+        let out = cli.feed(&format!("{push} --dry-run{encoding}"), file, 0).out;
         let payloads: Value =
             out.lines().map(|line| line.parse::<Value>().unwrap()["payload"].take()).collect();
         assert_eq!(
@@ -262,7 +263,7 @@ async fn a_stray_csv_quote_joins_no_rows_and_quoted_line_breaks_stay() {
         let notes: Value = said.lines().iter().map(|line| line["payload"]["note"].clone()).collect();
         assert_eq!(notes, json!(["a\r\nb\rc\n\"", "5\" pipe", ""]));
     }
-    assert!(
-        cli.feed(push, "id,note\n1,\"urgent\n2,pipe 5\"\n", 0).error.contains("line 2 starts a quoted value")
-    );
+    let joined = "id,note\n1,\"urgent\n2,pipe 5\"\n";
+    assert!(cli.feed(push, joined, 2).error.contains("line 2 starts a quoted value"));
+    assert_eq!(cli.feed(&format!("{push} --header-line 1"), joined, 0).lines().len(), 1);
 }

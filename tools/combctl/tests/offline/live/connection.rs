@@ -36,10 +36,8 @@ fn offline_commands_ignore_connection_variables_and_a_misplaced_target_is_reject
     let lane = Lane::on(testkit::Daemon::start(&[]).into(), "offline");
     let cli = Cli::of(&lane);
     cli.text("push Q 7");
-    let mut export = cli.command("export Q");
-    export
-        .envs([("COMB_URL", "not a URL"), ("COMB_TOKEN_FILE", "missing")])
-        .env("COMB_DATA", lane.api.daemon.data());
+    let mut export = cli.command(&format!("export Q --data {}", lane.api.daemon.data().display()));
+    export.envs([("COMB_URL", "not a URL"), ("COMB_TOKEN_FILE", "missing")]);
     assert_eq!(finish(&mut export, 0).json()["payload"], 7);
     cli.fails("--data copy queues delete Q --yes", 2, "--url");
     cli.fails("queues delete Q --yes --data copy", 2, "--url");

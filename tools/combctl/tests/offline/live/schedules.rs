@@ -38,8 +38,7 @@ fn a_schedule_is_set_controlled_and_deleted() {
     cli.fails("schedules set Q G --every 1500ms", 2, "whole seconds");
     cli.fails("schedules set Q G --every 1h --timezone UTC", 2, "--timezone");
     cli.text("schedules set Q G --every 1h --dry-run");
-    let said = cli.feed("schedules set Q G --every 1h --skip-if-unfinished false --dry-run", "", 0);
-    assert!(said.error.contains("takes no value"), "{said:?}");
+    cli.fails("schedules set Q G --every 1h --skip-if-unfinished false", 2, "takes no value");
     for action in ["show", "pause", "resume", "run", "delete"] {
         cli.fails(&format!("schedules {action} Q G"), 3, "schedules list");
     }

@@ -73,7 +73,7 @@ fn minted_tokens_grant_what_their_flags_say() {
         r#"{"queue":"mail","partition":"p","transactionId":"t","payload":1}"#,
     )
     .unwrap();
-    assert!(cli.run(&writer, &format!("import export --to {}", cli.url()), 0).error.contains("not held"));
+    assert_eq!(cli.run(&writer, &format!("import export --to {}", cli.url()), 0).error, "");
     cli.run(&cli.token("--role read-only"), "queues delete orders --yes", 4);
     assert!(
         cli.run(&cli.token("--role admin --expires never --claim exp=1"), "queues list", 4)
@@ -125,7 +125,7 @@ fn missing_credentials_are_named() {
 }
 
 #[test]
-fn a_replay_names_the_groups_that_its_token_cannot_create() {
+fn a_token_that_only_writes_copies_no_options_and_groups() {
     let cli = Secured::start();
     let source = testkit::lane::Lane::on(Daemon::start(testkit::SMALL_FILES).into(), "moved");
     let from = super::Cli::of(&source);
@@ -133,7 +133,9 @@ fn a_replay_names_the_groups_that_its_token_cannot_create() {
         from.text(line);
     }
     let replay = format!("--data {} replay {}", source.api.daemon.data().display(), source.queue);
-    let error = cli.run(&cli.token("--role write-only"), &replay, 0).error;
-    assert!(error.contains("\"billing\"") && error.contains("could not be checked or created"), "{error}");
-    assert!(cli.run(&cli.token("--role read-write"), &replay, 0).error.contains("was created"));
+    let writer = cli.token("--role write-only");
+    assert!(cli.run(&writer, &replay, 4).error.contains("--without options,groups"));
+    for flags in ["--into other", "--without options,groups"] {
+        assert!(cli.run(&writer, &format!("{replay} {flags}"), 0).out.contains("stored: 1,"), "{flags}");
+    }
 }

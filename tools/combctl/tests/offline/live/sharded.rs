@@ -102,12 +102,11 @@ async fn imports_and_replays_resume_without_deduplication() {
         // Under its contract, shard 1 rejects these transaction ids.
         cli.text(&format!("queues configure {queue} dedupWindowSeconds=0"));
         cli.text(&format!("contracts set {queue} g requiredEffect=x --shard 1"));
-        let command = format!("{command} --to {url} --into {queue} --batch 27");
+        let command = format!("{command} --to {url} --into {queue} --batch 27 --without evidence");
         let error = cli.feed(&command, &lines, 2).error;
-        assert!(error.contains("shard 1") && error.contains("--stored"), "{error}");
+        assert!(error.contains("shard 1") && error.contains("repeating it"), "{error}");
         cli.text(&format!("contracts delete {queue} g --yes"));
-        let options = if queue == "orders3" { String::new() } else { format!(" {}", resumption(&error)) };
-        cli.feed(&format!("{command}{}", options.replace('"', "")), &lines, 0);
+        cli.feed(&command, &lines, 0);
         assert_holds(&cli, queue, 40);
     }
     let import = format!("import - --to {url} --into orders4");
@@ -370,13 +369,21 @@ async fn a_replay_into_shards_copies_groups_and_valid_timers_and_one_shard_is_na
     from.feed("push orders --partition-field p --delay 1h", payloads(PARTITIONS), 0);
     from.text("timers schedule orders elsewhere 1 --in 1h -p 3p");
     let replay = format!("--data {} replay orders", source.api.daemon.data().display());
-    cli.fails(&replay, 1, "the key \"elsewhere\" is not copied");
+    cli.fails(&replay, 2, "such as \"elsewhere\"");
+    assert!(cli.rows("queues list").is_empty());
+    from.text("timers cancel orders elsewhere --yes");
+    cli.text(&replay);
     assert_eq!(cli.rows("timers list orders").len(), PARTITIONS);
     let lags = shares(&cli, "groups list", "/0/totalLag").map(|lag| lag.as_u64().unwrap());
     assert!(lags[0] > 0 && lags[1] > 0 && lags[0] + lags[1] == PARTITIONS as u64, "{lags:?}");
 
     let part = ctl(&lanes[0].api.daemon.data(), &["export", "orders"]);
     assert!(part.status == 0 && part.error.contains("from the data of shard 1"), "{part:?}");
+    let joined = Cli::of(&Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "joined"));
+    for lane in &lanes {
+        joined.text(&format!("--data {} replay orders", lane.api.daemon.data().display()));
+    }
+    assert_eq!(joined.rows("groups list")[0]["totalLag"], PARTITIONS);
 }
 
 #[tokio::test]

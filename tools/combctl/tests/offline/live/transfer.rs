@@ -20,7 +20,7 @@ fn with_repeated_ids(name: &str) -> (Lane, Cli) {
     (lane, cli)
 }
 
-fn without(fields: &[&str], lines: &str) -> String {
+pub(super) fn without(fields: &[&str], lines: &str) -> String {
     let strip = |line| {
         let mut line: Value = serde_json::from_str(line).unwrap();
         line.as_object_mut().unwrap().retain(|field, _| !fields.contains(&field.as_str()));
@@ -114,7 +114,7 @@ fn requests_that_are_too_large_are_split() {
         let import = format!("import - --url {}", cli.url);
         let oversized = line((60, &format!("\"{}\"", "x".repeat(9000))));
         let error = cli.feed(&import, lines.clone() + &oversized, 2).error;
-        assert!(["line 61:", "413", "--skip 60"].iter().all(|part| error.contains(part)), "{error}");
+        assert!(["line 61:", "has stored 60"].iter().all(|part| error.contains(part)), "{error}");
         cli.feed("push pushed", payloads.concat(), 0);
         for queue in ["q", "pushed"] {
             assert!(cli.text(&format!("peek {queue} --all --raw")) == payloads.concat(), "{limit} {queue}");
@@ -156,7 +156,7 @@ fn an_import_of_deleted_messages_names_the_way_to_store_them() {
     assert_eq!(said.json(), json!({"stored": 0, "duplicates": 0, "conflicts": 2}));
     assert!(said.error.contains("dedupWindowSeconds"), "{said:?}");
     cli.text("queues configure Q dedupWindowSeconds=0");
-    assert_eq!(cli.feed(&import, &lines, 0).json()["stored"], 2);
+    assert_eq!(cli.feed(&format!("{import} --again"), &lines, 0).json()["stored"], 2);
 }
 
 #[test]
@@ -188,15 +188,19 @@ fn a_file_whose_ids_repeat_with_other_contents_is_not_pushed() {
 fn a_copy_counts_what_it_leaves_behind_and_find_names_a_delayed_message() {
     let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "behind");
     let (cli, data) = (Cli::of(&lane), format!("--data {}", lane.api.daemon.data().display()));
-    for line in ["push Q 1", "pop Q -g G --start all --ack", "push Q 2 --id later --delay 1h"] {
+    for line in [
+        "push Q 1",
+        "pop Q -g G --start all --ack",
+        "push Q 2 --id later --delay 1h",
+        "groups limit G -q Q --rate 5",
+    ] {
         cli.text(line);
     }
-    for source in [format!("--url {}", cli.url), data.clone()] {
+    for source in [format!("--url {}", cli.url), data] {
         let said = cli.feed(&format!("export Q {source}"), "", 0);
-        assert!(said.error.contains("1 timer") && said.error.contains("1 consumer group"), "{said:?}");
+        assert!(said.error.contains("1 group limit") && !said.error.contains("timer"), "{said:?}");
+        assert_eq!(said.lines()[1]["transactionId"], "later");
     }
-    let said = cli.feed(&format!("{data} replay Q --into other --to {}", cli.url), "", 0);
-    assert!(!said.error.contains("1 timer") && said.error.contains("1 consumer group"), "{said:?}");
     cli.fails("find later", 1, "is delayed until");
 }
 

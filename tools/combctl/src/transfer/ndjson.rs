@@ -2,12 +2,12 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
-use crate::import_line::Line;
+use super::line::Line;
 
 /// Yields each line without its line ending and byte order mark. The input is UTF-8, or UTF-16 with a byte order mark,
 /// which Windows PowerShell writes.
-pub(crate) struct Lines {
-    input: BufReader<Box<dyn Read>>,
+pub(super) struct Lines<'a> {
+    input: BufReader<Box<dyn Read + 'a>>,
     /// Converts a code unit, if the input is UTF-16.
     utf16: Option<fn([u8; 2]) -> u16>,
     bytes_read: u64,
@@ -19,12 +19,12 @@ fn invalid(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-impl Lines {
+impl<'a> Lines<'a> {
     /// Detects the encoding.
     ///
     /// # Errors
     /// The input cannot be read, or is compressed.
-    pub(crate) fn new(input: Box<dyn Read>) -> io::Result<Lines> {
+    pub(super) fn new(input: Box<dyn Read + 'a>) -> io::Result<Lines<'a>> {
         let mut input = BufReader::new(input);
         let utf16: Option<fn([u8; 2]) -> u16> = match input.fill_buf()? {
             [0xff, 0xfe, ..] => Some(u16::from_le_bytes),
@@ -39,17 +39,12 @@ impl Lines {
         Ok(Lines { input, utf16, bytes_read: 0, is_interrupted: false, previous: String::new() })
     }
 
-    /// Replaces the input with its remaining lines in UTF-8.
-    pub(crate) fn continue_in(&mut self, rest: Box<dyn Read>) {
-        (self.input, self.utf16, self.bytes_read) = (BufReader::new(rest), None, 0);
-    }
-
-    pub(crate) fn bytes_read(&self) -> u64 {
+    pub(super) fn bytes_read(&self) -> u64 {
         self.bytes_read
     }
 
     /// Whether the input has the mark of an export that failed, without further lines of its queue.
-    pub(crate) fn is_interrupted(&self) -> bool {
+    pub(super) fn is_interrupted(&self) -> bool {
         self.is_interrupted
     }
 
@@ -57,7 +52,7 @@ impl Lines {
     ///
     /// # Errors
     /// The line cannot be read or decoded.
-    pub(crate) fn next(&mut self) -> io::Result<Option<String>> {
+    pub(super) fn next(&mut self) -> io::Result<Option<String>> {
         if self.input.fill_buf()?.is_empty() {
             return Ok(None);
         }

@@ -1,0 +1,172 @@
+//! Reads the description, the cursors and the timers of an export from a running daemon.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use comb::http::wire_time;
+use comb::unstable::QueuePart;
+use serde_json::{Value, json};
+
+use super::client::found;
+use super::partitions::Partition;
+use super::print::{number, rows, text};
+use super::{Client, Route, contracts, groups, inventory, queues};
+use crate::export::{Contract, Description, Group, Marks, Selection, TimerHead, Whole, parse_time};
+use crate::failure::Failure;
+use crate::keys::encrypted_field;
+
+/// The cursors of a group in the partitions that the daemon lists, which are those with the largest lag.
+struct Cursors {
+    group: String,
+    listed: HashMap<String, u64>,
+}
+
+#[derive(Default)]
+pub(super) struct LiveQueue {
+    pub(super) description: Option<Description>,
+    pub(super) marks: Marks,
+    /// The queue is encrypted, or the token cannot read that.
+    pub(super) needs_protection: bool,
+    cursors: Vec<Cursors>,
+}
+
+/// A time as the lines of an export have it.
+fn line_time(time: &Value) -> Option<String> {
+    parse_time(text(time)).map(wire_time)
+}
+
+fn group_of(row: &Value, contracts: &[Value]) -> Group {
+    let contract = contracts.iter().find(|it| it["group"] == row["name"]).map(|it| Contract {
+        version: number(&it["version"]),
+        operation_key: it["contract"]["operationKey"].as_str().unwrap_or("transactionId").to_owned(),
+        operation_scope: text(&it["contract"]["operationScope"]).to_owned(),
+        former_group: None,
+    });
+    Group {
+        name: text(&row["name"]).to_owned(),
+        since: line_time(&row["subscriptionTimestamp"]).filter(|_| row["subscriptionMode"] != "all"),
+        pending: number(&row["totalLag"]) > 0,
+        paused: inventory::is_paused(row) && row["pausedUntil"].is_null(),
+        conflating: row["conflation"] == true,
+        contract,
+    }
+}
+
+impl LiveQueue {
+    /// It describes nothing if the queue does not exist, or if the token may only read its messages.
+    pub(super) fn read(client: &Client, selection: &Selection) -> Result<LiveQueue, Failure> {
+        match LiveQueue::describe(client, selection) {
+            Err(Failure::Denied(_) | Failure::NotFound(_)) => {
+                Ok(LiveQueue { needs_protection: true, ..LiveQueue::default() })
+            }
+            result => result,
+        }
+    }
+
+    fn describe(client: &Client, selection: &Selection) -> Result<LiveQueue, Failure> {
+        let queue = &*selection.queue;
+        let detail: Value = client.get(&Route::api(&["resources", "queues", queue]))?;
+        let preview: Value = client.query(&queues::preview_route(), &json!({"queue": queue}))?;
+        let (listed, contracts) =
+            (groups::matching(client, Some(queue), None)?, contracts::matching(client, Some(queue), None)?);
+        let count = |part| match inventory::count(client, queue, &listed, part) {
+            // Such a token cannot use that feature either.
+            Err(Failure::Denied(_)) => Ok(0),
+            count => count.map(Option::unwrap_or_default),
+        };
+        let whole = match selection.is_whole_queue() {
+            false => None,
+            true => Some(Whole {
+                options: preview["options"].as_object().cloned().unwrap_or_default(),
+                dead_letters: count(QueuePart::DeadLetters)?,
+                schedules: count(QueuePart::Schedules)?,
+                streams: count(QueuePart::Streams)?,
+                expired: 0,
+            }),
+        };
+        let description = Description {
+            created_at: line_time(&detail["createdAt"]).unwrap_or_default(),
+            shard: client.spread_shard(queue).map(u64::from),
+            groups: listed.iter().map(|row| group_of(row, &contracts)).collect(),
+            whole,
+        };
+        let mut cursors = Vec::new();
+        for group in description.tracked() {
+            let listed = found(groups::cursors(client, queue, &group.name))?.unwrap_or_default();
+            cursors.push(Cursors { group: group.name.clone(), listed });
+        }
+        let is_encrypted = preview["options"]["encryptionEnabled"] == true;
+        // The output that a run resumes has the description.
+        let marks =
+            Marks { description: selection.after.is_none().then(|| description.clone()), is_encrypted };
+        Ok(LiveQueue { description: Some(description), marks, needs_protection: is_encrypted, cursors })
+    }
+
+    /// For each tracked group, the offset of its first unfinished message in a partition.
+    pub(super) fn cursors(
+        &self,
+        client: &Client,
+        queue: &str,
+        partition: &Partition,
+    ) -> Result<Vec<(String, u64)>, Failure> {
+        let cursor = |Cursors { group, listed }: &Cursors| {
+            let ask = || {
+                let route =
+                    Route::api(&["consumer-groups", group, "queues", queue, "partitions", &partition.name]);
+                found(client.get::<Value>(&route))
+                    .map(|it| it.map_or(0, |it| it["headOffset"].as_u64().unwrap_or(partition.end)))
+            };
+            Ok((group.clone(), listed.get(&partition.name).copied().map_or_else(ask, Ok)?))
+        };
+        self.cursors.iter().map(cursor).collect()
+    }
+}
+
+/// The message id and the line of each selected timer, in the order in which they fire.
+///
+/// Call it before the messages are listed, so that those include every timer that has fired meanwhile. The daemon's
+/// `timers.memory_bytes` bounds the result.
+pub(super) fn timers(client: &Client, selection: &Selection) -> Result<Vec<(String, String)>, Failure> {
+    let route = Route::api(&["timers", &selection.queue]).with("limit", 1000);
+    let (mut timers, mut after) = (Vec::new(), None::<String>);
+    loop {
+        let page: Value = client.get(&route.optional("after", &after))?;
+        for row in rows(&page["rows"]) {
+            let [due, set] =
+                ["deliverAt", "updatedAt"].map(|name| parse_time(text(&row[name])).unwrap_or_default());
+            if selection.has_timer(text(&row["partition"]), set) {
+                timers.push((due, set, text(&row["timerKey"]).to_owned()));
+            }
+        }
+        after = page["nextAfter"].as_str().map(str::to_owned);
+        if after.is_none() {
+            timers.sort_unstable();
+            return timers
+                .iter()
+                .filter_map(|(.., key)| timer_line(client, &selection.queue, key).transpose())
+                .collect();
+        }
+    }
+}
+
+/// `None` if the timer has ended.
+fn timer_line(client: &Client, queue: &str, key: &str) -> Result<Option<(String, String)>, Failure> {
+    let timer: Value = client.get(&Route::api(&["timers", queue, key]))?;
+    let Some(payload) = timer["payload"].as_str().and_then(|text| STANDARD.decode(text).ok()) else {
+        return Ok(None);
+    };
+    let head = TimerHead {
+        created_at: line_time(&timer["updatedAt"]).unwrap_or_default(),
+        deliver_at: text(&timer["deliverAt"]).to_owned(),
+        message_id: text(&timer["messageId"]),
+        partition: text(&timer["partition"]),
+        producer_sub: timer["producerSub"].as_str(),
+        queue,
+        timer_key: key,
+        client_encrypted: timer["encrypted"] == true && encrypted_field(&payload).is_none(),
+        transaction_id: text(&timer["txn"]),
+        headers: serde_json::from_value(timer["headers"].clone()).unwrap_or_default(),
+    };
+    Ok(Some((head.message_id.to_owned(), head.line(&payload))))
+}
