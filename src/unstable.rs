@@ -17,7 +17,8 @@ pub use crate::broker::state::inventory::{
     QueuePart, groups_of, has_reused_name, is_matched, is_paused, only_recipient, other_shards, own_shard,
     timer_prefix, unfinished_messages,
 };
-pub use crate::broker::state::lost_settings::suspend_expiry;
+pub use crate::broker::state::lost_settings::{mark_lost, suspend_expiry};
+pub use crate::engine::extraction::{header_of, read_despite_loss};
 pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{copy, preview_options, register_group, replay_letter};
 pub use crate::engine::recovery::redo::Redo;

@@ -9,9 +9,11 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
+use std::io;
 use std::ops::Range;
 use std::sync::{Arc, mpsc};
 
+use bytes::Bytes;
 use roaring::RoaringBitmap;
 
 use super::job_stream::JobStream;
@@ -20,9 +22,11 @@ use super::tier::{Tier, Wait};
 use super::{Layout, ReadError};
 use crate::format::file_header::FileKind;
 use crate::format::index::RunRow;
+use crate::format::lost::repair_run;
 use crate::format::packed::Packed;
 use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use crate::io::{Fs, FsFile, OpenMode, ReadAt};
+use crate::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, Unavailable, error_number};
+use crate::log::content::Content;
 use crate::log::sealed::{IndexError, Sealed};
 use crate::log::walk::Walk;
 use crate::types::{FileNumber, LogId, Offset, PartitionId};
@@ -72,7 +76,8 @@ impl Kept {
 }
 
 /// Rebuilds the header of a run from its index row. The row does not record whether compaction has moved the run.
-pub(crate) fn header_of(row: &RunRow) -> RunHeader {
+#[must_use]
+pub fn header_of(row: &RunRow) -> RunHeader {
     let RunRow { partition, base, count, bytes, created, logged, packing, .. } = *row;
     let form = if row.bare { RunForm::Bare } else { RunForm::Pushed };
     RunHeader { form, packing, partition, base, count, bytes, created, logged }
@@ -91,11 +96,17 @@ pub struct Extraction {
     /// The positions of the runs, until the first request has replaced them with their `rows` from the index.
     positions: RoaringBitmap,
     rows: VecDeque<RunRow>,
+    /// Corrupt messages are replaced by markers.
+    accepts_loss: bool,
 }
 
 impl Extraction {
     pub(crate) fn new(segment: FileNumber, kept: Kept, positions: RoaringBitmap) -> Extraction {
-        Extraction { segment, kept, positions, rows: VecDeque::new() }
+        Extraction { segment, kept, positions, rows: VecDeque::new(), accepts_loss: false }
+    }
+
+    pub(crate) fn accepting_loss(self, accepts_loss: bool) -> Extraction {
+        Extraction { accepts_loss, ..self }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -119,6 +130,7 @@ impl Extraction {
     /// Verifies the next runs and appends them to `out`. After an error, another call resumes at the run that failed.
     fn read<B: AsRef<[u8]>>(
         &mut self,
+        log: LogId,
         out: &mut Vec<u8>,
         read: impl Fn(Range<usize>) -> Result<B, ReadError>,
     ) -> Result<(), ReadError> {
@@ -135,12 +147,18 @@ impl Extraction {
                 let stored = data.as_ref().get(extent.start - range.start..extent.end - range.start);
                 let stored = stored.ok_or_else(|| ReadError::Failed("it is truncated".to_owned()))?;
                 match self.kept {
-                    Kept::Messages => verify(&run, stored).map_err(|error| {
-                        ReadError::Failed(format!("the run at byte {} is corrupt: {error}", row.position))
-                    })?,
-                    Kept::Ids => out.extend_from_slice(&bare_header(&run).encode()),
+                    Kept::Messages if self.accepts_loss => out.extend(repair_run(log, &run, stored).bytes),
+                    Kept::Messages => {
+                        verify(&run, stored).map_err(|error| {
+                            ReadError::Failed(format!("the run at byte {} is corrupt: {error}", row.position))
+                        })?;
+                        out.extend_from_slice(stored);
+                    }
+                    Kept::Ids => {
+                        out.extend_from_slice(&bare_header(&run).encode());
+                        out.extend_from_slice(stored);
+                    }
                 }
-                out.extend_from_slice(stored);
                 self.rows.pop_front();
             }
         }
@@ -289,21 +307,52 @@ impl<F: Fs> Extractor<F> {
         let segment = extraction.segment;
         if !extraction.positions.is_empty() {
             let mut rows = self.run_rows(segment, |row| extraction.positions.contains(row.position))?;
-            if rows.len() as u64 != extraction.positions.len() {
+            if rows.iter().map(|row| row.position).collect::<RoaringBitmap>() != extraction.positions {
                 return Err(ReadError::Failed("its index has lost runs".to_owned()));
             }
-            rows.sort_unstable_by_key(|row| row.position);
+            rows.sort_by_key(|row| row.position);
             (extraction.rows, extraction.positions) = (rows.into(), RoaringBitmap::new());
         }
         if extraction.kept == Kept::Ids {
             let index = self.open_index(segment)?;
-            return extraction.read(out, |range| Ok(bare_entries(&index, range)?));
+            return extraction.read(self.log, out, |range| Ok(bare_entries(&index, range)?));
         }
-        let file = self.fs.open(&self.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
+        let path = self.layout.path(FileKind::Segment, segment);
+        if extraction.accepts_loss {
+            let file = Content::open(&self.fs, &path, OpenMode::Read)?;
+            return extraction.read(self.log, out, |it| Ok(read_despite_loss(&file, it.start as u64, it.len())?));
+        }
+        let file = self.fs.open(&path, OpenMode::Read)?;
         let walk = Walk::open(file, self.log, FileKind::Segment, segment)?;
         self.tier.attach(walk.content(), Wait::Never);
-        extraction.read(out, |range| Ok(walk.content().read_at(range.start as u64, range.len())?))
+        extraction.read(self.log, out, |range| Ok(walk.content().read_at(range.start as u64, range.len())?))
     }
+}
+
+/// Reads a range of a file, with invalid bytes in place of the blocks that are lost.
+///
+/// # Errors
+/// The read failed for another reason than a truncation, a bad sector or a corrupt compressed block.
+pub fn read_despite_loss(file: &impl ReadAt, position: u64, bytes: usize) -> io::Result<Bytes> {
+    let read = |position, bytes| match file.read_at(position, bytes) {
+        Err(error) if is_loss(&error) => Ok(None),
+        result => result.map(|data| Some(data).filter(|data| data.len() == bytes)),
+    };
+    if let Some(data) = read(position, bytes)? {
+        return Ok(data);
+    }
+    let mut data = Vec::with_capacity(bytes);
+    while data.len() < bytes {
+        let at = position + data.len() as u64;
+        let length = (BLOCK_BYTES - at as usize % BLOCK_BYTES).min(bytes - data.len());
+        data.extend_from_slice(&read(at, length)?.unwrap_or_else(|| vec![0xFF; length].into()));
+    }
+    Ok(data.into())
+}
+
+fn is_loss(error: &io::Error) -> bool {
+    let is_gone = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData);
+    Unavailable::of(error).is_none() && (is_gone || error_number(error) == Some(rustix::io::Errno::IO.raw_os_error()))
 }
 
 fn bare_entries(index: &Sealed<impl FsFile>, range: Range<usize>) -> Result<Vec<u8>, IndexError> {

@@ -71,6 +71,7 @@ pub(crate) mod headers;
 pub(crate) mod id_map;
 pub mod index;
 pub mod ledger;
+pub mod lost;
 pub mod options;
 pub mod packed;
 pub(crate) mod reason;

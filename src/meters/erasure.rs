@@ -25,6 +25,8 @@ pub(crate) struct Requests {
     pub(crate) remaining: u64,
     /// Those that the last compaction without erasure had to skip.
     pub(crate) skipped: u64,
+    /// The last segment in which compression has met corruption.
+    pub(crate) uncompressible: Option<crate::types::FileNumber>,
 }
 
 #[derive(Debug, Default)]

@@ -136,7 +136,7 @@ codes! {
         "check the disk and its free space; the daemon logs the error and keeps trying";
     UnreadableMessage "unreadable_message" Critical "a-message-is-unreadable"
         "a pop or fetch met an unreadable message in the last five minutes"
-        "run `combctl verify`, and seek past the message";
+        "run `combctl verify`, and then `combctl compact --accept-loss`";
     /// It is also raised if the URL leads to another directory, such as the mount point of a missing volume, or to
     /// another endpoint; the file `ARCHIVE` records the last location, and nothing is written until the archive is
     /// back. A corrupt local file stops new snapshots, so the archive grows until that file is repaired or

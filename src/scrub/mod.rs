@@ -138,6 +138,14 @@ impl Scrub {
     }
 
     fn recheck_one(&mut self) -> io::Result<()> {
+        // A member clears its suspects when it repairs them.
+        if self.files.status.member_log.get().is_none() {
+            for segment in self.files.status.suspects.segments() {
+                if self.files.get(FileId { kind: Kind::Segment, number: segment.0 })?.is_none() {
+                    self.files.status.suspects.clear(Suspect::Segment(segment));
+                }
+            }
+        }
         let suspects = &self.files.status.suspects;
         if self.to_recheck.is_empty()
             && std::mem::replace(&mut self.cleared, suspects.cleared()) != self.cleared

@@ -108,7 +108,7 @@ pub(super) fn may_log() -> bool {
 
 /// Logs an unreadable message, and adds its position and the remedy to the error.
 fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
-    let (partition, next) = (claim.partition_name.as_str(), offset.next());
+    let partition = claim.partition_name.as_str();
     if may_log() {
         tracing::error!(partition, partition_id = %claim.partition, %offset, "a pop cannot deliver an unreadable message");
     }
@@ -116,8 +116,8 @@ fn locate(error: Error, claim: &Claim, offset: Offset) -> Error {
         error
     } else {
         error.followed_by(&format!(
-            ". The message is offset {offset} of partition {partition:?}. If `combctl verify` confirms the loss, skip it: \
-             POST {{\"offset\":{next}}} to /api/v1/consumer-groups/GROUP/queues/QUEUE/partitions/PARTITION/seek"
+            ". The message is offset {offset} of partition {partition:?}. If `combctl verify` confirms the loss, run \
+             `combctl compact --accept-loss`"
         ))
         .with("reason", "corrupt_message")
     };

@@ -21,7 +21,11 @@ use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
 use crate::format::headers::join_headers;
 use crate::format::id_hash;
+use crate::format::lost::is_marker;
 use crate::sorted::SortedSet;
+
+/// The code of the error for a dead letter whose message was lost.
+const LOST: &str = "message_lost";
 
 pub(crate) use crate::broker::query::dead_letters::LetterFilter;
 pub(crate) use crate::broker::query::dead_letters::list::DeadLetterRow;
@@ -99,6 +103,9 @@ pub(crate) async fn prepare(
     let hash = id_hash(handle.log(), &transaction);
     let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
     let copied = read::one(service, row.copy.clone(), |entry| {
+        if is_marker(&entry.transaction_id, (entry.headers, entry.payload)) {
+            return Err(Error::conflict(LOST, "the message was lost, so its dead letter cannot be replayed"));
+        }
         let (mut first_id, mut payload) = (entry.original_id.to_vec(), Vec::new());
         if first_id.is_empty() {
             put_text(&mut first_id, &entry.transaction_id);
@@ -109,7 +116,7 @@ pub(crate) async fn prepare(
             Entry { id, hash, transaction_id: (&*transaction).into(), payload: &payload, ..*entry.entry };
         let appended = service.status.encryption.encryptor().append(&queue, &moved, &mut group.entries);
         payload.drain(..payload.len() - entry.payload.len());
-        appended.map(|()| (entry.transaction_id.to_string(), payload))
+        Ok(appended.map(|()| (entry.transaction_id.to_string(), payload))?)
     });
     let (original, payload) = copied.await??;
     let end = u32::try_from(group.entries.len())
@@ -199,7 +206,7 @@ pub(crate) async fn replay_batch(
                 progress.recipients.extend(destination.recipient(row));
                 replays.push(prepared.replay);
             }
-            Err(error) if error.is_internal() => {
+            Err(error) if error.is_internal() || error.code() == LOST => {
                 let skipped = error.followed_by(&format!("; the dead letter {} was skipped", row.id.text()));
                 progress.unreadable.get_or_insert(skipped.with("dlqId", row.id.text()));
             }

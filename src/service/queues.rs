@@ -90,8 +90,23 @@ impl Service {
     }
 
     /// Returns the id of the compaction, or the round of the erasure.
-    pub(crate) async fn request_compaction(&self, erase: bool) -> Result<u64, Error> {
-        self.run(RequestCompaction { erase }).await
+    /// With `accepts_loss`, the corrupt messages of the segments that are known to have some are given up.
+    pub(crate) async fn request_compaction(&self, erase: bool, accepts_loss: bool) -> Result<u64, Error> {
+        let mut corrupt = Vec::new();
+        if accepts_loss {
+            if self.status.member_log.get().is_some() {
+                let text = "acceptLoss is for a single node; a member of a cluster repairs its files from the others";
+                return Err(Error::conflict("not_repairable", text));
+            }
+            corrupt = self.status.suspects.segments();
+            corrupt.extend(self.meters().erasure.requests.lock().uncompressible);
+            if corrupt.is_empty() {
+                let text = "the daemon has met no corrupt segment; if `combctl verify` names one, stop the daemon and run \
+                            `combctl salvage`";
+                return Err(Error::conflict("not_repairable", text));
+            }
+        }
+        self.run(RequestCompaction { erase, corrupt }).await
     }
 }
 

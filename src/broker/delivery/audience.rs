@@ -7,13 +7,13 @@
 use std::ops::Range;
 
 use super::Dispatcher;
+use super::lost::{is_lost_due, pass_lost};
 use crate::broker::protocol::step::{NoRoom, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::tasks;
-use crate::broker::state::audiences::audience_key;
+use crate::broker::state::audiences::{NOBODY, audience_key};
 use crate::broker::state::cursors::{CursorKey, live_lease};
 use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
 use crate::format::attribute::policy::Audience;
 use crate::format::delta::{Cause, CursorState};
 use crate::types::{Offset, PartitionId};
@@ -22,7 +22,7 @@ impl Dispatcher {
     /// Starts a background task that moves a cursor past messages for other groups, so that those messages do not count
     /// as the lag of an idle group.
     pub(super) fn watch_foreign(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
-        if after_foreign(cx, key).is_some() && self.skipping.insert(key) {
+        if (after_foreign(cx, key).is_some() || is_lost_due(cx, key)) && self.skipping.insert(key) {
             cx.spawn(SkipForeign(key));
         }
     }
@@ -45,27 +45,30 @@ pub(in crate::broker) fn restrict_message(
 /// Returns the cursor state that skips the next range of messages, if that range is for another consumer group and the
 /// cursor has no live lease.
 fn after_foreign(cx: &Staging<'_>, (partition, group): CursorKey) -> Option<CursorState> {
-    cx.state.attributes().of::<Audience>(Owner::Partition(partition)).next()?;
+    cx.state.has_marks(partition).then_some(())?;
     let group = cx.state.groups().get(&group)?;
     let cursor = cx.state.cursor_or_seed(cx.state.loaded(partition)?, group).ok()?;
     let (range, name) = cx.state.audience_at(partition, cursor.next)?;
-    (*name != *group.name && live_lease(&cursor, cx.now).is_none()).then(|| CursorState {
+    (*name != *group.name && name != NOBODY && live_lease(&cursor, cx.now).is_none()).then(|| CursorState {
         next: range.end,
         settled: cursor.settled,
         ..CursorState::default()
     })
 }
 
-/// Moves a cursor past messages for other groups, and returns whether there were any.
+/// Moves a cursor past messages for other groups and past lost ones, and returns whether there were any.
 pub(super) fn skip_foreign(cx: &mut Staging<'_>, key: CursorKey) -> Result<bool, NoRoom> {
     let mut skipped = false;
     // The size of a group commit bounds this loop.
-    while let Some(state) = after_foreign(cx, key) {
-        cx.room(DELTA_BYTES)?;
-        cx.stage_cursor(key, Cause::Ack, state);
+    loop {
+        if let Some(state) = after_foreign(cx, key) {
+            cx.room(DELTA_BYTES)?;
+            cx.stage_cursor(key, Cause::Ack, state);
+        } else if !pass_lost(cx, key)? {
+            return Ok(skipped);
+        }
         skipped = true;
     }
-    Ok(skipped)
 }
 
 pub(crate) struct SkipForeign(CursorKey);

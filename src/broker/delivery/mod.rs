@@ -43,6 +43,7 @@ pub(crate) mod former_names;
 pub(crate) mod group_health;
 pub mod groups;
 pub(super) mod lease;
+mod lost;
 mod matching;
 pub(super) mod metering;
 pub(crate) mod misdirected;

@@ -13,6 +13,7 @@ use crate::broker::staging::task::Task;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::journal::DELTA_BYTES;
 use crate::format::delta::{Cause, Lease, StartPolicy};
+use crate::problems::Code;
 use crate::types::{LeaseId, Offset, PartitionId};
 
 /// Limits a lease to the messages that can be delivered, so that acknowledging them releases it.
@@ -92,6 +93,8 @@ impl Task for SeekOffset {
             }
         };
         seek(cx, (partition, group), self.offset, self.skip, &mut reply)?;
+        // A group that still waits at a lost message reports that again.
+        cx.meters.all.problems.clear(Code::UnreadableMessage);
         Ok(Ok(reply))
     }
 }

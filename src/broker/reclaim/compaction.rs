@@ -8,6 +8,7 @@
 //! - Whether a message is live is decided again when it is staged.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 use roaring::RoaringBitmap;
@@ -20,7 +21,9 @@ use crate::engine::extraction::{Extracted, Extraction, Kept, SegmentNews, bare_h
 use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
 use crate::format::entry;
+use crate::format::headers::split_headers;
 use crate::format::index::RunRow;
+use crate::format::lost::is_marker;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
 
@@ -90,12 +93,20 @@ pub(super) struct Compaction {
     /// The last commit that took runs, and their bytes.
     appended: (Seq, u64),
     due: Option<LogTime>,
+    mode: Mode,
+}
+
+/// What the operator has asked for.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Mode {
     /// The expired messages at the start of a live run are left out.
-    is_erasing: bool,
+    pub(super) is_erasing: bool,
+    /// Corrupt messages in local segments are replaced by markers.
+    pub(super) accepts_loss: bool,
 }
 
 impl Compaction {
-    pub(super) fn new(segments: Vec<FileNumber>, is_erasing: bool) -> Box<Compaction> {
+    pub(super) fn new(segments: Vec<FileNumber>, mode: Mode) -> Box<Compaction> {
         Box::new(Compaction {
             sources: segments.into_iter().map(|segment| Source { segment, ..Source::default() }).collect(),
             pass: Kept::Messages,
@@ -107,7 +118,7 @@ impl Compaction {
             is_appending: false,
             appended: (Seq(0), 0),
             due: Some(LogTime(0)),
-            is_erasing,
+            mode,
         })
     }
 
@@ -197,12 +208,13 @@ impl Compaction {
                     }
                 },
                 Reading::Selecting(rows, live) => {
-                    source.select(cx, rows, live)?;
+                    source.select(cx, rows, live, self.mode.accepts_loss)?;
                     if rows.len() > 0 {
                         self.due = Some(cx.now);
                         break;
                     }
-                    Reading::Ready(Extraction::new(segment, Kept::Messages, std::mem::take(live)))
+                    let extraction = Extraction::new(segment, Kept::Messages, std::mem::take(live));
+                    Reading::Ready(extraction.accepting_loss(self.mode.accepts_loss && !cx.tier.is_remote(segment)))
                 }
                 Reading::Ready(_) => match std::mem::take(&mut self.reading) {
                     Reading::Ready(rest) if !rest.is_done() => {
@@ -274,10 +286,15 @@ impl Compaction {
                 kept_of(cx, source.segment, &item.header)
             };
             let start = self
+                .mode
                 .is_erasing
                 .then(|| cx.state.resident(item.header.partition))
                 .flatten()
                 .map(|it| it.start);
+            // The marks come first, so that no marker can be delivered, even after a crash.
+            if self.mode.accepts_loss && kept == Some(Kept::Messages) {
+                stage_losses(cx, &item)?;
+            }
             match kept {
                 Some(Kept::Messages) if start > Some(item.header.base) => {
                     self.appended.1 += source.stage_split(cx, &item, start.unwrap_or_default(), &mut ids)?;
@@ -305,11 +322,14 @@ impl Source {
         cx: &mut Staging<'_>,
         rows: &mut std::vec::IntoIter<RunRow>,
         live: &mut RoaringBitmap,
+        accepts_loss: bool,
     ) -> Result<(), Stuck> {
         for _ in 0..CHECKED_PER_STEP {
             load_first(cx.state, rows.as_slice().iter().map(|row| row.partition))?;
             let Some(row) = rows.next() else { break };
             match kept_of(cx, self.segment, &header_of(&row)) {
+                // Placeholders share one position, so they are read together.
+                _ if row.is_placeholder() && accepts_loss => live.insert(row.position),
                 Some(Kept::Messages) => live.insert(row.position),
                 Some(Kept::Ids) => self.bare_runs.insert(row.position),
                 None => continue,
@@ -391,6 +411,32 @@ impl Source {
         tracing::info!(%segment, moved, bare, "compacted a segment");
         Ok(())
     }
+}
+
+/// Marks the messages of a run that are markers as lost.
+fn stage_losses(cx: &mut Staging<'_>, item: &RunItem<'_>) -> Result<(), Stuck> {
+    let (run, mut lost) = (item.header, Vec::<Range<Offset>>::new());
+    if run.packing.is_packed() {
+        return Ok(());
+    }
+    let read = run.messages(item.entries, run.base, Offset(run.end().0 - 1), |offset, entry| {
+        if is_marker(&entry.transaction_id, split_headers(entry.payload)) {
+            let start = lost.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
+            lost.push(start..offset.next());
+        }
+    });
+    read.map_err(|error| Stuck::Broken(error.to_string()))?;
+    for range in lost {
+        if cx.state.lost_at(run.partition, range.start).is_some_and(|known| known.end >= range.end) {
+            continue;
+        }
+        let records = cx.state.marks_of_loss(run.partition, range.clone());
+        let names = cx.state.audiences(run.partition, Offset(0)..range.end).next_back().map_or(0, |it| it.1.len());
+        cx.room(records.len() as u64 * (DELTA_BYTES + names as u64)).map_err(|_| Stuck::Later)?;
+        records.iter().for_each(|record| cx.stage_attribute(record));
+        tracing::error!(partition = %run.partition, first = range.start.0, last = range.end.0 - 1, "messages are lost");
+    }
+    Ok(())
 }
 
 fn check_room(cx: &Staging<'_>, bytes: u64) -> Result<(), Stuck> {

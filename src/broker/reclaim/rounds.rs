@@ -6,6 +6,7 @@
 //! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
 //! the segments that are still left.
 
+use super::compaction::Mode;
 use super::garbage::{BATCH_MAX, Garbage};
 use super::retention::Retention;
 use crate::broker::protocol::step::{Interrupt, NoRoom};
@@ -18,6 +19,7 @@ use crate::broker::state::key_ranges::KeySearch;
 use crate::format::attribute::erasure::{DeletedAt, Erasure};
 use crate::format::attribute::{Key, Owner};
 use crate::format::row::Space;
+use crate::problems::Code;
 use crate::sorted::SortedSet;
 use crate::types::{FileNumber, LogTime, PartitionId, Seq, WallTime};
 
@@ -65,6 +67,8 @@ struct Pass {
     blocked_since: Option<LogTime>,
     /// It has begun to free a full disk, and does not stop halfway.
     may_stop_pushes: bool,
+    /// The corrupt segments whose losses the operator accepts.
+    corrupt: SortedSet<FileNumber>,
 }
 
 /// What a pass needs from `Space`.
@@ -81,6 +85,8 @@ pub(crate) struct Rounds {
     due: Option<LogTime>,
     /// `Space` should call `advance` when it is idle.
     is_polling: bool,
+    /// `Pass::corrupt` of the next pass.
+    corrupt: SortedSet<FileNumber>,
 }
 
 fn stored(state: &State) -> Erasure {
@@ -90,11 +96,16 @@ fn stored(state: &State) -> Erasure {
 /// Starts a compaction or an erasure, and returns its id.
 pub(crate) struct RequestCompaction {
     pub(crate) erase: bool,
+    /// The segments whose corrupt messages are given up.
+    pub(crate) corrupt: Vec<FileNumber>,
 }
 
 tasks! {
     impl Task for RequestCompaction => u64 {
-        |RequestCompaction { erase }, cx, rounds: Rounds| rounds.request(cx, *erase);
+        |RequestCompaction { erase, corrupt }, cx, rounds: Rounds| {
+            rounds.corrupt.extend(corrupt.iter().copied());
+            rounds.request(cx, *erase)
+        };
     }
 }
 
@@ -103,7 +114,7 @@ impl Feature for Rounds {
 
     fn open(cx: View<'_>) -> Rounds {
         let due = cx.state.erasure().map(|_| cx.now);
-        Rounds { within_seconds: 0, pass: None, due, is_polling: false }
+        Rounds { within_seconds: 0, pass: None, due, is_polling: false, corrupt: SortedSet::new() }
     }
 
     fn due(&self, _: View<'_>) -> Option<LogTime> {
@@ -160,8 +171,9 @@ impl Rounds {
             let (request, begun) = (requests.requested, cx.now);
             let (keys_until, stage) = (cx.view().steady_now(), Stage::Sweeping);
             let (erasure, blocked_since, may_stop_pushes) = (pending, None, false);
+            let corrupt = std::mem::take(&mut self.corrupt);
             self.pass =
-                Some(Pass { erasure, request, begun, keys_until, stage, blocked_since, may_stop_pushes });
+                Some(Pass { erasure, request, begun, keys_until, stage, blocked_since, may_stop_pushes, corrupt });
         }
         if let Some(pass @ Pass { stage: Stage::Sweeping, .. }) = &mut self.pass
             && retention.sweep_since(cx.view(), pass.begun)
@@ -212,8 +224,9 @@ impl Rounds {
         std::mem::take(&mut self.is_polling)
     }
 
-    pub(super) fn is_erasing(&self) -> bool {
-        self.pass.as_ref().is_some_and(|pass| pass.erasure.is_some())
+    pub(super) fn mode(&self) -> Mode {
+        let mode = |pass: &Pass| Mode { is_erasing: pass.erasure.is_some(), accepts_loss: !pass.corrupt.is_empty() };
+        self.pass.as_ref().map(mode).unwrap_or_default()
     }
 
     /// Continues a pass while no compaction runs. `is_usable` says whether a segment has not failed since a time.
@@ -230,7 +243,9 @@ impl Rounds {
             let targets = cx.state.index().segments().filter(|(number, segment)| {
                 let has_deleted = segment.live() < segment.messages();
                 match erases {
+                    _ if pass.corrupt.contains(number) => !cx.tier.is_remote(*number),
                     true => has_deleted,
+                    false if !pass.corrupt.is_empty() => false,
                     false => {
                         !cx.tier.is_remote(*number)
                             && (has_deleted || (segment.bare() > 0 && *number != active))
@@ -250,7 +265,7 @@ impl Rounds {
                     cx.journal.want_relief();
                 }
             }
-            let thrift = (!erases).then_some((garbage, begun));
+            let thrift = (!erases && pass.corrupt.is_empty()).then_some((garbage, begun));
             let work = next_work(cx, targets, (thrift, keeps_last), |it| is_usable(it, begun));
             let skipped = targets.len() as u64;
             let before =
@@ -282,6 +297,11 @@ impl Rounds {
             && (erases || cx.journal.renew_after(seq))
         {
             let requests = &mut *cx.journal.meters().erasure.requests.lock();
+            if !pass.corrupt.is_empty() && requests.remaining == 0 {
+                // A cause that remains is reported again.
+                cx.journal.meters().problems.clear(Code::UnreadableMessage);
+                cx.journal.meters().problems.clear(Code::CompressionFailing);
+            }
             (requests.finished, requests.skipped) = (pass.request, std::mem::take(&mut requests.remaining));
             self.pass = None;
         }

@@ -7,7 +7,7 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::batches::{Batches, Candidate};
-use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
+use super::compaction::{Mode, CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
 use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
 use super::rounds::{Rounds, WORTHWHILE, Work};
@@ -405,7 +405,7 @@ impl Space {
             }
         }
         if let Some(number) = free_segment {
-            return self.begin(cx, Work::Weigh(number), false);
+            return self.begin(cx, Work::Weigh(number), Mode::default());
         }
         engine.meters().rewrites.waiting_segments.set(batches.candidates());
         let count = cx.state.index().segment_count();
@@ -434,14 +434,14 @@ impl Space {
             cx.journal.can_move(moved).then(|| Work::Compact(vec![number]))
         });
         if let Some(work) = work {
-            return self.begin(cx, work, rounds.is_erasing());
+            return self.begin(cx, work, rounds.mode());
         }
         self.looked = now;
         self.changes = changes;
         self.due = due;
     }
 
-    fn begin(&mut self, cx: &mut Staging<'_>, work: Work, is_erasing: bool) {
+    fn begin(&mut self, cx: &mut Staging<'_>, work: Work, mode: Mode) {
         self.task = match work {
             Work::Weigh(segment) => {
                 cx.journal.list(segment);
@@ -456,7 +456,7 @@ impl Space {
                 if self.is_remote_batch {
                     self.remote_due = cx.now.plus_us(REMOTE_US * segments.len() as u64);
                 }
-                Task::Compacting(Compaction::new(segments, is_erasing))
+                Task::Compacting(Compaction::new(segments, mode))
             }
         };
     }

@@ -1,14 +1,18 @@
-//! Which consumer group a replayed message is addressed to.
+//! Marks on messages that some groups must not receive. A replayed message is addressed to one consumer group, and a lost
+//! one to none.
 
 use std::ops::Range;
 
 use super::{Group, State};
 use crate::format::attribute::policy::Audience;
-use crate::format::attribute::{Key, Owner};
+use crate::format::attribute::{AttributeRecord, Key, Owner};
 use crate::types::{Offset, PartitionId};
 
 /// Marks that one measurement of lag examines. Messages under later marks count as lag.
 const COUNTED_MARKS: usize = 1024;
+
+/// The group in the mark of a lost message. No group has this name.
+pub(in crate::broker) const NOBODY: &str = "";
 
 pub(in crate::broker) fn audience_key(partition: PartitionId, first: Offset) -> Key {
     Key::new(Owner::Partition(partition), first.0.into())
@@ -38,6 +42,40 @@ impl State {
             .filter(|(range, _)| offset < range.end)
     }
 
+    pub(in crate::broker) fn has_marks(&self, partition: PartitionId) -> bool {
+        self.attributes.of::<Audience>(Owner::Partition(partition)).next().is_some()
+    }
+
+    /// The range of lost messages that contains an offset.
+    pub(in crate::broker) fn lost_at(&self, partition: PartitionId, offset: Offset) -> Option<Range<Offset>> {
+        (self.attributes.count::<Audience>() > 0).then_some(())?;
+        self.audience_at(partition, offset).filter(|(_, name)| *name == NOBODY).map(|(range, _)| range)
+    }
+
+    /// The records that mark messages as lost, and take them out of other marks. There are none for a partition that is not
+    /// in memory, or that no group reads.
+    pub(in crate::broker) fn marks_of_loss(&self, id: PartitionId, lost: Range<Offset>) -> Vec<AttributeRecord> {
+        let is_named = |queue| self.queues.get(&queue).is_some_and(|queue| !queue.name.is_empty());
+        let read = self.resident(id).filter(|it| it.dead_letters_of().is_none() && is_named(it.queue));
+        let Some(lost) = read.map(|it| lost.start.max(it.start)..lost.end).filter(|it| !it.is_empty()) else {
+            return Vec::new();
+        };
+        let mark = |range: Range<Offset>, group: &str| {
+            AttributeRecord::set(audience_key(id, range.start), Audience { end: range.end, group: group.into() })
+        };
+        let first = self.audience_at(id, lost.start).map_or(lost.start, |(range, _)| range.start);
+        let mut records = Vec::new();
+        for (range, group) in self.audiences(id, first..lost.end) {
+            records.push(match range.start < lost.start {
+                true => mark(range.start..lost.start, group),
+                false => AttributeRecord::remove::<Audience>(audience_key(id, range.start)),
+            });
+            records.extend((range.end > lost.end).then(|| mark(lost.end..range.end, group)));
+        }
+        records.push(mark(lost, NOBODY));
+        records
+    }
+
     /// How many of `batch` messages from `next` on come before the first one for another group.
     pub(in crate::broker) fn addressed_to(
         &self,
@@ -61,7 +99,7 @@ impl State {
         let first = self.audience_at(partition, next).map_or(next, |(range, _)| range.start);
         let marks = self.audiences(partition, first..Offset(u64::MAX)).take(COUNTED_MARKS);
         marks.fold((0, 0), |(messages, marks), (range, name)| {
-            let foreign = if name == group { 0 } else { range.end.0 - range.start.max(next).0 };
+            let foreign = if name == group || name == NOBODY { 0 } else { range.end.0 - range.start.max(next).0 };
             (messages + foreign, marks + 1)
         })
     }

@@ -12,7 +12,7 @@ use crate::format::attribute::controls::{GroupControls, Pause};
 use crate::format::attribute::delivery::SuspendedExpiry;
 use crate::format::attribute::dispatch::{AUTO_PARTITIONS_MAX, EACH, FormerCounts};
 use crate::format::attribute::{AttributeRecord, Owner};
-use crate::types::{GroupId, LogTime, QueueId};
+use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 
 /// How long the daemon runs before messages expire again. A longer time could fill the disk.
 const SUSPENSION_SECONDS: u64 = 3600;
@@ -63,4 +63,13 @@ pub fn suspend_expiry(state: &mut State, now: LogTime) -> Vec<String> {
         names.extend(name);
     }
     names
+}
+
+/// Marks messages as lost. Their partitions must be in memory.
+pub fn mark_lost(state: &mut State, lost: impl Iterator<Item = (PartitionId, std::ops::Range<Offset>)>) {
+    for (partition, offsets) in lost {
+        for record in state.marks_of_loss(partition, offsets) {
+            state.set_offline(&record);
+        }
+    }
 }

@@ -263,7 +263,10 @@ impl<F: Fs> Compressor<F> {
                 let cause = cause.replace(&format!("{}/", self.layout.root().display()), "");
                 let problem = Code::CompressionFailing.because(cause);
                 self.meters.problems.note(match error.kind() {
-                    io::ErrorKind::InvalidData => problem.split_remedy().caused_by(Code::Corrupt),
+                    io::ErrorKind::InvalidData => {
+                        self.meters.erasure.requests.lock().uncompressible = Some(id.segment);
+                        problem.split_remedy().caused_by(Code::Corrupt)
+                    }
                     _ => problem,
                 });
             }

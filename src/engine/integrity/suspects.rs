@@ -69,6 +69,11 @@ impl Suspects {
         self.files.lock().contains(&suspect)
     }
 
+    pub(crate) fn segments(&self) -> Vec<FileNumber> {
+        let segment = |suspect| if let Suspect::Segment(number) = suspect { Some(number) } else { None };
+        self.list().into_iter().filter_map(segment).collect()
+    }
+
     pub(crate) fn list(&self) -> Vec<Suspect> {
         self.files.lock().iter().copied().collect()
     }

@@ -40,6 +40,21 @@ pub fn find_entry(bytes: &[u8], log: LogId, is_bound: bool) -> Option<usize> {
         .find(|at| bytes.get(*at..).and_then(|rest| entry_at(rest, log)).is_some_and(|it| it.1 == is_bound))
 }
 
+/// The position and offset of the first entry in `bytes` that is bound to one of these offsets of a partition.
+pub(crate) fn find_bound(
+    bytes: &[u8],
+    log: LogId,
+    partition: PartitionId,
+    offsets: &std::ops::Range<Offset>,
+) -> Option<(usize, Offset)> {
+    (0..bytes.len()).find_map(|at| {
+        let rest = bytes.get(at..).filter(|rest| entry_at(rest, log).is_some())?;
+        let mask = entry_mask(rest)?;
+        let offset = (offsets.start.0..offsets.end.0).map(Offset).find(|it| crc_mask(partition, *it) == mask)?;
+        Some((at, offset))
+    })
+}
+
 /// The beginning of an entry of this size that a reader can pass over, but never decode. Its hash is its offset.
 #[cfg(feature = "unstable")]
 #[must_use]

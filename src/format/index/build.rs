@@ -137,6 +137,13 @@ impl Builder {
     }
 }
 
+impl RunRow {
+    /// Whether `Builder::fill_gaps` has made this row for a lost message.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.position == BLOCK_BYTES as u32
+    }
+}
+
 /// Merges runs, sorted by partition and offset, into spans.
 fn spans(runs: impl Iterator<Item = RunRow>) -> Vec<SpanRow> {
     let mut spans: Vec<SpanRow> = Vec::new();

@@ -44,8 +44,8 @@ pub(crate) struct Completeness {
 
 impl Completeness {
     /// Checks a new directory with these corrupt segments, and adds the result to the command's document. `log` is set
-    /// if it is a new log. With `is_salvage`, an offloaded segment with a corrupt object becomes local, because a daemon
-    /// rejects much more of such an object than the corrupt bytes.
+    /// if it is a new log. With `is_salvage`, an offloaded segment with a corrupt or missing object becomes local, and
+    /// markers replace the lost messages.
     pub(crate) fn check(
         target: &Path,
         log: Option<LogId>,
@@ -66,10 +66,15 @@ impl Completeness {
         if is_salvage && remote::check_reachable().is_ok() {
             result.download_corrupt(target)?;
         }
-        if rows.is_empty() {
+        if rows.is_empty() && !is_salvage {
             result.text += "it is self-contained\n";
         }
-        let (count, ranges) = result.name_messages(target, output)?;
+        let (lost, ranges) = result.name_messages(target, output)?;
+        let count = lost.count();
+        let local: Vec<_> = result.damaged.iter().filter(|it| it.1.is_none()).map(|it| *it.0).collect();
+        if is_salvage && !local.is_empty() {
+            crate::salvage::markers::replace_lost(target, &local, &lost)?;
+        }
         result.lost_locally = count.saturating_sub(result.lost_remotely);
         result.outage = remote::check_reachable().err().map(|error| error.to_string());
         add(document, "selfContained", rows.is_empty().into());
@@ -142,7 +147,7 @@ impl Completeness {
     fn download_corrupt(&mut self, target: &Path) -> Result<(), Failure> {
         let mut directory = None;
         for (segment, copy) in &mut self.damaged {
-            if copy.as_ref().is_some_and(|copy| copy.messages.is_corrupt) {
+            if copy.is_some() {
                 let mut opened = directory.take().map_or_else(|| Directory::open(target), Ok)?;
                 let repair = FrameRepair::of_segment(&opened, *segment)?;
                 opened.view = View::new(repair.applied_to(Horizon::default()));
@@ -155,10 +160,10 @@ impl Completeness {
         Ok(())
     }
 
-    /// Returns the number of unreadable messages, and their ranges if the output is JSON.
-    fn name_messages(&mut self, target: &Path, output: &Output) -> Result<(u64, Vec<Value>), Failure> {
+    /// Returns the unreadable messages, and their ranges if the output is JSON.
+    fn name_messages(&mut self, target: &Path, output: &Output) -> Result<(Unreadable, Vec<Value>), Failure> {
         if self.damaged.is_empty() {
-            return Ok((0, Vec::new()));
+            return Ok(Default::default());
         }
         let (mut directory, mut all) = (Directory::open(target)?, Unreadable::default());
         let (mut messages, state) = (directory.messages(), &mut directory.state);
@@ -172,7 +177,8 @@ impl Completeness {
         }
         self.has_loss |= all.count() > 0;
         if output.is_json {
-            return Ok((all.count(), all.rows(&mut messages, state)));
+            let rows = all.rows(&mut messages, state);
+            return Ok((all, rows));
         }
         let line = |phrase: String| format!("cannot be read: {}\n", escape::text(&phrase));
         let save = || -> Result<String, Failure> {
@@ -184,7 +190,7 @@ impl Completeness {
         let rest = all.is_long().then(save).and_then(Result::ok);
         let rest = rest.as_deref().unwrap_or("`combctl --json verify` on the new directory lists all");
         self.text.extend(all.summary(state, rest).into_iter().map(line));
-        Ok((all.count(), Vec::new()))
+        Ok((all, Vec::new()))
     }
 
     /// Adds what the source's partition tables have lost.

@@ -246,7 +246,8 @@ fn report(
             checked.headline(target, directory.last_seq.0),
             if matches!(checked.verdict(), Ok(true)) { " and passed the recovery check" } else { "" },
             checked.text,
-            lost.text()
+            // A backup holds work only when it is restored, which prints these steps.
+            if new_log.is_some() { lost.text() } else { String::new() }
         ))?,
     }
     checked.verdict()
@@ -379,7 +380,7 @@ pub(crate) fn download_segment(
 }
 
 /// Writes bytes that begin at a block, and zeros to the end of the last one.
-fn write(file: &DirectFile, position: u64, parts: &[&[u8]]) -> io::Result<()> {
+pub(crate) fn write(file: &DirectFile, position: u64, parts: &[&[u8]]) -> io::Result<()> {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     let mut data = AlignedBuf::with_capacity(length.next_multiple_of(BLOCK_BYTES));
     parts.iter().for_each(|part| data.extend_from_slice(part));

@@ -8,10 +8,11 @@ use comb::cursor::read_body;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use comb::format::index::RunRow;
-use comb::format::run::RUN_HEADER_BYTES;
+use comb::format::lost::repair_run;
+use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunItem, Runs};
 use comb::index::runs::{Place, Run};
 use comb::io::ReadAt as _;
-use comb::types::{FileNumber, Offset, PartitionId};
+use comb::types::{FileNumber, LogId, Offset, PartitionId};
 use comb::unstable::tables::is_on_disk;
 
 use crate::failure::Failure;
@@ -38,6 +39,11 @@ impl Loss {
         if messages > self.messages {
             (self.messages, self.uncounted_bytes) = (messages, 0);
         }
+    }
+
+    /// Whether a commit has lost so much that its messages can be unknown to a recovered state.
+    pub(crate) fn has_uncounted(&self) -> bool {
+        self.uncounted_bytes > 0
     }
 
     pub(crate) fn plus(self, other: Loss) -> Loss {
@@ -120,23 +126,29 @@ pub(crate) fn count(
         if let Ok((Some(reference), _)) = read_body(&found.body)
             && let Some(loss) = losses.get_mut(&reference.segment).filter(|loss| loss.is_minimum)
             && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
-            && !files
-                .open(FileKind::Segment, reference.segment)
-                .and_then(|file| {
-                    file.read_at(
-                        reference.position + FRAME_HEADER_BYTES as u64,
-                        reference.body_bytes as usize,
-                    )
-                })
-                .is_ok_and(|body| {
-                    body.len() == reference.body_bytes as usize && has_all_messages(&body, files.log)
-                })
         {
-            loss.messages += 1;
-            loss.uncounted_bytes += u64::from(reference.body_bytes);
+            let (start, bytes) = (reference.position + FRAME_HEADER_BYTES as u64, reference.body_bytes as usize);
+            let body = messages.readable_bytes(reference.segment, start, bytes).ok();
+            match body.and_then(|body| lost_in_frame(&body, files.log)) {
+                Some(lost) => loss.messages += lost,
+                None => {
+                    loss.messages += 1;
+                    loss.uncounted_bytes += u64::from(reference.body_bytes);
+                }
+            }
         }
     })?;
     Ok(losses.into_values().fold(Loss::default(), Loss::plus))
+}
+
+/// The number of corrupt messages in the body of a frame. It is unknown if the header of a run is corrupt too.
+fn lost_in_frame(body: &[u8], log: LogId) -> Option<u64> {
+    let lost_in_run = |item: RunItem<'_>| {
+        let stored = body.get(item.position as usize..)?.get(..RUN_HEADER_BYTES + item.entries.len())?;
+        let lost = (item.header.form != RunForm::Bare).then(|| repair_run(log, &item.header, stored).lost);
+        Some(lost.into_iter().flatten().map(|range| range.end.0 - range.start.0).sum::<u64>())
+    };
+    Runs::new(body).map(|item| lost_in_run(item.ok()?)).sum()
 }
 
 /// Whether a damaged frame is larger than its runs in the index. A salvage writes such an index if the headers of runs are

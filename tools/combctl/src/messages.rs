@@ -14,6 +14,8 @@ use comb::format::delta::CursorState;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, body_hash};
+use comb::format::headers::split_headers;
+use comb::format::lost::{is_marker, repair_run};
 use comb::format::run::{Damage, RUN_HEADER_BYTES};
 use comb::index::runs::{Place, Run};
 use comb::index::{Found, Ids, Lookup};
@@ -286,9 +288,22 @@ impl Messages {
         decode_run(&self.layout, partition, run, &bytes, (first, last), each)
     }
 
-    /// The messages of a run that cannot be read, one by one as a consumer would ask for them.
+    /// The messages of a run that no repair can recover.
     pub(crate) fn lost(&mut self, partition: PartitionId, run: &Run) -> Vec<Offset> {
-        self.each_readable(partition, run, |_, _| ())
+        let bytes = RUN_HEADER_BYTES + run.bytes as usize;
+        let stored = self.readable_bytes(run.place.segment, run.place.position, bytes).unwrap_or_default();
+        let lost = repair_run(self.log, &run.header(partition), &stored).lost;
+        lost.into_iter().flat_map(|range| range.start.0..range.end.0).map(Offset).collect()
+    }
+
+    /// Bytes of a segment, with invalid ones in place of those that are lost.
+    pub(crate) fn readable_bytes(
+        &mut self,
+        segment: FileNumber,
+        position: u64,
+        bytes: usize,
+    ) -> Result<bytes::Bytes, Failure> {
+        Ok(comb::unstable::read_despite_loss(self.segment(segment)?, position, bytes)?)
     }
 
     /// Calls `each` with every readable message of a run, and returns the offsets of the others.
@@ -339,15 +354,20 @@ impl Messages {
     }
 }
 
-/// Like [`Messages::read`], for a run that was read with its header.
+/// Like [`Messages::read`], for a run that was read with its header. The markers of lost messages are left out.
 pub(crate) fn decode_run(
     layout: &Layout,
     partition: PartitionId,
     run: &Run,
     bytes: &[u8],
     (first, last): (Offset, Offset),
-    each: impl FnMut(Offset, &Entry<'_>),
+    mut each: impl FnMut(Offset, &Entry<'_>),
 ) -> Result<(), Failure> {
+    let each = |offset, entry: &Entry<'_>| {
+        if !is_marker(&entry.transaction_id, split_headers(entry.payload)) {
+            each(offset, entry);
+        }
+    };
     let (header, body) = (run.header(partition), bytes.get(RUN_HEADER_BYTES..).unwrap_or_default());
     let read = header.check_identity(bytes).map_err(|error| Damage { at: 0, error });
     read.and_then(|()| header.messages(body, first, last, each)).map_err(|damage| {

@@ -86,6 +86,10 @@ impl Unreadable {
         }
     }
 
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (PartitionId, Range<Offset>)> {
+        self.0.iter().flat_map(|(id, ranges)| ranges.iter().map(|it| (*id, Offset(it.start)..Offset(it.end))))
+    }
+
     pub(crate) fn count(&self) -> u64 {
         self.0.values().flatten().map(|range| range.end - range.start).sum()
     }

@@ -100,13 +100,18 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
         true => mend(&layout, &superblock)?,
         false => Default::default(),
     };
-    let messages = Messages::new(&layout, &view, superblock.log);
+    let salvaged = match directory.is_none() && !is_live {
+        true => crate::salvage::preview(&layout, superblock)?,
+        false => None,
+    };
+    let messages = Messages::new(&layout, salvaged.as_ref().map_or(&view, |it| &it.view), superblock.log);
     let mut check = Check {
         layout,
         view,
         log: superblock.log,
         is_live,
         directory,
+        salvaged,
         findings: vec![],
         files: 0,
         bytes: 0,
@@ -152,6 +157,8 @@ struct Check {
     is_live: bool,
     /// Nothing where a start would be refused.
     directory: Option<Directory>,
+    /// If a start would be refused: the state that `salvage` would write, which names the lost messages.
+    salvaged: Option<Directory>,
     findings: Vec<Finding>,
     files: u64,
     bytes: u64,
@@ -624,7 +631,8 @@ impl Check {
 
     /// Which messages of a damaged segment cannot be read any more.
     fn lost_in(&mut self, segment: FileNumber, remote: Option<&CopyCheck>) -> Result<String, Failure> {
-        let Some(directory) = &mut self.directory else {
+        let is_refused = self.directory.is_none();
+        let Some(directory) = self.directory.as_mut().or(self.salvaged.as_mut()) else {
             let loss = self.count_lost(segment)?;
             self.lost = self.lost.plus(loss);
             return Ok(format!("{loss}; a start is refused"));
@@ -634,6 +642,9 @@ impl Check {
                 Ok(whole) => directory.state = whole.state,
                 Err(_) => self.lost.is_minimum = true,
             }
+        }
+        if is_refused {
+            self.lost.is_minimum |= losses::count(directory.files(), [segment], None)?.has_uncounted();
         }
         let lost = Unreadable::find(&mut self.messages, &mut directory.state, segment, remote);
         let text = match lost.count() {
@@ -646,12 +657,12 @@ impl Check {
         };
         self.lost.messages += lost.count();
         self.unreadable.extend(lost);
-        Ok(text)
+        Ok(if is_refused { text + "; a start is refused" } else { text })
     }
 
     fn report(&mut self, refused: Option<&str>, refused_file: Option<&Path>) -> Report {
         let unreadable =
-            self.directory.as_mut().map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
+            self.directory.as_mut().or(self.salvaged.as_mut()).map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
         let damaged = self.findings.iter().filter(|finding| !finding.is_harmless).count();
         let is_whole = damaged == 0 && refused.is_none();
         // A lost commit can have held delayed messages.

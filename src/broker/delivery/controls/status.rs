@@ -92,6 +92,7 @@ pub(crate) enum Reason {
     ConcurrencyLimited,
     AwaitingDecision,
     DeadLettering,
+    Lost,
     NoWorker,
     Ready,
 }
@@ -229,6 +230,7 @@ impl Dispatcher {
             _ if lease.is_some() => (Reason::Leased, None),
             Visibility::Never if head.is_none() && parked.is_none() => (Reason::CaughtUp, None),
             Visibility::Never => (Reason::AwaitingDecision, None),
+            _ if state.lost_at(id, cursor.next).is_some() => (Reason::Lost, None),
             _ if state.exhausted_message(id, group, &cursor).is_some() => (Reason::DeadLettering, None),
             Visibility::At(time) if is_paused => (Reason::Paused, Some(time)),
             Visibility::At(time) => match state.withheld_until(id, group, &cursor, cx.now) {

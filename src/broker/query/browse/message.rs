@@ -12,6 +12,7 @@ use crate::broker::query::dead_letters::reasons::Reasons;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::rules::create::dotted;
 use crate::broker::staging::Staging;
+use crate::broker::state::audiences::NOBODY;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, State};
 use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
@@ -127,7 +128,7 @@ pub(in crate::broker) fn read_message(
         }
     };
     let mut standing = standing_of(cx, queue, partition)?;
-    if let Some((_, group)) = cx.state.audience_at(partition.id, offset) {
+    if let Some((_, group)) = cx.state.audience_at(partition.id, offset).filter(|(_, group)| *group != NOBODY) {
         standing.restrict_to(group);
     }
     let named =

@@ -35,13 +35,15 @@ pub(super) fn routes() -> Vec<Route> {
             )
             .query::<CompactionQuery>()
             .returns::<CompactionStarted>()
-            .example_query("erase=false"),
+            .example_query("erase=false&acceptLoss=false"),
     ]
 }
 
 parameters!(CompactionQuery {
     /// Remove every deleted payload from the files of all members.
     "erase" erase: bool,
+    /// On a single node, give up the corrupt messages that the daemon has met. Groups get dead letters for them.
+    "acceptLoss" accept_loss: bool,
 });
 
 /// The work continues in the background.
@@ -126,8 +128,8 @@ fn members(app: &App) -> Vec<(Option<Arc<str>>, bool, Erased)> {
 }
 
 async fn start(request: &mut Request) -> Reply {
-    let CompactionQuery { erase } = CompactionQuery::read(&request.query()?)?;
-    Ok(json_value(&CompactionStarted { id: request.app.request_compaction(erase).await? }))
+    let CompactionQuery { erase, accept_loss } = CompactionQuery::read(&request.query()?)?;
+    Ok(json_value(&CompactionStarted { id: request.app.request_compaction(erase, accept_loss).await? }))
 }
 
 async fn status(request: &mut Request) -> Reply {

@@ -33,6 +33,10 @@ pub(crate) struct Compact {
     /// Remove every deleted payload from the files of all members. This also empties quarantine/.
     #[arg(long)]
     erase: bool,
+    /// On a single node, give up the corrupt messages that the daemon has met. Each group that has not finished one gets a
+    /// dead letter for it.
+    #[arg(long, conflicts_with = "erase")]
+    accept_loss: bool,
     /// Stop waiting after this time. The daemon continues.
     #[arg(long, value_name = "DURATION", value_parser = input::duration)]
     wait: Option<Duration>,
@@ -70,9 +74,12 @@ impl Compact {
             ));
         }
         let verb = if self.erase { "erase deleted data" } else { "compact the log" };
-        let action = format!("{verb}, and free about {}", size(&before["reclaimableBytes"]));
+        let action = match self.accept_loss {
+            true => "give up the corrupt messages, which `combctl verify` lists".to_owned(),
+            false => format!("{verb}, and free about {}", size(&before["reclaimableBytes"])),
+        };
         let plan = Plan { action, details: String::new(), affected: before };
-        self.confirm.only_if(false).run(session, plan, || {
+        self.confirm.only_if(self.accept_loss).run(session, plan, || {
             let (begun, mut reports, mut parts) = (Instant::now(), Vec::new(), Vec::new());
             for client in &shards {
                 let (mut last, missing) = self.follow(client, begun)?;
@@ -80,6 +87,9 @@ impl Compact {
                 last["complete"] = missing.is_empty().into();
                 parts.push(client.label(&match (missing.is_empty(), self.erase) {
                     (false, _) => "Not complete.".to_owned(),
+                    _ if self.accept_loss => {
+                        "Replaced the corrupt segments; `combctl dlq list` shows the losses as groups reach them.".to_owned()
+                    }
                     (true, true) => "Erased the deleted data.".to_owned(),
                     (true, false) => {
                         format!(
@@ -103,7 +113,7 @@ impl Compact {
 
     /// Starts the work and waits for it. Returns the last status, and what is incomplete.
     fn follow(&self, client: &Client, begun: Instant) -> Result<(Value, Vec<String>), Failure> {
-        let route = Route::api(&["compaction"]).with("erase", self.erase);
+        let route = Route::api(&["compaction"]).with("erase", self.erase).with("acceptLoss", self.accept_loss);
         let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
         let (mut id, progress) = (start()?, Progress::new("compacting"));
         let (mut active, mut noticed) = (Some(Instant::now()), Instant::now());

@@ -46,13 +46,12 @@ impl Inputs {
 
     /// The advice for a salvage that has lost messages.
     pub(super) fn text(&self) -> String {
+        if self.0.is_empty() {
+            return String::new();
+        }
         let mut text = "if a transaction pushed a lost message, its input can stay acknowledged; to repeat it, push it again under a \
-                        new id, or use `combctl groups seek`, which also repeats the later messages. "
+                        new id, or use `combctl groups seek`, which also repeats the later messages. These are the candidates:\n"
             .to_owned();
-        text += match self.0.is_empty() {
-            true => "This salvage cannot name such inputs\n",
-            false => "These are the candidates that this salvage can name:\n",
-        };
         for Input { queue, partition, group, offsets } in self.0.iter().take(LISTED_MAX) {
             text += &format!(
                 "  queue {queue:?}, partition {partition:?}, group {group:?}: offset {}\n",

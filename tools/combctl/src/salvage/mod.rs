@@ -8,6 +8,7 @@
 
 mod inputs;
 mod later_commits;
+pub(crate) mod markers;
 mod newest;
 mod raft_log;
 mod recover;
@@ -22,6 +23,7 @@ use std::path::Path;
 use comb::engine::{Layout, superblock};
 use comb::format::DecodeError;
 use comb::format::file_header::FileKind;
+use comb::format::superblock::Superblock;
 use comb::io::{Fs as _, OsFs, lock_holder};
 use comb::types::{Epoch, Seq, WallTime};
 use serde_json::json;
@@ -161,12 +163,7 @@ pub(crate) fn run(
         mended.iter().any(|file| file.path == damaged.path && file.lost.0 <= damaged.from)
     };
     for Damaged { path, from, to, .. } in damaged.into_iter().flatten().filter(|it| !is_named(it)) {
-        rest.lose(
-            &path,
-            from,
-            to,
-            "messages; run `combctl verify` on the new directory to list those whose partition is known",
-        );
+        rest.lose(&path, from, to, "corrupt messages");
     }
     for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
         rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
@@ -223,6 +220,13 @@ pub(crate) fn run(
         OsFs::buffered().sync_dir(target)?;
     }
     rest.report(restored.as_ref(), &corrupt, target, output)
+}
+
+/// The state that a salvage would write, if there is one.
+pub(crate) fn preview(layout: &Layout, mut block: Superblock) -> Result<Option<Directory>, Failure> {
+    name_newest(layout, &mut block);
+    let (mended, plain) = mend_files(layout, &block)?;
+    Ok(repair_and_recover(layout, &block, &plain, !mended.is_empty())?.1.found.ok())
 }
 
 /// Whether commits may have followed the recovered ones. A corrupt last commit looks like a torn one, and the end of a mended

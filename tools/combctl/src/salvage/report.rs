@@ -10,7 +10,7 @@ use super::inputs::Inputs;
 use super::later_commits::Gap;
 use super::rest::Rest;
 use crate::completeness::Completeness;
-use crate::directory::{Directory, UNCERTAIN_END};
+use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::files::Files;
 use crate::losses;
@@ -59,12 +59,11 @@ impl Rest<'_> {
                     "the commits from seq {seq} on are corrupt or missing, so confirmed changes are lost\n"
                 )
             }
-            Some(Doubt::Crash) => format!("{UNCERTAIN_END}\n"),
             Some(Doubt::Archive) => {
                 "the archive ends with this commit; whatever its daemon confirmed after that is missing, and is not counted\n"
                     .to_owned()
             }
-            Some(Doubt::Member) | None => String::new(),
+            Some(Doubt::Crash | Doubt::Member) | None => String::new(),
         };
         for queue in &self.nameless {
             text += &format!(
@@ -107,6 +106,10 @@ impl Rest<'_> {
         let mut copy = restored.map(|_| Loading::Paged.during(|| Directory::open(target))).transpose()?;
         let state = copy.as_mut().map(|copy| &mut copy.state);
         let mut loss = losses::count(Files::new(&self.view, self.layout, self.block.log), segments, state)?;
+        if restored.is_some() {
+            // The state lists the messages of every other commit, and the check of the result counts those.
+            loss.is_minimum = loss.has_uncounted();
+        }
         let inputs =
             copy.as_ref().map(|copy| Inputs::named(self.gap.as_ref().map(|gap| &gap.repairs), &copy.state));
         let inputs = inputs.transpose()?;
@@ -163,11 +166,23 @@ impl Rest<'_> {
             return Ok(checked.verdict()? && is_whole);
         }
         let mut text = match last {
-            Some(last) => format!("{}\n{}", checked.headline(target, last), checked.text),
+            Some(last) => format!("{}\n", checked.headline(target, last)),
             None => {
                 format!("no consistent state can be restored: {}\n", self.why.as_deref().unwrap_or_default())
             }
         };
+        if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
+            text += &format!("lost in total: {loss}\n");
+        } else if loss.is_minimum {
+            text += "confirmed messages may have been lost; their number is unknown\n";
+        }
+        text += &(checked.text.clone() + &self.timers.text());
+        if restored.is_some() {
+            text += &format!("next, run: combd --data {}\n", target.display());
+        }
+        if checked.lost_locally + checked.lost_remotely > 0 {
+            text += "each group that has not finished a lost message gets a dead letter for it, or waits there if it has a contract\n";
+        }
         text += &self.notes();
         if groups > 0 {
             text += &format!(
@@ -218,15 +233,6 @@ impl Rest<'_> {
                 field("to"),
                 field("why")
             );
-        }
-        text += &self.timers.text();
-        if loss.messages > 0 || (loss.is_minimum && restored.is_none()) {
-            text += &format!("lost in total: {loss}\n");
-            if checked.lost_locally > 0 {
-                text += "an unreadable message can still make a push a duplicate, so resend it under a new transaction id\n";
-            }
-        } else if loss.is_minimum {
-            text += "confirmed messages may have been lost too; their number is unknown\n";
         }
         output
             .text(&(text + &inputs.as_ref().map(Inputs::text).unwrap_or_default() + &self.in_doubt.text()))?;

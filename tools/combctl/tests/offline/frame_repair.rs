@@ -93,8 +93,7 @@ async fn the_other_messages_of_a_commit_are_kept_in_their_partitions() {
             assert!(said.status == 1 && (6..=8).contains(&lost), "{lost} are lost with {case}");
             assert!(counted == lost || (counted < lost && report["lostMessagesIsMinimum"] == true), "{case}");
             let verified = ctl(&saved, &["--json", "verify"]).json();
-            let is_true = verified["lostMessages"] == lost || verified["lostMessagesIsMinimum"] == true;
-            assert!(what_follows == "nothing" || is_true, "{verified} after {case}");
+            assert!(verified["whole"] == true, "{verified} after {case}");
             assert!(what_follows == "nothing" || report["messages"] == 0, "{case}");
         }
     }
@@ -183,7 +182,7 @@ async fn the_first_frame_of_a_segment_is_repaired_without_its_cursor_frame() {
 }
 
 #[tokio::test]
-async fn an_import_does_not_count_an_unreadable_message_as_present() {
+async fn an_import_brings_a_lost_message_back() {
     let lane = start(&[]);
     push_round(&lane, "a").await;
     let (data, lines) = (lane.api.daemon.data(), Cli::of(&lane).text("export q"));
@@ -194,10 +193,6 @@ async fn an_import_does_not_count_an_unreadable_message_as_present() {
     let (_home, saved) = target();
     assert_eq!(ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json()["lostMessages"], 1);
     let new = lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane);
-    let expected = json!({"stored": 0, "duplicates": MESSAGES - 1, "conflicts": 1});
-    let said = Cli::of(&new).feed("import - --json", &lines, 1);
-    assert!(said.json() == expected && said.error.contains("removed or unreadable"), "{said:?}");
-    new.api.daemon.kill();
-    let offline = format!("import - --json --again --to-data {}", new.api.daemon.data().display());
-    assert_eq!(Cli::of(&new).feed(&offline, &lines, 1).json(), expected);
+    let said = Cli::of(&new).feed("import - --json", &lines, 0).json();
+    assert_eq!((&said["stored"], &said["duplicates"]), (&json!(1), &json!(MESSAGES - 1)));
 }

@@ -145,7 +145,7 @@ async fn a_last_commit_that_has_left_only_a_damaged_block_or_nothing_is_not_repo
         );
         let said = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]);
         assert!(said.status == status && said.json()["lostMessagesIsMinimum"] == true, "{said:?}");
-        assert!(said.json()["notes"].to_string().contains(note), "{said:?}");
+        assert!(status == 0 || said.json()["notes"].to_string().contains(note), "{said:?}");
         for command in [&["verify"][..], &["export", &lane.queue]] {
             let said = ctl(&data, command);
             assert!(said.status == status && (status == 1 || said.error.contains(note)), "{said:?}");

@@ -38,7 +38,8 @@ async fn work_that_was_waiting_in_a_backup_is_indeterminate() {
     desk.push("order-1", json!(1)).await;
     let [(_a, live), (_b, stopped), (_c, restored), (_d, salvaged)] =
         [target(), target(), target(), target()];
-    assert!(ctl(&daemon.data(), &["backup", live.to_str().unwrap()]).out.contains("contracts release"));
+    let said = ctl(&daemon.data(), &["backup", live.to_str().unwrap()]);
+    assert!(said.status == 0 && !said.out.contains("contracts release"), "{said:?}");
     daemon.kill();
     assert!(ctl(&daemon.data(), &["backup", stopped.to_str().unwrap()]).error.contains("combctl restore"));
     let report = ctl(&stopped, &["--json", "restore", restored.to_str().unwrap()]).json();

@@ -21,6 +21,7 @@ mod inspect;
 mod last_commit;
 mod later_commits;
 mod live;
+mod lost_messages;
 mod lost_rows;
 mod lost_work;
 mod mutilated;

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
 
 use crate::ctl::{Said, copy, ctl, ctl_still};
@@ -57,6 +59,25 @@ fn stored(data: &Path) -> BTreeSet<String> {
     queues.flat_map(|queue| messages(&ctl(data, &["export", queue["queue"].as_str().unwrap()]).out)).collect()
 }
 
+/// A salvaged directory verifies, and a new consumer group gets every message in it.
+fn assert_usable(data: &Path, case: &str) {
+    let verified = ctl(data, &["verify"]);
+    assert_eq!(verified.status, 0, "{case}: {verified:?}");
+    let queues = ctl(data, &["--json", "inspect"]).json()["queues"].clone();
+    let daemon = Arc::new(Daemon::start_on(&copy(data).keep(), SMALL_FILES));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    for queue in queues.as_array().unwrap().iter().map(|it| it["queue"].as_str().unwrap()) {
+        runtime.block_on(async {
+            let api = Lane::on(Arc::clone(&daemon), "unused").api;
+            let path = format!("/api/v1/pop/queue/{queue}?consumerGroup=after&subscriptionMode=all&autoAck=true");
+            while api.get(&path).await.status == 200 {}
+            assert_eq!(api.get(&path).await.status, 204, "{case}");
+            let depth = api.get(&format!("/api/v1/resources/queues/{queue}/depth?group=after")).await.json();
+            assert_eq!(depth["pending"], 0, "{case}: {queue}");
+        });
+    }
+}
+
 #[test]
 fn what_salvage_does_not_name_as_lost_is_saved_whatever_is_damaged() {
     // Nothing vouches for the last group of a daemon that was killed, so another one goes on and ends cleanly.
@@ -89,6 +110,9 @@ fn what_salvage_does_not_name_as_lost_is_saved_whatever_is_damaged() {
             let said = ctl_still(damaged.path(), &["--json", "salvage", target.to_str().unwrap()]);
             assert!(said.status < 2, "{case}: {said:?}");
             let mut saved = if target.exists() { stored(&target) } else { BTreeSet::new() };
+            if said.json()["restoredTo"].is_string() {
+                assert_usable(&target, &case);
+            }
             if let Some(lines) = said.json()["messagesIn"].as_str() {
                 saved.extend(messages(&fs::read_to_string(lines).unwrap()));
             }

@@ -94,7 +94,7 @@ async fn small_commits_are_saved_from_their_copies_in_the_cursor_file() {
     let report = said.json();
     let restored = if report["lastSeq"].is_null() { 0 } else { messages(&target, &lane.queue).len() };
     assert_eq!((said.status, report["messages"].as_u64().unwrap() + restored as u64), (1, 20), "{said:?}");
-    assert_eq!(report["lostMessagesIsMinimum"], true);
+    assert_eq!(report["lostMessages"], 0);
 }
 
 #[tokio::test]
@@ -243,7 +243,8 @@ async fn a_long_list_of_lost_messages_goes_to_a_file() {
     assert!(said.out.lines().count() < 30 && said.out.contains("copy.lost.txt lists all"), "{said:?}");
     let list = fs::read_to_string(target.with_extension("lost.txt")).unwrap();
     assert_eq!(list.matches("of partition order-").count(), crate::tables::PARTITIONS);
-    let said = ctl(&target, &["verify"]);
+    assert_eq!(ctl(&target, &["verify"]).status, 0);
+    let said = ctl(data.path(), &["verify"]);
     assert!(said.out.len() < 3000 && said.out.contains("more partitions"), "{said:?}");
 }
 
