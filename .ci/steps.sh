@@ -18,7 +18,7 @@ export HOST_CFLAGS
 prepare() {
     local entry missing=()
     for entry in cc:build-essential curl:curl dpkg-shlibdeps:dpkg-dev ip:iproute2 java:default-jre-headless jq:jq \
-        lintian:lintian mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl \
+        lintian:lintian mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs mksquashfs:squashfs-tools nft:nftables npm:npm openssl:openssl \
         script:bsdutils strace:strace strip:binutils systemd-analyze:systemd valgrind:valgrind xz:xz-utils; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done

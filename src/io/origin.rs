@@ -141,6 +141,7 @@ impl Renewal {
 
 fn keep_renewing(directory: &Path, watch: Option<&OwnedFd>, stopped: &io::PipeReader) {
     loop {
+        super::filesystem::unshare_newest(directory);
         let mut events = vec![PollFd::new(stopped, PollFlags::IN)];
         events.extend(watch.map(|watch| PollFd::new(watch, PollFlags::IN)));
         let is_due = poll(&mut events, Some(&INTERVAL)) == Ok(0);
