@@ -349,6 +349,7 @@ impl Roles {
         if self.gateway.app().status.phase().serves() {
             self.copied.observe(&status, &self.gateway.app());
         }
+        self.copied.publish(&self.gateway.app());
         if status.role == Role::Removed
             && !std::mem::replace(&mut self.was_removed, true)
             && let Err(error) = removal_marker::write(&self.settings.data)

@@ -73,6 +73,12 @@ impl CopiedMember {
         });
     }
 
+    /// Tells the other members whether this one is an outdated copy. Call it periodically, also before the member is ready.
+    pub(super) fn publish(&self, service: &Service) {
+        let is_old = self.loss.is_some_and(|loss| loss.is_certain) && !self.is_settled.load(Ordering::Acquire);
+        service.status.is_old_copy.store(is_old, Ordering::Relaxed);
+    }
+
     /// Call it periodically while the directory is open.
     pub(super) fn observe(&mut self, status: &ClusterStatus, service: &Service) {
         self.renewal.get_or_init(|| Renewal::start(&self.data));
@@ -84,9 +90,6 @@ impl CopiedMember {
         if (self.loss.is_none() || has_waited) && !self.is_settled.swap(true, Ordering::AcqRel) {
             origin::adopt(&self.data);
         }
-        let is_old =
-            self.loss.is_some_and(|loss| loss.is_certain) && !self.is_settled.load(Ordering::Acquire);
-        service.status.is_old_copy.store(is_old, Ordering::Relaxed);
         if status.role == Role::Leader
             && self.reported_term != status.term
             && depends_on_copies(status)

@@ -187,6 +187,10 @@ fn member_problems(
     if !known.member.is_voter {
         add(Code::Learner, true, "does not vote yet");
     }
+    if health.is_old_copy {
+        // A second such member would make the leader hold the work under a contract.
+        add(Code::NotReady, true, "has just started on a copy of its directory; wait a few seconds");
+    }
     match health.activity {
         Activity::Recovering => add(Code::NotReady, true, "is opening or closing its data directory; wait"),
         Activity::Fetching => add(Code::NotReady, true, "is copying data from another member"),

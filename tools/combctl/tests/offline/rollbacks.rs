@@ -481,3 +481,18 @@ async fn a_leader_that_needs_the_vote_of_a_copy_has_lost_an_interval() {
     wait::until(async || report().await.json()["lookupPeriod"]["cause"] == "copy").await;
     assert_eq!(loss(&desk).await.1, 2);
 }
+
+#[tokio::test]
+async fn moving_two_followers_in_turn_holds_no_work_if_the_status_is_awaited() {
+    let cluster = cluster(3, &[]).await;
+    let [leader, followers @ ..] = cluster.roles().await;
+    let desk = shop(Arc::clone(&leader.daemon)).await;
+    for follower in followers {
+        wait::until(async || follower.daemon.data().join("ORIGIN").exists()).await;
+        follower.daemon.terminate(PATIENCE);
+        replace_with_copy(&follower.daemon);
+        follower.daemon.launch();
+        Cli::of(&desk.lane).text("cluster status --wait 2m");
+    }
+    assert_eq!(loss(&desk).await, (Value::Null, 0));
+}
