@@ -18,9 +18,9 @@ pub use crate::broker::state::inventory::{
     timer_prefix, unfinished_messages,
 };
 pub use crate::broker::state::lost_settings::{mark_lost, suspend_expiry};
-pub use crate::engine::extraction::{header_of, read_despite_loss};
 pub use crate::broker::state::usage::Tally;
 pub use crate::embedded::{copy, preview_options, register_group, replay_letter};
+pub use crate::engine::extraction::{header_of, read_despite_loss};
 pub use crate::engine::recovery::redo::Redo;
 pub use crate::engine::recovery::substitute::substitute_for;
 pub use crate::format::attribute::parity::Parity;

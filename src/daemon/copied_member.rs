@@ -75,7 +75,8 @@ impl CopiedMember {
 
     /// Tells the other members whether this one is an outdated copy. Call it periodically, also before the member is ready.
     pub(super) fn publish(&self, service: &Service) {
-        let is_old = self.loss.is_some_and(|loss| loss.is_certain) && !self.is_settled.load(Ordering::Acquire);
+        let is_old =
+            self.loss.is_some_and(|loss| loss.is_certain) && !self.is_settled.load(Ordering::Acquire);
         service.status.is_old_copy.store(is_old, Ordering::Relaxed);
     }
 

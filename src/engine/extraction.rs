@@ -320,7 +320,8 @@ impl<F: Fs> Extractor<F> {
         let path = self.layout.path(FileKind::Segment, segment);
         if extraction.accepts_loss {
             let file = Content::open(&self.fs, &path, OpenMode::Read)?;
-            return extraction.read(self.log, out, |it| Ok(read_despite_loss(&file, it.start as u64, it.len())?));
+            return extraction
+                .read(self.log, out, |it| Ok(read_despite_loss(&file, it.start as u64, it.len())?));
         }
         let file = self.fs.open(&path, OpenMode::Read)?;
         let walk = Walk::open(file, self.log, FileKind::Segment, segment)?;
@@ -352,7 +353,8 @@ pub fn read_despite_loss(file: &impl ReadAt, position: u64, bytes: usize) -> io:
 
 fn is_loss(error: &io::Error) -> bool {
     let is_gone = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData);
-    Unavailable::of(error).is_none() && (is_gone || error_number(error) == Some(rustix::io::Errno::IO.raw_os_error()))
+    Unavailable::of(error).is_none()
+        && (is_gone || error_number(error) == Some(rustix::io::Errno::IO.raw_os_error()))
 }
 
 fn bare_entries(index: &Sealed<impl FsFile>, range: Range<usize>) -> Result<Vec<u8>, IndexError> {

@@ -20,7 +20,8 @@ pub(crate) fn marker(log: LogId, partition: PartitionId, offset: Offset, time: W
     let transaction_id = format!("{ID_PREFIX}{partition}:{offset}");
     let hash = id_hash(log, &transaction_id);
     let random = hash.0.to_le_bytes().first_chunk().copied().unwrap_or_default();
-    let id = MessageId(uuid::Builder::from_unix_timestamp_millis(time.0 / 1000, &random).into_uuid().as_u128());
+    let id =
+        MessageId(uuid::Builder::from_unix_timestamp_millis(time.0 / 1000, &random).into_uuid().as_u128());
     Entry { id, hash, transaction_id: transaction_id.into(), trace: None, producer: None, payload: PAYLOAD }
 }
 
@@ -66,7 +67,8 @@ pub fn repair_run(log: LogId, run: &RunHeader, stored: &[u8]) -> Repaired {
         }
         let (at, end) = next_valid(rest, log, run.partition, next.next()..run.end());
         let start = repaired.bytes.len();
-        (next.0..end.0).for_each(|it| marker(log, run.partition, Offset(it), run.created).encode(&mut repaired.bytes));
+        (next.0..end.0)
+            .for_each(|it| marker(log, run.partition, Offset(it), run.created).encode(&mut repaired.bytes));
         entry::bind(repaired.bytes.get_mut(start..).unwrap_or_default(), run.partition, next);
         repaired.lost.push(next..end);
         (rest, next) = (rest.get(at..).unwrap_or_default(), end);
@@ -105,7 +107,8 @@ mod tests {
         for number in 0..10 {
             let text = format!("m{number}");
             let (id, hash, payload) = (MessageId(number), id_hash(LOG, &text), b"1234567890");
-            Entry { id, hash, transaction_id: text.into(), trace: None, producer: None, payload }.encode(&mut bytes);
+            Entry { id, hash, transaction_id: text.into(), trace: None, producer: None, payload }
+                .encode(&mut bytes);
         }
         let run = RunHeader {
             form: RunForm::Pushed,

@@ -95,14 +95,16 @@ pub(super) fn unshare_newest(directory: &Path) {
     let mut paths = vec![directory.join("SUPERBLOCK"), directory.join("DURABLE")];
     for (folder, extension) in [("cursors", "wal"), ("raft", "log"), ("segments", "seg")] {
         let entries = directory.join(folder).read_dir().into_iter().flatten().flatten();
-        let mut files: Vec<_> = entries.map(|it| it.path()).filter(|it| it.extension() == Some(extension.as_ref())).collect();
+        let mut files: Vec<_> =
+            entries.map(|it| it.path()).filter(|it| it.extension() == Some(extension.as_ref())).collect();
         files.sort_unstable();
         // A segment with an index is sealed.
         paths.extend(files.into_iter().rev().take(NEWEST).filter(|it| !it.with_extension("idx").exists()));
     }
     for path in paths {
         let unshared = std::fs::File::options().write(true).open(&path).and_then(|file| {
-            let (flags, bytes) = (FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE, file.metadata()?.len());
+            let (flags, bytes) =
+                (FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE, file.metadata()?.len());
             Ok(retry_on_intr(|| fallocate(&file, flags, 0, bytes.max(1)))?)
         });
         if let Some(error) = unshared.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {

@@ -214,7 +214,9 @@ impl Compaction {
                         break;
                     }
                     let extraction = Extraction::new(segment, Kept::Messages, std::mem::take(live));
-                    Reading::Ready(extraction.accepting_loss(self.mode.accepts_loss && !cx.tier.is_remote(segment)))
+                    Reading::Ready(
+                        extraction.accepting_loss(self.mode.accepts_loss && !cx.tier.is_remote(segment)),
+                    )
                 }
                 Reading::Ready(_) => match std::mem::take(&mut self.reading) {
                     Reading::Ready(rest) if !rest.is_done() => {
@@ -431,7 +433,8 @@ fn stage_losses(cx: &mut Staging<'_>, item: &RunItem<'_>) -> Result<(), Stuck> {
             continue;
         }
         let records = cx.state.marks_of_loss(run.partition, range.clone());
-        let names = cx.state.audiences(run.partition, Offset(0)..range.end).next_back().map_or(0, |it| it.1.len());
+        let names =
+            cx.state.audiences(run.partition, Offset(0)..range.end).next_back().map_or(0, |it| it.1.len());
         cx.room(records.len() as u64 * (DELTA_BYTES + names as u64)).map_err(|_| Stuck::Later)?;
         records.iter().for_each(|record| cx.stage_attribute(record));
         tracing::error!(partition = %run.partition, first = range.start.0, last = range.end.0 - 1, "messages are lost");

@@ -172,8 +172,16 @@ impl Rounds {
             let (keys_until, stage) = (cx.view().steady_now(), Stage::Sweeping);
             let (erasure, blocked_since, may_stop_pushes) = (pending, None, false);
             let corrupt = std::mem::take(&mut self.corrupt);
-            self.pass =
-                Some(Pass { erasure, request, begun, keys_until, stage, blocked_since, may_stop_pushes, corrupt });
+            self.pass = Some(Pass {
+                erasure,
+                request,
+                begun,
+                keys_until,
+                stage,
+                blocked_since,
+                may_stop_pushes,
+                corrupt,
+            });
         }
         if let Some(pass @ Pass { stage: Stage::Sweeping, .. }) = &mut self.pass
             && retention.sweep_since(cx.view(), pass.begun)
@@ -225,7 +233,8 @@ impl Rounds {
     }
 
     pub(super) fn mode(&self) -> Mode {
-        let mode = |pass: &Pass| Mode { is_erasing: pass.erasure.is_some(), accepts_loss: !pass.corrupt.is_empty() };
+        let mode =
+            |pass: &Pass| Mode { is_erasing: pass.erasure.is_some(), accepts_loss: !pass.corrupt.is_empty() };
         self.pass.as_ref().map(mode).unwrap_or_default()
     }
 

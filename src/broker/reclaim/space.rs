@@ -7,7 +7,7 @@
 use hashbrown::{HashMap, HashSet};
 
 use super::batches::{Batches, Candidate};
-use super::compaction::{Mode, CHECKED_PER_STEP, Compaction, FETCH_US, drop_segment};
+use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, Mode, drop_segment};
 use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
 use super::rounds::{Rounds, WORTHWHILE, Work};

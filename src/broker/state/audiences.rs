@@ -54,14 +54,21 @@ impl State {
 
     /// The records that mark messages as lost, and take them out of other marks. There are none for a partition that is not
     /// in memory, or that no group reads.
-    pub(in crate::broker) fn marks_of_loss(&self, id: PartitionId, lost: Range<Offset>) -> Vec<AttributeRecord> {
+    pub(in crate::broker) fn marks_of_loss(
+        &self,
+        id: PartitionId,
+        lost: Range<Offset>,
+    ) -> Vec<AttributeRecord> {
         let is_named = |queue| self.queues.get(&queue).is_some_and(|queue| !queue.name.is_empty());
         let read = self.resident(id).filter(|it| it.dead_letters_of().is_none() && is_named(it.queue));
         let Some(lost) = read.map(|it| lost.start.max(it.start)..lost.end).filter(|it| !it.is_empty()) else {
             return Vec::new();
         };
         let mark = |range: Range<Offset>, group: &str| {
-            AttributeRecord::set(audience_key(id, range.start), Audience { end: range.end, group: group.into() })
+            AttributeRecord::set(
+                audience_key(id, range.start),
+                Audience { end: range.end, group: group.into() },
+            )
         };
         let first = self.audience_at(id, lost.start).map_or(lost.start, |(range, _)| range.start);
         let mut records = Vec::new();
@@ -99,7 +106,8 @@ impl State {
         let first = self.audience_at(partition, next).map_or(next, |(range, _)| range.start);
         let marks = self.audiences(partition, first..Offset(u64::MAX)).take(COUNTED_MARKS);
         marks.fold((0, 0), |(messages, marks), (range, name)| {
-            let foreign = if name == group || name == NOBODY { 0 } else { range.end.0 - range.start.max(next).0 };
+            let foreign =
+                if name == group || name == NOBODY { 0 } else { range.end.0 - range.start.max(next).0 };
             (messages + foreign, marks + 1)
         })
     }

@@ -50,7 +50,8 @@ pub(crate) fn find_bound(
     (0..bytes.len()).find_map(|at| {
         let rest = bytes.get(at..).filter(|rest| entry_at(rest, log).is_some())?;
         let mask = entry_mask(rest)?;
-        let offset = (offsets.start.0..offsets.end.0).map(Offset).find(|it| crc_mask(partition, *it) == mask)?;
+        let offset =
+            (offsets.start.0..offsets.end.0).map(Offset).find(|it| crc_mask(partition, *it) == mask)?;
         Some((at, offset))
     })
 }

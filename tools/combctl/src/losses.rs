@@ -127,7 +127,8 @@ pub(crate) fn count(
             && let Some(loss) = losses.get_mut(&reference.segment).filter(|loss| loss.is_minimum)
             && !matches!(messages.frame_of(found.header.seq, &reference), Ok(Some(_)))
         {
-            let (start, bytes) = (reference.position + FRAME_HEADER_BYTES as u64, reference.body_bytes as usize);
+            let (start, bytes) =
+                (reference.position + FRAME_HEADER_BYTES as u64, reference.body_bytes as usize);
             let body = messages.readable_bytes(reference.segment, start, bytes).ok();
             match body.and_then(|body| lost_in_frame(&body, files.log)) {
                 Some(lost) => loss.messages += lost,

@@ -14,8 +14,7 @@ use comb::format::delta::CursorState;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, body_hash};
-use comb::format::headers::split_headers;
-use comb::format::lost::{is_marker, repair_run};
+use comb::format::lost::repair_run;
 use comb::format::run::{Damage, RUN_HEADER_BYTES};
 use comb::index::runs::{Place, Run};
 use comb::index::{Found, Ids, Lookup};
@@ -354,20 +353,15 @@ impl Messages {
     }
 }
 
-/// Like [`Messages::read`], for a run that was read with its header. The markers of lost messages are left out.
+/// Like [`Messages::read`], for a run that was read with its header.
 pub(crate) fn decode_run(
     layout: &Layout,
     partition: PartitionId,
     run: &Run,
     bytes: &[u8],
     (first, last): (Offset, Offset),
-    mut each: impl FnMut(Offset, &Entry<'_>),
+    each: impl FnMut(Offset, &Entry<'_>),
 ) -> Result<(), Failure> {
-    let each = |offset, entry: &Entry<'_>| {
-        if !is_marker(&entry.transaction_id, split_headers(entry.payload)) {
-            each(offset, entry);
-        }
-    };
     let (header, body) = (run.header(partition), bytes.get(RUN_HEADER_BYTES..).unwrap_or_default());
     let read = header.check_identity(bytes).map_err(|error| Damage { at: 0, error });
     read.and_then(|()| header.messages(body, first, last, each)).map_err(|damage| {

@@ -661,8 +661,11 @@ impl Check {
     }
 
     fn report(&mut self, refused: Option<&str>, refused_file: Option<&Path>) -> Report {
-        let unreadable =
-            self.directory.as_mut().or(self.salvaged.as_mut()).map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
+        let unreadable = self
+            .directory
+            .as_mut()
+            .or(self.salvaged.as_mut())
+            .map(|it| self.unreadable.rows(&mut self.messages, &mut it.state));
         let damaged = self.findings.iter().filter(|finding| !finding.is_harmless).count();
         let is_whole = damaged == 0 && refused.is_none();
         // A lost commit can have held delayed messages.

@@ -18,9 +18,10 @@ inline 'combctl queues configure orders retentionEnabled=true completedRetention
 combctl --data "$data" backup backup/comb-monday
 settle orders billing completed
 block corruption
-block a-message-is-unreadable 1
-holds orders 3 --group billing
+omit a-message-is-unreadable 1 "it needs corruption; tools/combctl/tests/offline/lost_messages.rs runs it"
 block a-message-is-unreadable 2
+holds orders 3 --group billing
+block a-message-is-unreadable 3
 holds orders-recovered 2
 block an-archive-object-is-lost 1
 replace 100-199 0-0

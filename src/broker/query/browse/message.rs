@@ -128,7 +128,8 @@ pub(in crate::broker) fn read_message(
         }
     };
     let mut standing = standing_of(cx, queue, partition)?;
-    if let Some((_, group)) = cx.state.audience_at(partition.id, offset).filter(|(_, group)| *group != NOBODY) {
+    if let Some((_, group)) = cx.state.audience_at(partition.id, offset).filter(|(_, group)| *group != NOBODY)
+    {
         standing.restrict_to(group);
     }
     let named =

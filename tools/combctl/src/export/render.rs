@@ -10,6 +10,8 @@ use comb::encryption::Keyring;
 use comb::engine::Layout;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
+use comb::format::headers::split_headers;
+use comb::format::lost::is_marker;
 use comb::format::run::RUN_HEADER_BYTES;
 use comb::index::runs::Run;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
@@ -165,6 +167,10 @@ impl<'a> Renderer<'a> {
             while next <= last {
                 let range = (next, last);
                 let each = |offset: Offset, entry: &Entry<'_>| {
+                    if is_marker(&entry.transaction_id, split_headers(entry.payload)) {
+                        next = offset.next();
+                        return;
+                    }
                     let message = Message {
                         queue: self.queue,
                         partition: &stretch.name,

@@ -113,7 +113,8 @@ impl Compact {
 
     /// Starts the work and waits for it. Returns the last status, and what is incomplete.
     fn follow(&self, client: &Client, begun: Instant) -> Result<(Value, Vec<String>), Failure> {
-        let route = Route::api(&["compaction"]).with("erase", self.erase).with("acceptLoss", self.accept_loss);
+        let route =
+            Route::api(&["compaction"]).with("erase", self.erase).with("acceptLoss", self.accept_loss);
         let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
         let (mut id, progress) = (start()?, Progress::new("compacting"));
         let (mut active, mut noticed) = (Some(Instant::now()), Instant::now());

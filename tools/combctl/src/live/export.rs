@@ -249,7 +249,7 @@ impl Exporter<'_> {
                 if before.is_some() && Some(created(record)?) >= *before {
                     return Ok(());
                 }
-                if record.offset >= first {
+                if record.offset >= first && !record.is_lost() {
                     // A response has microseconds, and a line milliseconds.
                     let created_at = &[record.ts.get(..MILLISECONDS_END).unwrap_or_default(), "Z"].concat();
                     let head = Head { created_at, repeats_id, ..record.head(queue, &partition.name) };

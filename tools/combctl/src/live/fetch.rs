@@ -47,6 +47,11 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    /// Whether this is the marker of a lost message, which is addressed to no group.
+    pub(super) fn is_lost(&self) -> bool {
+        self.only_for_group.as_deref() == Some("")
+    }
+
     pub(super) fn head<'a>(&'a self, queue: &'a str, partition: &'a str) -> Head<'a> {
         Head {
             only_for_group: self.only_for_group.as_deref(),

@@ -48,7 +48,8 @@ pub(crate) fn replace_lost(target: &Path, segments: &[FileNumber], lost: &Unread
 
 fn rewrite(directory: &Directory, fs: &OsFs, segment: FileNumber) -> Result<(), Failure> {
     let (layout, log) = (&directory.layout, directory.log());
-    let (path, temporary) = (layout.path(FileKind::Segment, segment), layout.spare_dir().join("salvaged.tmp"));
+    let (path, temporary) =
+        (layout.path(FileKind::Segment, segment), layout.spare_dir().join("salvaged.tmp"));
     let invalid = |error: &dyn ToString| Failure::file(&layout.index(segment), 0, error.to_string());
     let index = directory.files().index(segment).ok_or_else(|| invalid(&"the index cannot be read"))?;
     let mut rows = Vec::new();
@@ -110,8 +111,15 @@ impl Output {
         write(&file, 0, &[&header.encode()])?;
         let chain = chain_after(&header.encode());
         let resume = Resume { position: BLOCK_BYTES as u64, chain, frames: 0, last_seq: Seq(0) };
-        let stamp = Stamp { log: header.log, epoch: header.epoch, watermark: Seq(0), log_time: directory.log_time };
-        Ok(Output { file, appender: Appender::new(header, Vec::new(), resume), stamp, body: empty_body(), runs: 0 })
+        let stamp =
+            Stamp { log: header.log, epoch: header.epoch, watermark: Seq(0), log_time: directory.log_time };
+        Ok(Output {
+            file,
+            appender: Appender::new(header, Vec::new(), resume),
+            stamp,
+            body: empty_body(),
+            runs: 0,
+        })
     }
 
     fn append(&mut self, run: &[u8], filled: usize) -> io::Result<()> {

@@ -52,7 +52,8 @@ async fn drain(lane: &Lane) -> Vec<String> {
 /// The only range of lost offsets in a report.
 fn lost_in(report: &Value) -> std::ops::Range<usize> {
     let [row] = report["unreadable"].as_array().unwrap().as_slice() else { panic!("{report}") };
-    let lost = row["firstOffset"].as_u64().unwrap() as usize..row["lastOffset"].as_u64().unwrap() as usize + 1;
+    let lost =
+        row["firstOffset"].as_u64().unwrap() as usize..row["lastOffset"].as_u64().unwrap() as usize + 1;
     assert!(report["lostMessages"] == lost.len() && (15..=18).contains(&lost.len()), "{report}");
     lost
 }
@@ -67,20 +68,37 @@ async fn check_groups(lane: &Lane, mut delivered: Vec<String>, lost: std::ops::R
     let (cli, queue) = (Cli::of(lane), &lane.queue);
     delivered.extend(drain(lane).await);
     assert_eq!(delivered, (0..MESSAGES).filter(|it| !lost.contains(it)).map(id).collect::<Vec<_>>());
+    assert_eq!(cli.text(&format!("export {queue}")).lines().count(), delivered.len());
     let letters = lane.dead_letters().await;
     assert_eq!(letters.len(), lost.len());
     for letter in letters {
-        assert!(letter.error_message.contains("lost") && letter.rest["consumerGroup"] == *lane.group, "{letter:?}");
+        assert!(
+            letter.error_message.contains("lost") && letter.rest["consumerGroup"] == *lane.group,
+            "{letter:?}"
+        );
     }
     let said = cli.command(&format!("dlq replay {queue} --yes")).output().unwrap();
-    assert!(!said.status.success() && String::from_utf8_lossy(&said.stderr).contains("cannot be replayed"), "{said:?}");
+    assert!(
+        !said.status.success() && String::from_utf8_lossy(&said.stderr).contains("cannot be replayed"),
+        "{said:?}"
+    );
     assert_eq!((lane.dead_letters().await.len(), lane.ids().await.len()), (lost.len(), 0));
-    until(async || !cli.rows("problems").iter().any(|it| it["severity"] == "critical" && it["code"] != "work_held")).await;
+    until(async || {
+        !cli.rows("problems").iter().any(|it| it["severity"] == "critical" && it["code"] != "work_held")
+    })
+    .await;
 
-    let seek = |offset| format!("groups seek charge --queue {queue} --partition {} --to-offset {offset} --skip --yes", lane.partition);
+    let seek = |offset| {
+        format!(
+            "groups seek charge --queue {queue} --partition {} --to-offset {offset} --skip --yes",
+            lane.partition
+        )
+    };
     cli.text(&seek(lost.start));
     assert!(lane.group("charge").ids().await.is_empty());
-    assert!(cli.json(&format!("groups lag charge --queue {queue}")).to_string().contains(r#""reason":"lost""#));
+    assert!(
+        cli.json(&format!("groups lag charge --queue {queue}")).to_string().contains(r#""reason":"lost""#)
+    );
     assert_eq!(lane.dead_letters().await.len(), lost.len());
     cli.text(&seek(lost.end));
 
@@ -96,10 +114,17 @@ async fn a_salvage_ends_with_valid_files_and_a_dead_letter_for_each_lost_message
     let verified = ctl(&data, &["--json", "verify"]).json();
     let salvaged = ctl(&data, &["--json", "salvage", saved.to_str().unwrap()]).json();
     assert_eq!(verified["unreadable"], salvaged["unreadable"]);
-    assert_eq!((lost_in(&verified), &verified["unreadable"][0]["queue"]), (lost_in(&salvaged), &json!(lane.queue)));
+    assert_eq!(
+        (lost_in(&verified), &verified["unreadable"][0]["queue"]),
+        (lost_in(&salvaged), &json!(lane.queue))
+    );
     assert_valid(&saved);
     assert_eq!(ctl(&saved, &["export", &lane.queue]).lines().len(), MESSAGES - lost_in(&salvaged).len());
-    let new = Lane { group: lane.group.clone(), partition: lane.partition.clone(), ..lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane) };
+    let new = Lane {
+        group: lane.group.clone(),
+        partition: lane.partition.clone(),
+        ..lane_on(Daemon::start_on(&saved, SMALL_FILES), &lane)
+    };
     check_groups(&new, Vec::new(), lost_in(&salvaged)).await;
 }
 

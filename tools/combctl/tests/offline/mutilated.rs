@@ -69,7 +69,8 @@ fn assert_usable(data: &Path, case: &str) {
     for queue in queues.as_array().unwrap().iter().map(|it| it["queue"].as_str().unwrap()) {
         runtime.block_on(async {
             let api = Lane::on(Arc::clone(&daemon), "unused").api;
-            let path = format!("/api/v1/pop/queue/{queue}?consumerGroup=after&subscriptionMode=all&autoAck=true");
+            let path =
+                format!("/api/v1/pop/queue/{queue}?consumerGroup=after&subscriptionMode=all&autoAck=true");
             while api.get(&path).await.status == 200 {}
             assert_eq!(api.get(&path).await.status, 204, "{case}");
             let depth = api.get(&format!("/api/v1/resources/queues/{queue}/depth?group=after")).await.json();

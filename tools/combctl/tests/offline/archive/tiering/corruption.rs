@@ -29,6 +29,10 @@ pub(super) fn unexported(data: &Path, lane: &Lane) -> BTreeSet<u64> {
         let offset = line["offset"].as_u64().unwrap();
         assert!(lost.remove(&offset) && line["payload"] == payload(offset), "message {offset}");
     }
+    // A salvage has recorded its losses, so they are no error.
+    if !lost.is_empty() && said.status == 0 && ctl(data, &["verify"]).status == 0 {
+        return lost;
+    }
     assert_eq!(said.status, i32::from(!lost.is_empty()), "{}", said.error);
     let named =
         said.error.lines().filter_map(|line| line.split_once(" of partition")).flat_map(|(start, _)| {
