@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::entry::repair::find_bound;
 use super::entry::{self, Entry};
+use super::headers::split_headers;
 use super::id_hash;
 use super::packed::Packed;
 use super::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
@@ -25,10 +26,15 @@ pub(crate) fn marker(log: LogId, partition: PartitionId, offset: Offset, time: W
     Entry { id, hash, transaction_id: transaction_id.into(), trace: None, producer: None, payload: PAYLOAD }
 }
 
-/// Whether a message with this transaction id, these headers and this document is a marker.
+/// Whether a stored entry is a marker.
 #[must_use]
-pub fn is_marker(transaction_id: &str, parts: (&[u8], &[u8])) -> bool {
-    transaction_id.starts_with(ID_PREFIX) && parts == super::headers::split_headers(PAYLOAD)
+pub fn is_marker(entry: &Entry<'_>) -> bool {
+    is_marker_message(&entry.transaction_id, split_headers(entry.payload))
+}
+
+/// The same for a message whose payload is split into its headers and its document.
+pub(crate) fn is_marker_message(transaction_id: &str, parts: (&[u8], &[u8])) -> bool {
+    transaction_id.starts_with(ID_PREFIX) && parts == split_headers(PAYLOAD)
 }
 
 /// A valid run with what could be read of a stored one.
@@ -95,7 +101,6 @@ fn next_valid(bytes: &[u8], log: LogId, partition: PartitionId, offsets: Range<O
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::format::headers::split_headers;
     use crate::format::run::Runs;
     use crate::types::LogTime;
 
@@ -129,7 +134,7 @@ mod tests {
         let (repaired, mut ids) = (repair_run(LOG, run, stored), String::new());
         let item = Runs::new(&repaired.bytes).next().unwrap().unwrap();
         let read = item.header.messages(item.entries, run.base, Offset(run.end().0 - 1), |offset, entry| {
-            let is_lost = is_marker(&entry.transaction_id, split_headers(entry.payload));
+            let is_lost = is_marker(entry);
             assert_eq!(is_lost, repaired.lost.iter().any(|range| range.contains(&offset)));
             ids += if is_lost { "-" } else { &entry.transaction_id[1..] };
         });

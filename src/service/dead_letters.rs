@@ -21,7 +21,7 @@ use crate::broker::state::LetterKey;
 use crate::format::entry::Entry;
 use crate::format::headers::join_headers;
 use crate::format::id_hash;
-use crate::format::lost::is_marker;
+use crate::format::lost::is_marker_message;
 use crate::sorted::SortedSet;
 
 /// The code of the error for a dead letter whose message was lost.
@@ -103,7 +103,7 @@ pub(crate) async fn prepare(
     let hash = id_hash(handle.log(), &transaction);
     let mut group = PushGroup { queue: queue.clone(), partition, ..PushGroup::default() };
     let copied = read::one(service, row.copy.clone(), |entry| {
-        if is_marker(&entry.transaction_id, (entry.headers, entry.payload)) {
+        if is_marker_message(&entry.transaction_id, (entry.headers, entry.payload)) {
             return Err(Error::conflict(LOST, "the message was lost, so its dead letter cannot be replayed"));
         }
         let (mut first_id, mut payload) = (entry.original_id.to_vec(), Vec::new());

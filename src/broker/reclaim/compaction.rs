@@ -21,7 +21,6 @@ use crate::engine::extraction::{Extracted, Extraction, Kept, SegmentNews, bare_h
 use crate::engine::machine::Machine;
 use crate::format::delta::Delta;
 use crate::format::entry;
-use crate::format::headers::split_headers;
 use crate::format::index::RunRow;
 use crate::format::lost::is_marker;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
@@ -422,7 +421,7 @@ fn stage_losses(cx: &mut Staging<'_>, item: &RunItem<'_>) -> Result<(), Stuck> {
         return Ok(());
     }
     let read = run.messages(item.entries, run.base, Offset(run.end().0 - 1), |offset, entry| {
-        if is_marker(&entry.transaction_id, split_headers(entry.payload)) {
+        if is_marker(entry) {
             let start = lost.pop_if(|last| last.end == offset).map_or(offset, |last| last.start);
             lost.push(start..offset.next());
         }

@@ -10,7 +10,6 @@ use comb::encryption::Keyring;
 use comb::engine::Layout;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
-use comb::format::headers::split_headers;
 use comb::format::lost::is_marker;
 use comb::format::run::RUN_HEADER_BYTES;
 use comb::index::runs::Run;
@@ -167,7 +166,7 @@ impl<'a> Renderer<'a> {
             while next <= last {
                 let range = (next, last);
                 let each = |offset: Offset, entry: &Entry<'_>| {
-                    if is_marker(&entry.transaction_id, split_headers(entry.payload)) {
+                    if is_marker(entry) {
                         next = offset.next();
                         return;
                     }
