@@ -6,7 +6,7 @@ use crate::broker::delivery::tasks::ExtendLease;
 use crate::broker::protocol::{AckCall, AckOptions, AckStatus, AckVerdict, Patch, Reference, RetryAfter};
 use crate::format::attribute::Owner;
 use crate::format::attribute::policy::Retries;
-use crate::format::contract::{Contract, Order, Route};
+use crate::format::contract::{Attempts, Contract, Order, Route};
 
 impl World {
     fn report_ack(&mut self, held: &Held, status: AckStatus, delay: Option<RetryAfter>) -> AckVerdict {
@@ -88,7 +88,8 @@ fn the_delays_of_a_local_commit_begin_anew_and_double_up_to_a_minute() {
 
 #[test]
 fn a_failure_step_is_due_at_once_and_its_delays_double() {
-    let (mut world, mut held) = delivered(|contract| contract.failure_step = true);
+    let (mut world, mut held) =
+        delivered(|contract| (contract.failure_step, contract.attempts) = (true, Attempts::Required));
     for seconds in [1, 17, 289, 0, 1, 2, 4, 8, 16] {
         held = world.fail_for(&held, seconds);
     }
