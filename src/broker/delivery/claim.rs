@@ -52,6 +52,7 @@ use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
 use crate::broker::staging::Staging;
 use crate::broker::staging::messages::Span;
 use crate::broker::state::journal::DELTA_BYTES;
+use crate::broker::state::policies::RETRY_SECONDS;
 use crate::broker::state::{Group, Partition, State};
 use crate::encryption::{EncryptionError, KeyId};
 use crate::format::delta::{Cause, CursorState, Lease};
@@ -401,6 +402,11 @@ impl Dispatcher {
         let Ok(cursor) = cx.state.cursor_or_seed(known, consumer) else {
             unreachable!("partition {partition} is visible to group {group}, so its cursor is known");
         };
+        // A pop has passed the lost messages, unless the disk has no space for their dead letters.
+        if cx.state.lost_at(partition, cursor.next).is_some() {
+            self.ready.set(partition, group, Visibility::At(cx.now.plus_seconds(RETRY_SECONDS)));
+            return TakeOutcome::Requeued;
+        }
         if (cursor.lease.is_some() || allowed < u32::MAX) && cx.room(2 * DELTA_BYTES + HISTORY_BYTES).is_err()
         {
             return TakeOutcome::NoRoom;

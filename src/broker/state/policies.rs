@@ -83,9 +83,9 @@ impl State {
         cursor: &CursorState,
         now: LogTime,
     ) -> Option<LogTime> {
-        if self.exhausted_message(partition, group, cursor).is_some()
-            || self.lost_at(partition, cursor.next).is_some()
-        {
+        let is_held =
+            self.lost_at(partition, cursor.next).is_some() && self.ledger().contract(group.id).is_some();
+        if is_held || self.exhausted_message(partition, group, cursor).is_some() {
             return Some(now.plus_seconds(RETRY_SECONDS));
         }
         let retries = self.attributes.get::<Retries>(Owner::Cursor(partition, group.id))?;

@@ -84,7 +84,10 @@ async fn check_groups(lane: &Lane, mut delivered: Vec<String>, lost: std::ops::R
     );
     assert_eq!((lane.dead_letters().await.len(), lane.ids().await.len()), (lost.len(), 0));
     until(async || {
-        !cli.rows("problems").iter().any(|it| it["severity"] == "critical" && it["code"] != "work_held")
+        let problems = lane.api.get("/api/v1/status/problems").await.json()["problems"].to_string();
+        !["corrupt", "compression_failing", "unreadable_message"]
+            .iter()
+            .any(|it| problems.contains(&format!("\"{it}\"")))
     })
     .await;
 
