@@ -161,6 +161,7 @@ class Proxy:
         self.prefix = ""
         """Comb is served under this path. As in nginx, the rest of the path is then decoded and encoded again."""
         self.steps = Counter[str]()
+        self._sent = set[str]()
         self.requests: list[tuple[str, str | None]] = []
         """The path and the `Comb-Position` of each request, except for `/health`."""
         self.writes = 0
@@ -211,7 +212,11 @@ class Proxy:
             self.requests.append((request.path, request.headers.get("Comb-Position")))
         fields: dict[str, Any] = json.loads(body or "{}")
         steps = [step["step"] for step in fields.get("steps", [])]
-        self.steps.update(steps)
+        for step in fields.get("steps", []):
+            # If the daemon is slow, TypeScript's renewal thread sends a result a second time.
+            text = json.dumps(step)
+            self.steps[step["step"]] += step["step"] not in ("confirm", "commit") or text not in self._sent
+            self._sent.add(text)
         if len({step["operationId"] for step in fields.get("steps", [])}) > self.max_operations:
             return web.Response(status=413)
         if self.failing_result and self.failing_result.encode() in body and not self.released.is_set():

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 
 from ._calls import Call
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
-from ._intake import DRAIN_SECONDS, POLL_SECONDS, Intake, until
+from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
 from ._keeper import Keeper
 from ._leases import Batch, Finished, Lease
 from ._logs import FailureLog, label, log
@@ -278,7 +278,8 @@ class Subscription(ABC):
             await self._handle_in_empty_worker(session, batch)
             return
         seconds = DRAIN_SECONDS if self.reserves else intake.separation(batch.messages[0].delivery_attempt)
-        await intake.drain(int(self.reserves), seconds := BRIEF_SECONDS if is_brief else seconds)
+        seconds = BRIEF_SECONDS if is_brief else seconds
+        await intake.drain(int(self.reserves), seconds)
         with contextlib.ExitStack() as timers:
             if is_brief or not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
                 loop = asyncio.get_running_loop()

@@ -94,7 +94,7 @@ impl Shop {
                 self.write(format!("cancel/{}.{}/failed", stage.group, message.data)).await.map(|()| None)
             });
         }
-        if stage.ordered { effect.ordered() } else { effect }
+        if stage.ordered { effect.ordered() } else { effect.unordered() }
     }
 }
 

@@ -176,7 +176,8 @@ export class Producer {
     const queues = destination.map && entries.flatMap(({ pushes }) => pushes.map(({ queue }) => queue));
     // A small push on a dead connection must fail in time for a resend.
     const limits = { retryFor: 0, token, route, queues, timeout: RESPONSE_SECONDS / (items.length < 2 ** 20 ? 3 : 1) };
-    const post = <T>(path: string, name: string) => this.transport.send<T>("POST", path, `{"${name}":[${items}]}`, limits);
+    const post = <T>(path: string, name: string) =>
+      this.transport.send<T>("POST", path, `{"${name}":[${items}]}`, limits);
     if (this.delayed) {
       const { results } = await post<{ results: TimerResult[] }>(TIMERS_PATH, "operations");
       return results.map(delayedResult);

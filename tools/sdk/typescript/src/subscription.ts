@@ -218,7 +218,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async #handleBatch(batch: Batch, messages: Message[]): Promise<void> {
     const { intake } = this.run;
     const first = messages[0]!;
-    const isSeparated = batch.lease.suspicion === "alone" ? intake.isOpen : batch.lease.suspicion && intake.takesSuspect;
+    const isSeparated =
+      batch.lease.suspicion === "alone" ? intake.isOpen : batch.lease.suspicion && intake.takesSuspect;
     if (!isSeparated) return this.#handleEach(batch, messages, () => intake.isOpen);
     if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
@@ -229,7 +230,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
 
   async #handleSuspect(batch: Batch, messages: Message[]): Promise<void> {
     const [{ intake }, first, isBrief] = [this.run, messages[0]!, batch.lease.suspicion === "expired"];
-    if (!isBrief && !this.reserve && (await this.#isNearLimit(first))) return this.#handleInEmptyWorker(batch, messages);
+    if (!isBrief && !this.reserve && (await this.#isNearLimit(first)))
+      return this.#handleInEmptyWorker(batch, messages);
     const seconds = isBrief ? BRIEF_SECONDS : this.reserve ? DRAIN_SECONDS : intake.separation(first.deliveryAttempt);
     await intake.drain(Number(this.reserve), seconds);
     // Each crash costs an effect a failure, and its timeout limits the wait.
