@@ -3,9 +3,9 @@
 A suspect is a batch whose leases keep expiring. If it kills the process, every lease of that process counts a failure,
 so the worker first finishes or returns everything else. See docs/adr/0089-failures-do-not-spread.md.
 
-One expired lease is usually a restart. Such a batch waits and runs alone for at most a second, and if it needs longer,
-the next ones run like any others. A batch whose lease has expired twice gets more. Within two deliveries of
-`maxDeliveries`, it starts only when the worker is empty, and other messages wait until it is acknowledged. If the
+One expired lease is usually a restart. Such a batch waits and runs alone for at most a second, and if its first message
+needs longer, the next ones run like any others. A batch whose lease has expired twice gets more. Within two deliveries
+of `maxDeliveries`, it starts only when the worker is empty, and other messages wait until it is acknowledged. If the
 worker is not empty after 10 seconds, it resumes, and waits twice as long the next time.
 
 Otherwise, an effect's suspect waits up to a second for running consumers and 10 seconds for running effects, and then
@@ -61,6 +61,8 @@ class Intake:
         """The ids and shards of the polls whose response has not been read."""
         self._closed = asyncio.Event()
         self._closed_at = self._next_suspect_at = 0.0
+        self.parallel_until = 0.0
+        """Until then, a batch with one expired lease gets no head start, because the jobs are long."""
         self._turn = 0
         self._empty_seconds = DRAIN_SECONDS
         self.held = 0

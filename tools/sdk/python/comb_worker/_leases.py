@@ -27,6 +27,7 @@ class Lease:
     is_ending: bool = False
     is_suspect: bool = False
     runs_alone: bool = False
+    has_finished_one: bool = False
     permitted_until: float = 0
     renewed_at: float = 0
 

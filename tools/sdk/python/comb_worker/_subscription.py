@@ -263,7 +263,8 @@ class Subscription(ABC):
 
     async def handle_all(self, session: Session, batch: Batch) -> None:
         first, intake = batch.messages[0], session.intake
-        if not (batch.lease.is_suspect and (intake.is_open if batch.lease.runs_alone else intake.takes_suspect)):
+        is_separated = batch.lease.runs_alone or (batch.lease.is_suspect and time.monotonic() >= intake.parallel_until)
+        if not (is_separated and intake.is_open):
             await self._handle_each(session, batch, lambda: intake.is_open)
         elif not intake.takes_suspect:
             batch.hand_back(first, delay=1)
@@ -280,10 +281,15 @@ class Subscription(ABC):
         seconds = DRAIN_SECONDS if self.reserves else intake.separation(batch.messages[0].delivery_attempt)
         seconds = BRIEF_SECONDS if is_brief else seconds
         await intake.drain(int(self.reserves), seconds)
+
+        def end_head_start() -> None:
+            intake.reopen(self.options.lease)
+            if is_brief and not batch.lease.has_finished_one:
+                intake.parallel_until = time.monotonic() + self.options.lease
+
         with contextlib.ExitStack() as timers:
             if is_brief or not self.reserves:  # each crash costs an effect a failure, and its timeout limits the wait
-                loop = asyncio.get_running_loop()
-                timers.callback(loop.call_later(seconds, intake.reopen, self.options.lease).cancel)
+                timers.callback(asyncio.get_running_loop().call_later(seconds, end_head_start).cancel)
             await self._handle_each(session, batch, lambda: not session.stopping.is_set())
 
     async def _is_near_limit(self, session: Session, message: Message) -> bool:
@@ -338,6 +344,7 @@ class Subscription(ABC):
                 if not await self.handle(session, batch, message):
                     break
                 batch.acks.append(ack_item(message, "completed"))
+                lease.has_finished_one = True
         except Interrupted:
             batch.hand_back(message, RETURN_SECONDS)
         except SimulatedCrash:

@@ -38,6 +38,8 @@ pub(crate) struct Intake {
     held: Hold,
     pub(crate) held_effects: Hold,
     has_effects: bool,
+    /// Until then, a batch with one expired lease gets no head start, because the jobs are long.
+    pub(crate) parallel_until: watch::Sender<Option<Instant>>,
 }
 
 #[derive(Default)]

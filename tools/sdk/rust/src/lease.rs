@@ -1,6 +1,7 @@
 //! Renews leases, and keeps a worker from repeating its own work after it has lost one.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ pub(crate) struct Lease {
     pub(crate) renewal: AbortHandle,
     pub(crate) is_suspect: bool,
     pub(crate) runs_alone: bool,
+    pub(crate) has_finished_one: AtomicBool,
     pub(crate) permit_due: Option<Instant>,
     _hold: Option<Hold>,
 }
@@ -45,6 +47,7 @@ impl Lease {
             renewal: tokio::spawn(renewal).abort_handle(),
             is_suspect: popped.alone || popped.expired,
             runs_alone: popped.alone,
+            has_finished_one: AtomicBool::new(false),
             permit_due: permit_due(popped.limited),
             _hold: popped.hold.take(),
         }

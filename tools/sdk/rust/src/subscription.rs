@@ -633,13 +633,13 @@ pub(crate) async fn handle_all<H: Handler>(
         batch.acks.extend(messages.first().map(|first| first.hand_back().delay(Some(BRIEF))));
         return Ok(());
     };
-    let Some(first) = messages.first().filter(|_| lease.is_suspect) else {
+    let parallel_until = &session.intake.parallel_until;
+    let is_parallel =
+        || !lease.runs_alone && session.intake.is_open() && *parallel_until.borrow() > Some(Instant::now());
+    let Some(first) = messages.first().filter(|_| lease.is_suspect && !is_parallel()) else {
         return handle_each(handler, session, lease, batch, messages).await;
     };
     let Some(mut turn) = Box::pin(Turn::take(session)).await else {
-        if !lease.runs_alone && session.intake.is_open() {
-            return Box::pin(handle_each(handler, session, lease, batch, messages)).await;
-        }
         batch.acks.push(first.hand_back().delay(Some(Duration::from_secs(session.takes_messages().into()))));
         return Ok(());
     };
@@ -657,10 +657,14 @@ pub(crate) async fn handle_all<H: Handler>(
     let mut work = Box::pin(handle_each(handler, session, lease, batch, messages));
     // Each crash costs an effect a failure, and its timeout limits the wait.
     if !(H::RESERVES && lease.runs_alone) {
-        for limit in [separation, session.subscription().options.lease] {
+        let lease_time = session.subscription().options.lease;
+        for limit in [separation, lease_time] {
             match timeout(limit, &mut work).await {
                 Ok(result) => return result,
                 Err(_) => turn.reopen(),
+            }
+            if !(lease.runs_alone || lease.has_finished_one.load(Ordering::Relaxed)) {
+                parallel_until.send_replace(Some(Instant::now() + lease_time));
             }
         }
         drop(turn);
@@ -734,6 +738,7 @@ async fn handle_each<H: Handler>(
             break;
         }
         batch.acks.push(message.ack(Status::Completed));
+        lease.has_finished_one.store(true, Ordering::Relaxed);
         batch.report_by.get_or_insert_with(|| Instant::now() + REPORT_WITHIN);
     }
     if batch.has_crashed {

@@ -34,6 +34,8 @@ export class Intake {
   held = 0;
   heldEffects = 0;
   hasEffects = false;
+  /** Until then, a batch with one expired lease gets no head start, because the jobs are long. */
+  parallelUntil = 0;
 
   constructor(
     private readonly transport: Transport,

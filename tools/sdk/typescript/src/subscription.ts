@@ -218,9 +218,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   async #handleBatch(batch: Batch, messages: Message[]): Promise<void> {
     const { intake } = this.run;
     const first = messages[0]!;
-    const isSeparated =
-      batch.lease.suspicion === "alone" ? intake.isOpen : batch.lease.suspicion && intake.takesSuspect;
-    if (!isSeparated) return this.#handleEach(batch, messages, () => intake.isOpen);
+    const isSeparated = batch.lease.suspicion === "expired" ? now() >= intake.parallelUntil : batch.lease.suspicion;
+    if (!isSeparated || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
     if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
       `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its lease has expired`,
@@ -234,8 +233,12 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       return this.#handleInEmptyWorker(batch, messages);
     const seconds = isBrief ? BRIEF_SECONDS : this.reserve ? DRAIN_SECONDS : intake.separation(first.deliveryAttempt);
     await intake.drain(Number(this.reserve), seconds);
+    const endHeadStart = () => {
+      intake.reopen(this.#lease);
+      if (isBrief && !batch.done.size) intake.parallelUntil = now() + this.#lease;
+    };
     // Each crash costs an effect a failure, and its timeout limits the wait.
-    const timer = this.reserve && !isBrief ? undefined : setTimeout(() => intake.reopen(this.#lease), seconds * 1000);
+    const timer = this.reserve && !isBrief ? undefined : setTimeout(endHeadStart, seconds * 1000);
     await this.#handleEach(batch, messages, () => !this.run.isStopping).finally(() => clearTimeout(timer));
   }
 
