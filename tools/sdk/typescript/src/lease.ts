@@ -73,6 +73,7 @@ export class Batch {
   acks: Json[] = [];
   /** The ids of its confirmed operations, or of a consumer's completed messages. */
   readonly done = new Set<string>();
+  hasFinishedOne = false;
   crashed = false;
   hasEnded = false;
   /** A function was still running when the shutdown timed out, so its partition stays leased. */

@@ -235,7 +235,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     await intake.drain(Number(this.reserve), seconds);
     const endHeadStart = () => {
       intake.reopen(this.#lease);
-      if (isBrief && !batch.done.size) intake.parallelUntil = now() + this.#lease;
+      if (isBrief && !batch.hasFinishedOne) intake.parallelUntil = now() + this.#lease;
     };
     // Each crash costs an effect a failure, and its timeout limits the wait.
     const timer = this.reserve && !isBrief ? undefined : setTimeout(endHeadStart, seconds * 1000);
@@ -295,6 +295,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       if (!mayContinue()) return batch.handBack(message);
       try {
         if (!(await this.handle(batch, message))) return;
+        batch.hasFinishedOne = true;
       } catch (error) {
         if (error instanceof SimulatedCrash) {
           // Without a contract, only an ack can end the lease.
