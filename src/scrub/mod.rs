@@ -54,7 +54,35 @@ pub(crate) fn start(settings: &Config, broker: Handle) {
     spawn(settings, log, status, Box::new(find));
 }
 
-/// The same for the open directory of a cluster member, in any role. `find` also returns the seq to wait for.
+/// Checks the local segments of a single node now, even if the scrub is disabled, and returns the corrupt ones.
+pub(crate) async fn corrupt_segments(settings: &Config, broker: Handle) -> io::Result<Vec<FileNumber>> {
+    let (log, status, runtime) =
+        (broker.log(), Arc::clone(broker.status()), tokio::runtime::Handle::current());
+    let find = move |from| runtime.block_on(broker.run(FindSegment(from))).map_err(io::Error::other);
+    let files = Files { layout: Layout::new(&settings.data), log, status, find: Box::new(find) };
+    let search = crate::tasks::spawn_blocking(move || -> io::Result<_> {
+        let (mut corrupt, mut number, last) = (Vec::new(), 0, files.last(Kind::Segment)?);
+        while let Some(live) = files.first_from(FileId { kind: Kind::Segment, number })?
+            && live.id.number <= last
+        {
+            let segment = FileNumber(live.id.number);
+            let is_valid = match PacedFile::open(&live.id.path(&files.layout), NonZeroU64::MAX, &files.status)
+            {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+                file => check(file?, log, &live, Position::default(), |_| ()).is_ok(),
+            };
+            // The archive still has an offloaded segment.
+            if !is_valid && files.get(live.id)?.is_some() && !files.status.tier.repair(segment) {
+                corrupt.push(segment);
+            }
+            number = segment.0 + 1;
+        }
+        Ok(corrupt)
+    });
+    search.await.map_err(io::Error::other)?
+}
+
+/// Like `start`, for the open directory of a cluster member, in any role. `find` also returns the seq to wait for.
 pub(crate) fn start_member(
     settings: &Config,
     status: Arc<Status>,

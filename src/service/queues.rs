@@ -90,7 +90,7 @@ impl Service {
     }
 
     /// Returns the id of the compaction, or the round of the erasure.
-    /// With `accepts_loss`, the corrupt messages of the segments that are known to have some are given up.
+    /// With `accepts_loss`, it first reads every local segment, and the corrupt messages are given up.
     pub(crate) async fn request_compaction(&self, erase: bool, accepts_loss: bool) -> Result<u64, Error> {
         let mut corrupt = Vec::new();
         if accepts_loss {
@@ -98,11 +98,14 @@ impl Service {
                 let text = "acceptLoss is for a single node; a member of a cluster repairs its files from the others";
                 return Err(Error::conflict("not_repairable", text));
             }
-            corrupt = self.status.suspects.segments();
+            let found = crate::scrub::corrupt_segments(&self.config, self.handle()?.clone()).await;
+            corrupt =
+                found.map_err(|error| Error::internal(format!("cannot check the segments: {error}")))?;
+            corrupt.extend(self.status.suspects.segments());
             corrupt.extend(self.meters().erasure.requests.lock().uncompressible);
             if corrupt.is_empty() {
-                let text = "the daemon has met no corrupt segment; if `combctl verify` names one, stop the daemon and run \
-                            `combctl salvage`";
+                let text = "no local segment is corrupt; if `combctl verify` lists a loss in another file or in the archive, \
+                            stop the daemon and run `combctl salvage`";
                 return Err(Error::conflict("not_repairable", text));
             }
         }

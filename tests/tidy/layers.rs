@@ -39,7 +39,19 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("telemetry", &["config"]),
     (
         "service",
-        &["types", "format", "io", "memory", "meters", "config", "auth", "encryption", "broker", "ephemeral"],
+        &[
+            "types",
+            "format",
+            "io",
+            "memory",
+            "meters",
+            "config",
+            "auth",
+            "encryption",
+            "broker",
+            "ephemeral",
+            "scrub",
+        ],
     ),
     (
         "http",

@@ -42,7 +42,8 @@ pub(super) fn routes() -> Vec<Route> {
 parameters!(CompactionQuery {
     /// Remove every deleted payload from the files of all members.
     "erase" erase: bool,
-    /// On a single node, give up the corrupt messages that the daemon has met. Groups get dead letters for them.
+    /// On a single node, read every local segment before responding, and give up the corrupt messages. Groups get dead
+    /// letters for them.
     "acceptLoss" accept_loss: bool,
 });
 

@@ -16,6 +16,9 @@ use crate::progress::Progress;
 /// How long the command waits for a daemon, a member or an archive that does not respond.
 const OUTAGE: Duration = Duration::from_secs(30);
 
+/// How long the daemon may take to find the corrupt segments, which it does before it responds.
+const SEARCH: Duration = Duration::from_secs(24 * 3600);
+
 /// A wait of this length is explained on standard error.
 const NOTICE: Duration = Duration::from_secs(10);
 
@@ -33,8 +36,8 @@ pub(crate) struct Compact {
     /// Remove every deleted payload from the files of all members. This also empties quarantine/.
     #[arg(long)]
     erase: bool,
-    /// On a single node, give up the corrupt messages that the daemon has met. Each group that has not finished one gets a
-    /// dead letter for it.
+    /// On a single node, read every local segment and give up the corrupt messages. Each group that has not finished one
+    /// gets a dead letter for it.
     #[arg(long, conflicts_with = "erase")]
     accept_loss: bool,
     /// Stop waiting after this time. The daemon continues.
@@ -75,7 +78,7 @@ impl Compact {
         }
         let verb = if self.erase { "erase deleted data" } else { "compact the log" };
         let action = match self.accept_loss {
-            true => "give up the corrupt messages, which `combctl verify` lists".to_owned(),
+            true => "give up the corrupt messages of local segments, which `combctl verify` lists".to_owned(),
             false => format!("{verb}, and free about {}", size(&before["reclaimableBytes"])),
         };
         let plan = Plan { action, details: String::new(), affected: before };
@@ -88,7 +91,7 @@ impl Compact {
                 parts.push(client.label(&match (missing.is_empty(), self.erase) {
                     (false, _) => "Not complete.".to_owned(),
                     _ if self.accept_loss => {
-                        "Replaced the corrupt segments; `combctl dlq list` shows the losses as groups reach them.".to_owned()
+                        "Replaced the corrupt local segments; `combctl dlq list` shows the losses as groups reach them.".to_owned()
                     }
                     (true, true) => "Erased the deleted data.".to_owned(),
                     (true, false) => {
@@ -115,7 +118,11 @@ impl Compact {
     fn follow(&self, client: &Client, begun: Instant) -> Result<(Value, Vec<String>), Failure> {
         let route =
             Route::api(&["compaction"]).with("erase", self.erase).with("acceptLoss", self.accept_loss);
-        let start = || client.change(Method::POST, &route, "").map(|started| number(&started["id"]));
+        let mut starter = client.clone();
+        if self.accept_loss {
+            starter.timeout = starter.timeout.max(self.wait.unwrap_or(SEARCH));
+        }
+        let start = || starter.change(Method::POST, &route, "").map(|started| number(&started["id"]));
         let (mut id, progress) = (start()?, Progress::new("compacting"));
         let (mut active, mut noticed) = (Some(Instant::now()), Instant::now());
         loop {
