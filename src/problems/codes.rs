@@ -264,7 +264,7 @@ codes! {
         "resume or add workers, or raise retentionSeconds and maxWaitTimeSeconds";
     DeadLetters "dead_letters" Warning "dead-letters"
         "a queue has dead letters"
-        "read their errors with `combctl dlq list`, then replay or purge them";
+        "read their errors with `combctl dlq list`, then replay or purge them; that of a lost message can only be purged";
     NoRetention "no_retention" Warning "full-disk"
         "a queue has no retention and keeps much consumed data"
         "set completedRetentionSeconds and retentionEnabled=true";

@@ -179,6 +179,8 @@ pub(crate) async fn warn_of_conflation(
 pub(crate) struct Progress {
     pub(crate) replayed: u64,
     pub(crate) duplicates: u64,
+    /// Kept, because their messages were lost.
+    pub(crate) lost: u64,
     /// Moved or removed by another request.
     pub(crate) gone: u64,
     /// The first dead letter that was skipped because its message cannot be read.
@@ -206,7 +208,8 @@ pub(crate) async fn replay_batch(
                 progress.recipients.extend(destination.recipient(row));
                 replays.push(prepared.replay);
             }
-            Err(error) if error.is_internal() || error.code() == LOST => {
+            Err(error) if error.code() == LOST => progress.lost += 1,
+            Err(error) if error.is_internal() => {
                 let skipped = error.followed_by(&format!("; the dead letter {} was skipped", row.id.text()));
                 progress.unreadable.get_or_insert(skipped.with("dlqId", row.id.text()));
             }

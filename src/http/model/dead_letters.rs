@@ -109,9 +109,11 @@ pub(crate) struct DeadLettersReplayed {
     pub(crate) matched: u64,
     pub(crate) replayed: u64,
     pub(crate) duplicates: u64,
+    /// Dead letters of lost messages. They cannot be replayed, and stay until they are purged.
+    pub(crate) lost: u64,
     /// Matching dead letters that this request did not reach. Repeat it to continue.
     pub(crate) remaining: u64,
-    /// Set if no worker may get the replayed messages, or if a group that gets them conflates.
+    /// Set if no worker may get the replayed messages, if a group that gets them conflates, or if `lost` is not 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warning: Option<String>,
 }

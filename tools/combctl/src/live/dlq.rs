@@ -421,7 +421,7 @@ impl Replay {
                 let response = owner.change(Method::POST, &route, body)?;
                 response["warning"].as_str().into_iter().for_each(warn);
                 let is_moved = response["result"] == "moved";
-                report(session, is_moved.into(), (!is_moved).into())
+                report(session, is_moved.into(), (!is_moved).into(), 0)
             });
         }
         let (mut parts, mut sample, mut total) = (Vec::new(), Vec::new(), 0);
@@ -439,10 +439,10 @@ impl Replay {
         self.confirm.run(session, self.plan(&sample, total), || {
             self.create_destination(client)?;
             let progress = Progress::new("replaying");
-            let (mut replayed, mut duplicates) = (0, 0);
+            let (mut replayed, mut duplicates, mut lost) = (0, 0, 0);
             for (search, share) in &parts {
-                let (end, mut kept) = (replayed + share, 0);
-                while replayed + kept < end {
+                let (end, mut kept) = (replayed + share, (0, 0));
+                while replayed + kept.0 + kept.1 < end {
                     let stopped = |failure: Failure, replayed| {
                         failure
                             .note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
@@ -454,8 +454,8 @@ impl Replay {
                         .map_err(|failure| stopped(failure, replayed))?;
                     response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
                     replayed += number(&response["replayed"]);
-                    // Duplicates are kept, so each request counts them again.
-                    kept = number(&response["duplicates"]);
+                    // These are kept, so each request counts them again.
+                    kept = (number(&response["duplicates"]), number(&response["lost"]));
                     progress.set(replayed, total);
                     if let Some(error) = response["error"].as_str() {
                         return Err(stopped(Failure::unavailable(search.client.label(error)), replayed));
@@ -464,10 +464,10 @@ impl Replay {
                         break;
                     }
                 }
-                duplicates += kept;
+                (duplicates, lost) = (duplicates + kept.0, lost + kept.1);
             }
             drop(progress);
-            report(session, replayed, duplicates)
+            report(session, replayed, duplicates, lost)
         })
     }
 
@@ -489,14 +489,19 @@ impl Replay {
     }
 }
 
-fn report(session: &Session, replayed: u64, duplicates: u64) -> Result<bool, Failure> {
+fn report(session: &Session, replayed: u64, duplicates: u64, lost: u64) -> Result<bool, Failure> {
     if duplicates > 0 {
         warn(&format!(
             "kept {} whose replay id already exists in the destination",
             count(duplicates, "dead letter")
         ));
     }
-    let text = format!("Replayed {}.", count(replayed, "dead letter"));
-    print::result(session.output, &json!({"replayed": replayed, "duplicates": duplicates}), &[text])?;
-    Ok(duplicates == 0)
+    let (mut counts, mut text) =
+        (json!({"replayed": replayed, "duplicates": duplicates}), count(replayed, "dead letter"));
+    if lost > 0 {
+        counts["lost"] = lost.into();
+        text += &format!(", and kept {lost} whose message was lost");
+    }
+    print::result(session.output, &counts, &[format!("Replayed {text}.")])?;
+    Ok(duplicates + lost == 0)
 }

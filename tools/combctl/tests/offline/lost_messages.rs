@@ -10,7 +10,7 @@ use testkit::{Daemon, SMALL_FILES};
 
 use crate::ctl::ctl;
 use crate::live::Cli;
-use crate::setups::{FIRST_SEGMENT, fill, lane_on, small, target, write};
+use crate::setups::{FIRST_SEGMENT, fill, fill_until, lane_on, small, target, write};
 
 const MESSAGES: usize = 1000;
 const BLOCK: u64 = 20 * 4096;
@@ -77,11 +77,7 @@ async fn check_groups(lane: &Lane, mut delivered: Vec<String>, lost: std::ops::R
             "{letter:?}"
         );
     }
-    let said = cli.command(&format!("dlq replay {queue} --yes")).output().unwrap();
-    assert!(
-        !said.status.success() && String::from_utf8_lossy(&said.stderr).contains("cannot be replayed"),
-        "{said:?}"
-    );
+    cli.fails("dlq replay Q --yes", 1, "cannot be replayed");
     assert_eq!((lane.dead_letters().await.len(), lane.ids().await.len()), (lost.len(), 0));
     until(async || {
         let problems = lane.api.get("/api/v1/status/problems").await.json()["problems"].to_string();
@@ -123,6 +119,10 @@ async fn a_salvage_ends_with_valid_files_and_a_dead_letter_for_each_lost_message
     );
     assert_valid(&saved);
     assert_eq!(ctl(&saved, &["export", &lane.queue]).lines().len(), MESSAGES - lost_in(&salvaged).len());
+    let (_other, moved) = target();
+    let said = ctl(&saved, &["replay", &lane.queue, "--to-data", moved.to_str().unwrap()]);
+    let lost = format!("{} lost messages", lost_in(&salvaged).len());
+    assert!(said.status == 2 && said.error.contains(&lost), "{said:?}");
     let new = Lane {
         group: lane.group.clone(),
         partition: lane.partition.clone(),
@@ -136,7 +136,7 @@ async fn one_command_gives_a_running_daemon_the_same_end() {
     let lane = prepared("running").await;
     fill(&Lane { queue: "filler".into(), ..lane.clone() }).await;
     let (data, cli) = (lane.api.daemon.data(), Cli::of(&lane));
-    cli.fails("compact --accept-loss --yes", 2, "has met no corrupt segment");
+    cli.fails("compact --accept-loss --yes", 2, "no local segment is corrupt");
     write(&data, FIRST_SEGMENT, BLOCK, &[0xAB; 4096]);
     let lost = lost_in(&ctl(&data, &["--json", "verify"]).json());
     let mut delivered = Vec::new();
@@ -149,4 +149,42 @@ async fn one_command_gives_a_running_daemon_the_same_end() {
     check_groups(&lane, delivered, lost).await;
     lane.api.daemon.terminate(Duration::from_secs(20));
     assert_valid(&data);
+}
+
+#[tokio::test]
+async fn the_command_finds_corruption_that_no_read_has_met() {
+    let daemon = Daemon::start(&[SMALL_FILES, &["--log-scrub-bytes-per-second=0"]].concat());
+    let lane = Lane::on(daemon.into(), "unmet");
+    let (daemon, data) = (&lane.api.daemon, lane.api.daemon.data());
+    fill(&lane).await;
+    fill_until(&lane, || data.join("segments/0000000000000004.idx").exists()).await;
+    daemon.terminate(Duration::from_secs(20));
+    daemon.restart();
+    for segment in [FIRST_SEGMENT, "segments/0000000000000003.seg"] {
+        write(&data, segment, 2 * 4096, &[0xAB; 4096]);
+    }
+    assert_eq!(ctl(&data, &["verify"]).status, 1);
+    Cli::of(&lane).text("compact --accept-loss --yes");
+    assert_valid(&data);
+}
+
+#[tokio::test]
+async fn a_replay_passes_the_dead_letters_of_lost_messages() {
+    let lane = prepared("mixed").await;
+    fill(&Lane { queue: "filler".into(), ..lane.clone() }).await;
+    let cli = Cli::of(&lane);
+    write(&lane.api.daemon.data(), FIRST_SEGMENT, BLOCK, &[0xAB; 4096]);
+    cli.text("compact --accept-loss --yes");
+    let lost = MESSAGES - drain(&lane).await.len();
+    lane.configure(json!({"deadLetterQueue": true})).await;
+    lane.push(&["failed"]).await;
+    lane.settle(&lane.pop(1).await, &[("failed", "dlq")]).await;
+    for replayed in [1, 0] {
+        let said = cli.feed("dlq replay Q --yes --json", "", 1);
+        assert_eq!(said.json(), json!({"replayed": replayed, "duplicates": 0, "lost": lost}));
+        assert!(said.error.contains("purge") && !said.error.contains("repeat"), "{said:?}");
+    }
+    let mut purge = cli.command("dlq purge Q --yes --error");
+    crate::live::finish(purge.arg("lost to disk corruption"), 0);
+    assert!(lane.dead_letters().await.is_empty());
 }

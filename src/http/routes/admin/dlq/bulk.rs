@@ -73,6 +73,9 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         None
     };
     let warning = joined([warn_of_absent_group(app, &destination, progress.recipients).await, conflation]);
+    let lost = (progress.lost > 0).then(|| {
+        "the dead letters of lost messages cannot be replayed; purge those with the error \"lost to disk corruption\"".to_owned()
+    });
     Ok(json_value(&DeadLettersReplayed {
         success: stopped.is_none(),
         error: stopped,
@@ -82,7 +85,8 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         matched,
         replayed: progress.replayed,
         duplicates: progress.duplicates,
-        remaining: matched - progress.replayed - progress.duplicates - progress.gone,
-        warning,
+        lost: progress.lost,
+        remaining: matched - progress.replayed - progress.duplicates - progress.lost - progress.gone,
+        warning: joined([warning, lost]),
     }))
 }
