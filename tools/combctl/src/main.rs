@@ -92,8 +92,8 @@ escapes. `--json` prints an array for a list and an object for anything else; `p
 per line. Long lists are read in pages, and are not snapshots. Input files are UTF-8, or UTF-16 with a byte
 order mark. A closed pipe counts as success.
 
---url may have a reverse proxy's path prefix. `COMB_URL` does not redirect file commands. `export` reads its
-daemon unless --data or --from is given.
+--url may have a reverse proxy's path prefix. If `COMB_URL` is set, `export` reads its daemon, and other
+file commands fail, unless --data or --from is given.
 
 File commands see the commits that a cluster member has applied. `backup`, `restore` and `salvage` also read its
 Raft log, which must fit in memory, and so do `export`, `replay` and `evidence` if it has stopped. Changed
@@ -530,8 +530,13 @@ fn check_target(
         }
         Command::Export { .. } => (connects && has_data_variable)
             .then_some("both COMB_URL and COMB_DATA are set; name the source with --url or --data"),
-        _ => (has_url && !has_data && !has_archive).then_some(
-            "this command does not connect to a daemon; remove --url, or select a directory with --data",
+        _ if has_data || has_archive => None,
+        _ if has_url => {
+            Some("this command does not connect to a daemon; remove --url, or select a directory with --data")
+        }
+        Command::Cluster(_) | Command::Token(_) | Command::Completions { .. } | Command::Man { .. } => None,
+        _ => (Connection::is_in_environment() && !has_data_variable).then_some(
+            "this command reads files, not the daemon in COMB_URL; name its directory with --data",
         ),
     };
     error.map_or(Ok(()), |error| Err(Failure::Plain(error.into())))

@@ -43,6 +43,11 @@ fn offline_commands_ignore_connection_variables_and_a_misplaced_target_is_reject
     cli.fails("queues delete Q --yes --data copy", 2, "--url");
     cli.fails(&format!("verify --url {}", cli.url), 2, "does not connect");
     finish(cli.command("queues show Q").env("COMB_DATA", "copy"), 0);
+    for line in ["verify", "inspect", "backup copy", "restore copy", "salvage copy", "reindex", "keys"] {
+        cli.fails(line, 2, "not the daemon in COMB_URL");
+    }
+    finish(cli.command("inspect").env("COMB_DATA", lane.api.daemon.data()), 0);
+    cli.text("completions bash");
 }
 
 #[test]
