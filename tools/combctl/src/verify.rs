@@ -411,7 +411,7 @@ impl Check {
             Ok(walk) => Ok(Some(walk)),
             Err(error) => {
                 let cost = if kind == FileKind::Segment {
-                    self.lost_in(number, None)?
+                    self.lost_with_file(number)?
                 } else {
                     "a start is refused".to_owned()
                 };
@@ -551,8 +551,8 @@ impl Check {
             mended.iter().filter(|file| file.header.kind == FileKind::Segment).map(|file| file.header.number);
         let needed: std::collections::BTreeSet<_> = needed.chain(indexes).collect();
         for number in needed.into_iter().filter(|number| numbers.binary_search(number).is_err()) {
-            if self.directory.is_none() {
-                let cost = self.lost_in(number, None)?;
+            if self.directory.is_none() && !self.offloaded(number)? {
+                let cost = self.lost_with_file(number)?;
                 self.find(&self.layout.path(FileKind::Segment, number), 0, "the file is missing", cost);
                 self.index_alone(number);
             }
@@ -627,6 +627,18 @@ impl Check {
         let replay = || replay_unchecked(&view.unchanged(), &self.layout, &settings);
         let state = self.unchecked_state.get_or_insert_with(replay).as_mut().ok();
         losses::count(Files::new(&view, &self.layout, self.log), [segment], state)
+    }
+
+    /// The loss in a segment whose file cannot be opened. Without its index, nothing shows whether it was only a stub.
+    fn lost_with_file(&mut self, segment: FileNumber) -> Result<String, Failure> {
+        if self.directory.is_some()
+            || Files::new(&self.view, &self.layout, self.log).index(segment).is_some()
+            || RemoteSegments::dependencies(&self.layout)?.is_empty()
+        {
+            return self.lost_in(segment, None);
+        }
+        self.lost.is_minimum = true;
+        Ok("its messages, unless it was offloaded; run `combctl reindex`, and verify again".to_owned())
     }
 
     /// Which messages of a damaged segment cannot be read any more.
