@@ -94,7 +94,10 @@ impl Task for Release {
             period::extend(cx);
         }
         cx.remove_attribute::<LostInterval>(mark);
-        cx.remove_attribute::<Undelivered>(Owner::Group(self.group));
+        if period::latest(cx.state).is_some() {
+            let released = Undelivered { messages: 0, counted_at: cx.state.last_stamp() };
+            cx.set_attribute(Owner::Group(self.group), released);
+        }
         self.release_some(cx)?;
         Ok(Ok(self.released))
     }

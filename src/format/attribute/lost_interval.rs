@@ -35,6 +35,8 @@ pub(crate) struct RestoredTimers(pub(crate) Offset);
 attribute!(RestoredTimers = 110, "restoredTimers" { 0 });
 
 /// The number of a group's messages and timers that are in doubt, but have no ledger operation yet.
+///
+/// A release leaves a count of 0 with its own time, which shows the imported messages that it has released.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Undelivered {
     pub(crate) messages: u64,

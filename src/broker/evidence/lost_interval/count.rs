@@ -10,6 +10,7 @@ use crate::broker::state::store::counts::Position;
 use crate::broker::state::store::loads::PartitionWalk;
 use crate::broker::state::{Group, State};
 use crate::format::attribute::Owner;
+use crate::format::attribute::copy::CopyProgress;
 use crate::format::attribute::lost_interval::Undelivered;
 use crate::types::{GroupId, Offset, PartitionId, WallTime};
 
@@ -47,10 +48,15 @@ impl UndeliveredCount {
 
     /// Begins the count of a group. It is 0 unless the group is marked.
     pub(in crate::broker) fn of(state: &mut State, id: GroupId) -> UndeliveredCount {
-        let stored =
-            lost_since(state, id).zip(state.attributes().get::<Undelivered>(Owner::Group(id)).copied());
-        match stored.zip(state.groups().get(&id).cloned()) {
-            Some(((since, stored), group)) => UndeliveredCount::new(state, &group, since, stored.messages),
+        let Some((since, group)) = lost_since(state, id).zip(state.groups().get(&id).cloned()) else {
+            return UndeliveredCount::default();
+        };
+        let stored = state.attributes().get::<Undelivered>(Owner::Group(id)).copied();
+        // A later copy has stored messages in doubt that the number lacks, so only the backlog limits them.
+        let has_copies = (state.attributes().of::<CopyProgress>(Owner::Queue(group.queue)))
+            .any(|(_, copy)| copy.updated > stored.map_or(since, |stored| stored.counted_at));
+        match has_copies.then_some(u64::MAX).or(stored.map(|stored| stored.messages)) {
+            Some(limit) => UndeliveredCount::new(state, &group, since, limit),
             None => UndeliveredCount::default(),
         }
     }

@@ -174,11 +174,16 @@ pub(in crate::broker) fn doubt_fired_timers(cx: &mut Staging<'_>, queue: &str, p
 
 /// Whether a message, or the timer that produced it, existed at this time.
 fn was_waiting(state: &State, message: &Admission, time: WallTime) -> Result<bool, Wait> {
+    let timers = state.attributes().get::<RestoredTimers>(Owner::Partition(message.partition));
+    let is_loaded = state.loaded(message.partition).is_some();
+    Ok((is_loaded && timers.is_some_and(|end| message.offset < end.0)) || was_stored(state, message, time)?)
+}
+
+/// Whether a message was in its partition at this time.
+fn was_stored(state: &State, message: &Admission, time: WallTime) -> Result<bool, Wait> {
     let Some(partition) = state.loaded(message.partition) else { return Ok(false) };
     let is_new = partition.spans.holding(message.offset).is_some_and(|span| span.first_created > time);
-    let timers = state.attributes().get::<RestoredTimers>(Owner::Partition(message.partition));
     Ok(partition.last_created <= time
-        || timers.is_some_and(|end| message.offset < end.0)
         || message.offset < partition.start
         || !is_new && {
             let run = state.runs(partition, message.offset).next().transpose();
@@ -208,6 +213,13 @@ pub(in crate::broker::evidence) fn note_delivered(cx: &mut Staging<'_>, group: G
     }
 }
 
+/// Whether a message was stored before the latest release of its group, and no loss has marked the group since.
+fn is_released(state: &State, group: GroupId, message: &Admission) -> Result<bool, Wait> {
+    let count = state.attributes().get::<Undelivered>(Owner::Group(group));
+    let release = count.filter(|count| count.messages == 0 && lost_since(state, group).is_none());
+    release.map_or(Ok(false), |release| was_stored(state, message, release.counted_at))
+}
+
 /// Holds an operation if this message was waiting during a lost interval, or may repeat one from it. Returns whether it did.
 pub(in crate::broker::evidence) fn doubt_if_restored(
     cx: &Staging<'_>,
@@ -218,6 +230,9 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
     // The operator has not seen work that is pushed again after a release, or under a contract that was never marked. Steps push
     // when no operator is present, so a released group that cancels nothing by itself relies on lookups for their work.
     let (group, is_pushed_again) = (operation.group, pushed_again.is_some());
+    if pushed_again == Some(PushedAgain::ByImport) && is_released(cx.state, group, message)? {
+        return Ok(false);
+    }
     let may_be_cancelled = |period: &LookupPeriod| {
         holds_group(cx.state, period, group)
             && (pushed_again == Some(PushedAgain::ByImport)

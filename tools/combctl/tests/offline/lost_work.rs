@@ -193,7 +193,7 @@ async fn held_work_shows_its_key_although_its_contract_version_is_lost() {
 #[tokio::test]
 async fn lost_pushes_that_are_replayed_before_the_release_are_held() {
     let (desk, _guard, restored) = lose(async |desk| desk.push("order-1", json!(1)).await).await;
-    assert!(replay(&desk, &desk.lane.queue, &restored).error.contains("held too"));
+    assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
     assert_eq!(unowned(&restored).await["held"], true);
     let cli = Cli::of(&restored.lane);
     assert!(cli.text("contracts release Q G --reason checked --by on-call --dry-run").contains("order-1"));
@@ -201,6 +201,24 @@ async fn lost_pushes_that_are_replayed_before_the_release_are_held() {
         "operations reconcile --queue Q --outcome did-not-happen --reason checked --by on-call --dry-run",
     );
     assert!(table.contains(" HELD ") && table.contains(" true "), "{table}");
+}
+
+#[tokio::test]
+async fn one_release_covers_every_replayed_message() {
+    let (desk, _guard, restored) = lose(async |desk| {
+        for id in ["order-1", "order-2", "order-3"] {
+            desk.push(id, json!(1)).await;
+        }
+    })
+    .await;
+    assert_eq!(replay(&desk, &desk.lane.queue, &restored).status, 0);
+    let cli = Cli::of(&restored.lane);
+    let plan = cli.text("contracts release Q G --reason checked --by on-call --dry-run");
+    assert!(plan.contains("3 undelivered"), "{plan}");
+    cli.text("contracts release Q G --reason checked --by on-call --yes");
+    let popped = restored.lane.pop_with(&[("reserve", "true"), ("batch", "3")]).await;
+    let owned = popped.messages.iter().filter(|it| it.operation.as_ref().unwrap()["ownerToken"].is_string());
+    assert_eq!(owned.count(), 3);
 }
 
 #[tokio::test]
