@@ -14,8 +14,8 @@ pub use crate::broker::state::gap_replay::{
     timers_by_message,
 };
 pub use crate::broker::state::inventory::{
-    QueuePart, groups_of, has_reused_name, is_matched, is_paused, only_recipient, other_shards, own_shard,
-    timer_prefix, unfinished_messages,
+    QueuePart, groups_of, has_reused_name, is_matched, lost_from, only_recipient, other_shards, own_shard,
+    pause_end, timer_prefix, unfinished_messages,
 };
 pub use crate::broker::state::lost_settings::{mark_lost, suspend_expiry};
 pub use crate::broker::state::usage::Tally;

@@ -19,7 +19,7 @@ use crate::format::delta::StartPolicy;
 use crate::format::row::Space;
 use crate::format::stream::{QUERIES, Query};
 use crate::format::timer::{Timer, row_key, schedule_key};
-use crate::types::{Offset, PartitionId, QueueOptions, enum_table};
+use crate::types::{Offset, PartitionId, QueueOptions, WallTime, enum_table};
 
 enum_table! {
     /// A part of the state of a queue.
@@ -104,12 +104,20 @@ pub fn has_reused_name(state: &State, partition: PartitionId) -> bool {
     state.attributes.get::<Predecessors>(Owner::Partition(partition)).is_some()
 }
 
-/// Whether a group is paused in a queue until it is resumed.
+/// When the pause of a group in a queue ends, which is `u64::MAX` if it lasts until the group is resumed.
 #[must_use]
-pub fn is_paused(state: &State, queue: &Queue, group: &str) -> bool {
+pub fn pause_end(state: &State, queue: &Queue, group: &str) -> Option<WallTime> {
     let mut controls = state.attributes.of::<GroupControls>(Owner::Queue(queue.id));
-    controls
-        .any(|(_, it)| *it.group == *group && it.pause.as_ref().is_some_and(|pause| pause.until.is_none()))
+    let pause = controls.find(|(_, it)| *it.group == *group)?.1.pause.as_ref()?;
+    Some(pause.until.unwrap_or(WallTime(u64::MAX)))
+}
+
+/// The messages of a loaded partition from `next` on that are recorded as lost.
+#[must_use]
+pub fn lost_from(state: &State, partition: PartitionId, next: Offset) -> u64 {
+    let marks = state.audiences(partition, Offset(0)..Offset(u64::MAX));
+    let lost = marks.filter(|(_, group)| *group == super::audiences::NOBODY);
+    lost.map(|(range, _)| range.end.0.saturating_sub(range.start.max(next).0)).sum()
 }
 
 impl QueuePart {

@@ -241,16 +241,16 @@ fn passed_by(
     for (position, name) in
         (0..).zip(terms).flat_map(|(at, it)| it.finished_by.iter().map(move |name| (at, name)))
     {
-        let conflict = |cause: &str| {
+        let conflict = |cause: &str, remedy: &str| {
             Interrupt::from(BrokerError::CopyConflict(format!(
-                "the group {name:?} {cause}, so it would receive a finished message of partition {:?} again; nothing was stored",
+                "the group {name:?} {cause}, so it would receive a finished message of partition {:?} again; nothing was stored{remedy}",
                 batch.partition
             )))
         };
         let group = queue.and_then(|queue| cx.state.groups().get(queue.groups.get(name.as_str())?));
-        let group = group.ok_or_else(|| conflict("is not registered"))?;
+        let group = group.ok_or_else(|| conflict("is not registered", ""))?;
         if cx.state.ledger().contract(group.id).is_some() {
-            return Err(conflict("has a contract and no evidence"));
+            return Err(conflict("has a contract and no evidence", ""));
         }
         let is_at_end = || {
             let is_passed = |it| cx.state.cursor_or_seed(it, group).map(|cursor| cursor.next >= it.next);
@@ -259,7 +259,11 @@ fn passed_by(
         match passed.get_mut(&group.id) {
             Some(count) if *count >= position => *count = position + 1,
             None if position == 0 && is_at_end()? => _ = passed.insert(group.id, 1),
-            _ => return Err(conflict("has yet to finish an earlier message there")),
+            _ => {
+                let remedy =
+                    ". Stop the producers of this queue, and let the group finish its messages first";
+                return Err(conflict("has yet to finish an earlier message there", remedy));
+            }
         }
     }
     if !passed.is_empty() {

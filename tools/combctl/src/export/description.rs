@@ -3,11 +3,13 @@
 //! Every line of an export is a message, so that filters and counts work on it. The description is the field `source` of
 //! the first line, and each line names the consumer groups that have finished it.
 
+use std::collections::BTreeSet;
+
 use comb::broker::state::{Queue, State};
 use comb::format::delta::StartPolicy;
 use comb::http::wire_time;
 use comb::types::{GroupId, Offset, PartitionId, WallTime};
-use comb::unstable::{QueuePart, groups_of, is_paused, options_value, other_shards, own_shard};
+use comb::unstable::{QueuePart, groups_of, lost_from, options_value, other_shards, own_shard, pause_end};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -40,6 +42,10 @@ pub(crate) struct Whole {
     pub(crate) streams: u64,
     /// The unfinished messages that have exceeded an age limit, but are still in the files.
     pub(crate) expired: u64,
+    /// The messages that are recorded as lost, and that a group has yet to pass. Only a data directory shows them.
+    pub(crate) lost: u64,
+    /// The groups with a contract that have passed a retained message.
+    pub(crate) advanced_contracts: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -51,6 +57,8 @@ pub(crate) struct Group {
     /// Whether it has unfinished messages.
     pub(crate) pending: bool,
     pub(crate) paused: bool,
+    /// When its pause ends, unless that lasts until it is resumed.
+    pub(crate) paused_until: Option<String>,
     pub(crate) conflating: bool,
     pub(crate) contract: Option<Contract>,
 }
@@ -162,11 +170,13 @@ fn readers(state: &State, queue: &Queue) -> Vec<(Group, Reader)> {
                     .filter(|first| *first != *name),
             })
         });
+        let pause = pause_end(state, queue, &name);
         let group = Group {
             name: name.to_string(),
             since: since.map(wire_time),
             pending: false,
-            paused: is_paused(state, queue, &name),
+            paused: pause.is_some(),
+            paused_until: pause.filter(|end| end.0 < u64::MAX).map(wire_time),
             conflating: id.and_then(|id| state.groups().get(&id)).is_some_and(|it| it.conflating),
             contract,
         };
@@ -196,7 +206,7 @@ impl StoredQueue {
             dead_letters: count(QueuePart::DeadLetters),
             schedules: count(QueuePart::Schedules),
             streams: count(QueuePart::Streams),
-            expired: 0,
+            ..Whole::default()
         });
         let (created_at, mut groups) = (wire_time(queue.created), readers(state, queue));
         let expiry = expiry(queue).filter(|_| whole.is_some());
@@ -220,6 +230,12 @@ impl StoredQueue {
                     (stored.finished, stored.unfinished) =
                         (stored.finished + next - start, stored.unfinished + end - next);
                 }
+                if let Some(whole) = whole.as_mut().filter(|_| group.contract.is_some() && next > start) {
+                    whole.advanced_contracts.insert(group.name.clone());
+                }
+            }
+            if let Some(whole) = whole.as_mut().filter(|_| !groups.is_empty()) {
+                whole.lost += lost_from(state, id, Offset(lowest));
             }
             stored.unfinished += if stored.tracked.is_empty() { end - start } else { 0 };
             if let Some(((whole, time), partition)) =

@@ -1,6 +1,6 @@
 //! Reads the description, the cursors and the timers of an export from a running daemon.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use comb::unstable::QueuePart;
 use serde_json::{Value, json};
 
 use super::client::found;
-use super::partitions::Partition;
+use super::partitions::{Partition, Partitions};
 use super::print::{number, rows, text};
 use super::{Client, Route, contracts, groups, inventory, queues};
 use crate::export::{Contract, Description, Group, Marks, Selection, TimerHead, Whole, parse_time};
@@ -47,10 +47,32 @@ fn group_of(row: &Value, contracts: &[Value]) -> Group {
         name: text(&row["name"]).to_owned(),
         since: line_time(&row["subscriptionTimestamp"]).filter(|_| row["subscriptionMode"] != "all"),
         pending: number(&row["totalLag"]) > 0,
-        paused: inventory::is_paused(row) && row["pausedUntil"].is_null(),
+        paused: inventory::is_paused(row),
+        paused_until: line_time(&row["pausedUntil"]),
         conflating: row["conflation"] == true,
         contract,
     }
+}
+
+/// The groups with a contract whose lag is less than the retained messages.
+fn advanced_contracts(
+    client: &Client,
+    queue: &str,
+    groups: &[Value],
+    contracts: &[Value],
+) -> Result<BTreeSet<String>, Failure> {
+    let mut retained = 0;
+    if !contracts.is_empty() {
+        Partitions { client, queue, only: None }.pages(None, |page| {
+            retained += page.iter().map(|it| it.end.saturating_sub(it.next)).sum::<u64>();
+            Ok(true)
+        })?;
+    }
+    let bound = groups.iter().filter(|row| contracts.iter().any(|it| it["group"] == row["name"]));
+    Ok(bound
+        .filter(|row| number(&row["totalLag"]) < retained)
+        .map(|row| text(&row["name"]).to_owned())
+        .collect())
 }
 
 impl LiveQueue {
@@ -82,7 +104,8 @@ impl LiveQueue {
                 dead_letters: count(QueuePart::DeadLetters)?,
                 schedules: count(QueuePart::Schedules)?,
                 streams: count(QueuePart::Streams)?,
-                expired: 0,
+                advanced_contracts: advanced_contracts(client, queue, &listed, &contracts)?,
+                ..Whole::default()
             }),
         };
         let description = Description {

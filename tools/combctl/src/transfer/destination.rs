@@ -250,8 +250,9 @@ impl Destination {
             .map(drop)
     }
 
-    pub(super) fn pause(&self, queue: &str, group: &str) -> Result<(), Failure> {
-        let body = json!({"reason": "it was paused in the source of the copy"});
+    /// In a data directory, the pause always lasts until the group is resumed.
+    pub(super) fn pause(&self, queue: &str, group: &str, until: Option<&str>) -> Result<(), Failure> {
+        let body = json!({"until": until, "reason": "it was paused in the source of the copy"});
         let online = |client: &Client| self.control(client, (queue, group), "pause", &body);
         self.change(online, |comb| comb.pause(queue, group).map(Value::from)).map(drop)
     }

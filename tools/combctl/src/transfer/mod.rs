@@ -47,7 +47,7 @@ use crate::progress::Progress;
 pub(crate) enum Part {
     /// The target keeps its own options.
     Options,
-    /// No group is created, and finished messages are delivered again.
+    /// Finished messages are delivered again. A queue of another name gets no groups.
     Groups,
     /// Timers and delayed messages are left out.
     Timers,
@@ -55,7 +55,9 @@ pub(crate) enum Part {
     Encryption,
     /// Workers may repeat effects, because the target has no evidence of them.
     Evidence,
-    /// Dead letters stay behind.
+    /// A group with a contract gets its finished messages again, as held work.
+    ContractProgress,
+    /// Dead letters stay behind, and so do recorded losses.
     DeadLetters,
     /// Schedules stay behind.
     Schedules,

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::destination::{Destination, ShardState};
 use super::progress::{CopyProgress, Extent, identity};
+use super::setup::lacking_options;
 use super::{Part, Target, Visit};
 use crate::export::{Description, now, parse_time};
 use crate::failure::Failure;
@@ -129,6 +130,14 @@ pub(super) fn check(
             ),
         );
     }
+    let is_unknown = |group: &&String| source.is_none() && is_empty && !destination.has_group(queue, group);
+    if let Some(group) = finishers.iter().find(is_unknown) {
+        let text = format!(
+            "the input lacks the export's first line, whose `source` names the groups, so the others would miss what {group:?} \
+             has finished unless you keep that line or first start every group there"
+        );
+        check.add(Part::Groups, text);
+    }
     if !is_restored && !is_own && (has_source_contract || (has_contract && summary.is_exported)) {
         let text = "it lacks the evidence of the contract, so its workers would repeat effects unless you first run \
                     `combctl contracts declare-restore` there";
@@ -137,6 +146,9 @@ pub(super) fn check(
     if let Some(source) = source {
         if is_move {
             check.left_behind(source)?;
+            if !is_fresh && earlier.is_empty() {
+                check.options(source)?;
+            }
         }
         if is_restored && summary.keeps_name {
             check.provider_keys(source)?;
@@ -231,8 +243,8 @@ fn check_source(
     if open < recorded {
         return Err(Failure::Plain(
             "the source has finished, cancelled or removed work since the earlier run, and the target would repeat it, so nothing \
-             was stored; stop the source's clients, delete the queue in the target and repeat this, or add --without groups to \
-             copy only the remaining messages and timers"
+             was stored; stop the source's clients and add --without groups, which copies only the remaining messages and timers \
+             and leaves that work open in the target"
                 .into(),
         ));
     }
@@ -283,6 +295,12 @@ impl Check<'_> {
                 "would stay behind unless you replay them first",
             ),
             (
+                Part::DeadLetters,
+                whole.lost,
+                "lost message",
+                "would leave no record for the groups that have yet to pass there",
+            ),
+            (
                 Part::Schedules,
                 whole.schedules.saturating_sub(declared as u64),
                 "schedule",
@@ -300,6 +318,12 @@ impl Check<'_> {
                 self.add(part, format!("{} {remedy}", count(number, noun)));
             }
         }
+        for name in whole.advanced_contracts.iter().filter(|_| self.target.wants(Part::Evidence)) {
+            let text = format!(
+                "the group {name:?} has a contract, so it would get its finished messages again, as held work"
+            );
+            self.add(Part::ContractProgress, text);
+        }
         for group in source.groups.iter().filter(|group| group.conflating) {
             if self.target.wants(Part::Groups) && !self.destination.has_group(self.queue, &group.name) {
                 let name = &group.name;
@@ -308,6 +332,29 @@ impl Check<'_> {
                     format!("the group {name:?} needs a first pop there with conflation=true"),
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// A queue with other messages keeps its own options.
+    fn options(&mut self, source: &Description) -> Result<(), Failure> {
+        let Some(whole) = source.whole.as_ref().filter(|_| self.target.wants(Part::Options)) else {
+            return Ok(());
+        };
+        let own = self.destination.options(self.queue)?.options;
+        let lacking = lacking_options(self.destination, self.queue, whole, true)?;
+        let differing = lacking
+            .iter()
+            .filter(|(name, value)| own.get(*name) != Some(value) && whole.options.contains_key(*name));
+        let list: Vec<_> = differing.map(|(name, value)| format!("{name}={value}")).collect();
+        if !list.is_empty() {
+            self.add(
+                Part::Options,
+                format!(
+                    "it is in use, so it keeps its options unless you first set {} there",
+                    list.join(" ")
+                ),
+            );
         }
         Ok(())
     }

@@ -429,6 +429,10 @@ async fn a_filtered_export_hides_no_line_of_the_whole_one() {
     cli.text("queues configure q dedupWindowSeconds=0");
     let lines = Cli::of(&source).text("export q");
     let last: String = lines.split_inclusive('\n').filter(|line| line.contains("b0")).collect();
+    assert!(cli.feed("import -", &last, 2).error.contains("first line"));
+    for group in ["billing", "late"] {
+        assert!(popped(&moved, group).await.is_empty());
+    }
     for (input, stored) in [(&last, 1), (&lines, 3), (&last, 0)] {
         let flags = if input == &lines { " --without groups" } else { "" };
         assert_eq!(cli.feed(&format!("import - --json{flags}"), input, 0).json()["stored"], stored);
@@ -477,6 +481,60 @@ async fn a_move_that_would_repeat_or_lose_work_stops_before_it_writes() {
         assert_eq!(cli.text("export q"), before);
         cli.feed(&format!("{command} --without dead-letters,groups,schedules"), &lines, 0);
         assert_eq!(cli.text("export q").lines().count(), 5);
+    }
+}
+
+#[tokio::test]
+async fn every_group_gets_a_copy_without_the_progress_of_the_groups() {
+    let (source, (copy, cli)) = (half_consumed().await, fresh());
+    replay(&source, &cli, " --without groups", 0);
+    for partition in ["a", "b"] {
+        let reader = copy.partition(partition).group("billing");
+        reader.complete(&reader.pop(9).await).await;
+    }
+    assert_eq!(popped(&copy, "late").await, ["a0", "a1", "a2", "b0"]);
+}
+
+#[tokio::test]
+async fn a_move_keeps_a_timed_pause() {
+    let source = half_consumed().await;
+    let from = Cli::of(&source);
+    from.text("groups pause late --queue q --until 30m");
+    let end = |cli: &Cli| {
+        cli.rows("groups list").iter().find_map(|it| it["pausedUntil"].as_str().map(str::to_owned))
+    };
+    let replay = format!("--data {} replay q", source.api.daemon.data().display());
+    for command in ["import -", &replay] {
+        let (_moved, cli) = fresh();
+        cli.feed(command, from.text("export q"), 0);
+        assert_eq!(end(&cli).unwrap(), end(&from).unwrap());
+    }
+}
+
+#[tokio::test]
+async fn a_move_into_a_queue_in_use_stops_at_the_options_that_it_cannot_carry() {
+    let ((source, from), (_copy, cli)) = (fresh(), fresh());
+    source.push(&["old"]).await;
+    from.text("queues configure q retryLimit=9");
+    cli.text("push q 1 --id new");
+    assert!(replay(&source, &cli, " --without groups", 2).error.contains("set retryLimit=9 there"));
+    cli.text("queues configure q retryLimit=9");
+    replay(&source, &cli, " --without groups", 0);
+}
+
+#[tokio::test]
+async fn a_move_stops_if_a_group_with_a_contract_has_finished_messages() {
+    let desk = Desk::on(Arc::new(Daemon::start(SMALL_FILES)), "advanced", json!({})).await;
+    desk.push("order-1", json!(1)).await;
+    let from = Cli::of(&desk.lane);
+    from.text("groups seek G --queue Q --to-end --skip --yes");
+    let replay = format!("--data {} replay {}", desk.lane.api.daemon.data().display(), desk.lane.queue);
+    for command in ["import -", &replay] {
+        let ((_moved, cli), lines) = (fresh(), from.text("export Q"));
+        cli.text("contracts declare-restore --reason moved --by on-call --yes");
+        assert!(cli.feed(command, &lines, 2).error.contains("--without contract-progress"), "{command}");
+        assert!(cli.rows("queues list").is_empty());
+        cli.feed(&format!("{command} --without contract-progress"), &lines, 0);
     }
 }
 

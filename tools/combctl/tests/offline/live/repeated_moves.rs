@@ -111,7 +111,11 @@ async fn a_second_pass_adds_new_messages_but_stops_if_the_source_has_finished_or
         // A later millisecond, because a line has no finer time.
         crate::point_in_time::now().await;
         reader.push(&["a4"]).await;
-        assert!(copy("", 2).error.contains("finished, cancelled or removed work"));
+        let error = copy("", 2).error;
+        assert!(
+            error.contains("finished, cancelled or removed work") && !error.contains("delete"),
+            "{error}"
+        );
         assert_eq!(copy(" --json --without groups", 0).json()["stored"], 1);
         assert_eq!(popped(&moved, "billing").await, ["a1", "a2", "a3", "a4"]);
     }

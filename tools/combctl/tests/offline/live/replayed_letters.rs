@@ -84,7 +84,10 @@ async fn a_replay_whose_failure_is_lost_is_named_if_nothing_shows_that_its_group
             (from.text("export q"), || lane_on(Daemon::start_on(&restored, SMALL_FILES), &source));
         let running = (!is_offline).then(start);
         let said = match &running {
-            Some(new) => Cli::of(new).feed("import - --without groups", lines, 1),
+            // Only a group with pending messages is created, and it would get the failed one.
+            Some(new) => {
+                Cli::of(new).feed("import -", lines.replace(r#""pending":true"#, r#""pending":false"#), 1)
+            }
             None => from.feed(&format!("import - --to-data {}", restored.display()), lines, 1),
         };
         assert!(said.error.contains("the restore has undone that failure"), "{said:?}");
