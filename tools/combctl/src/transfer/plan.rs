@@ -18,7 +18,7 @@ use super::{Part, Target, Visit};
 use crate::export::{Description, now, parse_time};
 use crate::failure::Failure;
 use crate::live::print::count;
-use crate::live::{Client, contracts, count_schedules};
+use crate::live::{Client, IMPLICIT_LEASE_SECONDS, contracts, count_schedules};
 
 /// An id that leaves the deduplication window sooner than this may do so during the copy.
 const MARGIN_SECONDS: u64 = 120;
@@ -343,9 +343,15 @@ impl Check<'_> {
         };
         let own = self.destination.options(self.queue)?.options;
         let lacking = lacking_options(self.destination, self.queue, whole, true)?;
-        let differing = lacking
-            .iter()
-            .filter(|(name, value)| own.get(*name) != Some(value) && whole.options.contains_key(*name));
+        // A queue that a push has created gets these without anyone choosing them.
+        let is_implicit = |name: &str, value: &Value| match name {
+            "leaseTime" => *value == IMPLICIT_LEASE_SECONDS,
+            "namespace" | "task" => self.queue.split('.').any(|part| value == part),
+            _ => false,
+        };
+        let differing = lacking.iter().filter(|(name, value)| {
+            own.get(*name) != Some(value) && whole.options.contains_key(*name) && !is_implicit(name, value)
+        });
         let list: Vec<_> = differing.map(|(name, value)| format!("{name}={value}")).collect();
         if !list.is_empty() {
             self.add(
