@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::copy::{self, Moment};
 use crate::directory::{Directory, MadeUp};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
 use crate::lost_work::LostWork;
 use crate::output::{Output, warn};
@@ -114,7 +114,8 @@ impl MessageSource {
         };
         let work = remote.temporary_dir()?;
         let point = self.as_of.map_or(Point::Latest, Point::Time);
-        let (mut directory, downloaded) = Remote::recover(point, &work, remote.download(point, &work)?)?;
+        let mut downloaded = remote.download(point, &work, Tolerance::Files)?;
+        let mut directory = Remote::recover(point, &work, &mut downloaded)?;
         if let Some(obstacle) = &downloaded.obstacle {
             warn(&format!("{obstacle}; messages after seq {} are not included", downloaded.seq));
         } else if matches!(point, Point::Latest) {
@@ -168,10 +169,7 @@ impl Remote<'_> {
         let is_foreign =
             found.is_symlink() || (is_shared && found.uid() != rustix::process::geteuid().as_raw());
         if is_foreign || matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Err(Failure::Plain(format!(
-                "another restore or user has {}; name another target",
-                path.display()
-            )));
+            bail!("another restore or user has {}; name another target", path.display());
         }
         let superblock = Layout::new(&path).superblock();
         if superblock.exists() {
@@ -185,23 +183,16 @@ impl Remote<'_> {
         &self,
         point: Point,
         work: &WorkDir,
-    ) -> Result<(Downloaded, Vec<ArchiveError>), ArchiveError> {
+        tolerance: Tolerance,
+    ) -> Result<Downloaded, ArchiveError> {
         let progress = Progress::new("downloading");
-        let mut downloaded = self
-            .archive
-            .download(point, &work.path, Tolerance::Files, &|done, all| progress.set(done, all))?;
-        let damaged = std::mem::take(&mut downloaded.damaged);
-        Ok((downloaded, damaged))
+        self.archive.download(point, &work.path, tolerance, &|done, all| progress.set(done, all))
     }
 
     /// Runs `salvage`.
     pub(crate) fn salvage(&self, target: &Path, keys: &KeySource, output: &Output) -> Result<bool, Failure> {
-        let (work, progress) = (self.work_dir_in(target)?, Progress::new("downloading"));
-        let downloaded =
-            self.archive.download(Point::Latest, &work.path, Tolerance::Commits, &|done, all| {
-                progress.set(done, all)
-            })?;
-        drop(progress);
+        let work = self.work_dir_in(target)?;
+        let downloaded = self.download(Point::Latest, &work, Tolerance::Commits)?;
         downloaded.skipped.iter().for_each(|error| warn(&format!("{error}; using an older snapshot")));
         let named =
             |error: &ArchiveError| (error.damaged_object().unwrap_or("log/").to_owned(), error.to_string());
@@ -237,12 +228,10 @@ impl Remote<'_> {
     }
 
     /// Recovers a downloaded state. An obstacle remains in the result only if it kept that state from being reached.
-    fn recover(
-        point: Point,
-        work: &WorkDir,
-        (mut downloaded, damaged): (Downloaded, Vec<ArchiveError>),
-    ) -> Result<(Directory, Downloaded), Failure> {
-        damaged.iter().for_each(|error| warn(&format!("{error}; using what is left of its file")));
+    fn recover(point: Point, work: &WorkDir, downloaded: &mut Downloaded) -> Result<Directory, Failure> {
+        for error in &downloaded.damaged {
+            warn(&format!("{error}; using what is left of its file"));
+        }
         for error in &downloaded.skipped {
             warn(&format!("{error}; using an older snapshot"));
         }
@@ -251,13 +240,13 @@ impl Remote<'_> {
             _ => Directory::open(&work.path),
         };
         let directory = directory.map_err(|failure| match failure {
-            Failure::Refused { why, .. } => Failure::Plain(format!(
-                "the archived files are damaged, so use `combctl salvage --from`: {why}"
-            )),
+            Failure::Refused { why, .. } => {
+                failure!("the archived files are damaged, so use `combctl salvage --from`: {why}")
+            }
             other => other,
         })?;
         downloaded.obstacle.take_if(|_| directory.last_seq < downloaded.seq);
-        Ok((directory, downloaded))
+        Ok(directory)
     }
 
     /// Runs `restore`.
@@ -273,28 +262,26 @@ impl Remote<'_> {
             (None, time) => time.map_or(Point::Latest, Point::Time),
         };
         let mut work = self.work_dir_in(target)?;
-        let downloaded = self.download(point, &work).map_err(|error| {
+        let mut downloaded = self.download(point, &work, Tolerance::Files).map_err(|error| {
             work.is_kept =
                 matches!(error, ArchiveError::Store(_)) && copy::contents(&work.path).next().is_some();
             let advice = format!("; repeat the command to resume the download in {}", work.path.display());
-            Failure::Plain(format!("{error}{}", if work.is_kept { &advice } else { "" }))
+            failure!("{error}{}", if work.is_kept { &advice } else { "" })
         })?;
-        let (mut directory, downloaded) = Remote::recover(point, &work, downloaded)?;
+        let mut directory = Remote::recover(point, &work, &mut downloaded)?;
         let Downloaded { seq, archived_seq, archived_time, .. } = downloaded;
         if let Some(obstacle) = &downloaded.obstacle {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{obstacle}; --to-seq {seq} restores the commits before that{}",
                 if obstacle.damaged_object().is_some() {
                     ", and `combctl salvage --from` also those after it"
                 } else {
                     ""
                 }
-            )));
+            );
         }
         if let Some(wanted) = moment.to_seq.filter(|wanted| *wanted > seq.0) {
-            return Err(Failure::Plain(format!(
-                "seq {wanted} is not in the archive, which ends with seq {seq}"
-            )));
+            bail!("seq {wanted} is not in the archive, which ends with seq {seq}");
         }
         if seq < archived_seq && !directory.state.ledger().contracts.is_empty() {
             warn(&format!(
@@ -339,24 +326,17 @@ impl Remote<'_> {
             "snapshots": snapshots,
             "holds": holds,
         });
-        if output.is_json {
-            output.json(&document)?;
-        } else {
-            let range = ["url", "restorableFromSeq", "restorableFromTime", "lastSeq", "lastUploadTime"];
-            let summary = table::lines(
-                &[&range[..], &["lastSeqIsRestorable", "objects", "sizeBytes"]].concat(),
-                &document,
-            );
-            output.text(&format!(
-                "{summary}\nSnapshots\n{}",
-                Table::of(&["seq", "time", "object"], &snapshots).text()
-            ))?;
-            if !holds.is_empty() {
-                output.text(&format!("\nHolds\n{}", Table::of(&["object", "copy"], &holds).text()))?;
-            }
-            output.text(&crate::inspect::missing_objects(&document))?;
-            output.text("\nThis is from the list of objects; `combctl verify --from` also finds corrupt ones and gaps.\n")?;
+        let range = ["url", "restorableFromSeq", "restorableFromTime", "lastSeq", "lastUploadTime"];
+        let fields = [&range[..], &["lastSeqIsRestorable", "objects", "sizeBytes"]].concat();
+        let mut text = table::lines(&fields, &document);
+        let _ = write!(text, "\nSnapshots\n{}", Table::of(&["seq", "time", "object"], &snapshots).text());
+        if !holds.is_empty() {
+            let _ = write!(text, "\nHolds\n{}", Table::of(&["object", "copy"], &holds).text());
         }
+        text += &crate::inspect::missing_objects(&document);
+        text +=
+            "\nThis is from the list of objects; `combctl verify --from` also finds corrupt ones and gaps.\n";
+        output.print(&document, &text)?;
         Ok(missing.map(|_| is_restorable)?)
     }
 
@@ -375,8 +355,8 @@ impl Remote<'_> {
             }
         }
         let work = self.temporary_dir()?;
-        let downloaded = self.download(Point::Latest, &work).map(|(mut downloaded, damaged)| {
-            for error in damaged.into_iter().chain(std::mem::take(&mut downloaded.skipped)) {
+        let downloaded = self.download(Point::Latest, &work, Tolerance::Files).map(|mut downloaded| {
+            for error in downloaded.damaged.drain(..).chain(downloaded.skipped.drain(..)) {
                 if audit.damaged.iter().all(|(known, _)| known.damaged_object() != error.damaged_object()) {
                     audit.damaged.push((error, "what the check of the latest state names".to_owned()));
                 }
@@ -415,17 +395,15 @@ impl Remote<'_> {
             .iter()
             .map(|(before, last)| json!({"afterSeq": before.0, "lastSeq": last.0}))
             .collect();
-        match output.is_json {
-            true => output.json(&json!({
-                "whole": is_whole,
-                "findings": findings,
-                "gaps": gaps,
-                "objects": audit.objects,
-                "bytes": audit.bytes,
-                "latest": latest,
-            }))?,
-            false => output.text(&text)?,
-        }
+        let document = json!({
+            "whole": is_whole,
+            "findings": findings,
+            "gaps": gaps,
+            "objects": audit.objects,
+            "bytes": audit.bytes,
+            "latest": latest,
+        });
+        output.print(&document, &text)?;
         Ok(is_whole)
     }
 }

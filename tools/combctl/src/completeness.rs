@@ -193,32 +193,26 @@ impl Completeness {
         Ok((all, Vec::new()))
     }
 
-    /// Adds what the source's partition tables have lost.
-    pub(crate) fn note_lost_rows(&mut self, lost: &[LostRows], document: &mut Value) {
-        self.has_loss |= !lost.is_empty();
+    /// Adds what the source lacks: rows of its partition tables, confirmed commits at the end of its data or Raft log, and
+    /// what a backup has lacked from the start.
+    pub(crate) fn note_source(&mut self, source: &Directory, document: &mut Value) {
+        let (lost, problem) = (&source.lost_rows, source.missing_end.as_deref());
+        self.has_loss |= !lost.is_empty() || problem.is_some();
         self.text.extend(lost.iter().map(|lost| format!("lost: {}\n", lost.cost())));
-        crate::inspect::add(document, "lostRows", lost.iter().map(LostRows::cost).collect());
-    }
-
-    /// Adds that the end of the source's data or Raft log may lack confirmed commits.
-    pub(crate) fn note_missing_end(&mut self, source: &Directory, document: &mut Value) {
-        let problem = source.missing_end.as_deref();
-        self.has_loss |= problem.is_some();
+        add(document, "lostRows", lost.iter().map(LostRows::cost).collect());
         self.text.extend(problem.map(|problem| format!("{problem}\n")));
         add(document, "raftLogProblem", problem.filter(|_| !source.has_corrupt_tail()).into());
-        add(document, "lostMessagesIsMinimum", problem.is_some().into());
-    }
-
-    /// Adds what the source, a backup, has lacked from the start.
-    pub(crate) fn note_gaps(&mut self, gaps: &crate::gaps::Gaps, document: &mut Value) {
+        let gaps = crate::gaps::Gaps::read(source.layout.root());
         if gaps.texts().next().is_some() {
             self.has_loss = true;
             self.text.extend(gaps.texts().map(|text| text + "\n"));
             add(document, "earlierLosses", gaps.texts().collect());
         }
-        if !gaps.missing_end.is_empty() {
-            add(document, "lostMessagesIsMinimum", true.into());
-        }
+        let may_lack_commits = problem.is_some()
+            || !gaps.missing_end.is_empty()
+            || source.has_discarded_commit()
+            || source.has_open_end();
+        add(document, "lostMessagesIsMinimum", may_lack_commits.into());
     }
 
     /// The first line of a report, without its end.

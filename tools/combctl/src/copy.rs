@@ -38,7 +38,7 @@ use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq, WallTime};
 
 use crate::completeness::Completeness;
 use crate::directory::{Directory, MadeUp};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::frame_copies;
 use crate::gaps::Gaps;
 use crate::index::known_runs;
@@ -142,7 +142,7 @@ pub(crate) fn contents(target: &Path) -> impl Iterator<Item = PathBuf> {
 
 pub(crate) fn require_empty(target: &Path) -> Result<(), Failure> {
     match contents(target).next().is_some() {
-        true => Err(Failure::Plain(format!("{} is not empty; name another directory", target.display()))),
+        true => Err(failure!("{} is not empty; name another directory", target.display())),
         false => Ok(()),
     }
 }
@@ -191,10 +191,7 @@ fn report(
     let copy = Loading::Paged.during(|| Directory::open(target))?;
     if copy.last_seq != directory.last_seq {
         let (one, other) = (copy.last_seq, directory.last_seq);
-        return Err(Failure::Plain(format!(
-            "the copy in {} ends with seq {one} instead of {other}; do not use it",
-            target.display()
-        )));
+        bail!("the copy in {} ends with seq {one} instead of {other}; do not use it", target.display());
     }
     let mut origin = match directory.raft_commits {
         0 => String::new(),
@@ -229,27 +226,19 @@ fn report(
     if new_log.is_none() {
         Gaps::add_unreadable(target, checked.lost_locally + checked.lost_remotely)?;
     }
-    checked.note_lost_rows(&directory.lost_rows, &mut document);
-    checked.note_missing_end(directory, &mut document);
-    checked.note_gaps(&Gaps::read(directory.layout.root()), &mut document);
-    if directory.has_discarded_commit() || directory.has_open_end() {
-        crate::inspect::add(&mut document, "lostMessagesIsMinimum", true.into());
-    }
-    match output.is_json {
-        true => {
-            crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
-            crate::inspect::add(&mut document, "raftLogCommits", directory.raft_commits.into());
-            output.json(&document)?;
-        }
-        false => output.text(&format!(
-            "{}{}\n{}{origin}{}",
-            checked.headline(target, directory.last_seq.0),
-            if matches!(checked.verdict(), Ok(true)) { " and passed the recovery check" } else { "" },
-            checked.text,
-            // A backup holds work only when it is restored, which prints these steps.
-            if new_log.is_some() { lost.text() } else { String::new() }
-        ))?,
-    }
+    checked.note_source(directory, &mut document);
+
+    crate::inspect::add(&mut document, "inDoubt", lost.rows().into());
+    crate::inspect::add(&mut document, "raftLogCommits", directory.raft_commits.into());
+    let text = format!(
+        "{}{}\n{}{origin}{}",
+        checked.headline(target, directory.last_seq.0),
+        if matches!(checked.verdict(), Ok(true)) { " and passed the recovery check" } else { "" },
+        checked.text,
+        // A backup holds work only when it is restored, which prints these steps.
+        if new_log.is_some() { lost.text() } else { String::new() }
+    );
+    output.print(&document, &text)?;
     checked.verdict()
 }
 
@@ -261,7 +250,7 @@ fn copy(
     offloaded: Offloaded,
 ) -> Result<Vec<Damaged>, Failure> {
     if directory.last_seq == Seq(0) {
-        return Err(Failure::Plain("nothing was ever written to this log".to_owned()));
+        bail!("nothing was ever written to this log");
     }
     require_empty(target)?;
     create_data_dir(target)?;
@@ -425,9 +414,7 @@ impl Copy<'_> {
                     return error;
                 }
                 let (path, target) = (path.display(), self.to.root().display());
-                Failure::Plain(format!(
-                    "the daemon removed {path} before it was copied: empty {target} and try again"
-                ))
+                failure!("the daemon removed {path} before it was copied: empty {target} and try again")
             })?;
             match copied {
                 _ if number == next_active => {}
@@ -480,26 +467,18 @@ impl Copy<'_> {
             let _ = sealed.spans(&mut |span| spans.push(span));
         }
         // It is damaged as well, or gone: what the segment still says of itself is all there is.
-        let path = self.from.layout.path(FileKind::Segment, segment);
-        let frames = headed(self.from.view.open(&path, OpenMode::Read)?, self.from.log(), segment)?;
-        Ok(comb::engine::index_file::gather(&self.fs, &self.to, (self.log, segment), frames, (&spans, 0))?)
+        let frames = headed(self.from.files(), segment)?;
+        Ok(index_file::gather(&self.fs, &self.to, (self.log, segment), frames, (&spans, 0))?)
     }
 
     /// Indexes the readable runs of a corrupt segment, with a placeholder for each other message that the state has there.
     fn index_from_state(&self, segment: FileNumber) -> Result<(), Failure> {
         let expected = comb::unstable::tables::expected_messages(&self.from.state, &[segment]);
         let (spans, total) = expected.into_values().next().unwrap_or_default();
-        let file = self.from.view.open(&self.from.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
         let is_recovered =
             |found: &io::Result<Found>| !found.as_ref().is_ok_and(|it| it.header.seq > self.from.last_seq);
-        let frames = headed(file, self.from.log(), segment)?.filter(is_recovered);
-        Ok(comb::engine::index_file::gather(
-            &self.fs,
-            &self.to,
-            (self.log, segment),
-            frames,
-            (&spans, total),
-        )?)
+        let frames = headed(self.from.files(), segment)?.filter(is_recovered);
+        Ok(index_file::gather(&self.fs, &self.to, (self.log, segment), frames, (&spans, total))?)
     }
 
     /// Copies a segment: frames sealed for the new log, at the same places. The first damaged stretch, if any; what is there

@@ -20,11 +20,11 @@ use comb::format::checkpoint::{CheckpointInfo, Decoder};
 use comb::format::file_header::{FileHeader, FileKind};
 use comb::format::frame::{FrameKind, frame_bytes};
 use comb::format::superblock::Superblock;
-use comb::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, ReadAt, lock_holder};
+use comb::io::{BLOCK_BYTES, Fs, FsFile as _, OpenMode, OsFs, ReadAt as _, lock_holder};
 use comb::log::walk::Walk;
 use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::files::Files;
 use crate::history::{History, hide_obsolete};
 use crate::member::{self, Until};
@@ -274,9 +274,7 @@ impl Directory {
         }
         let has_all = layout.numbers(&disk, FileKind::Cursor)?.0.first() == Some(&FileNumber(1));
         let too_old = || {
-            Failure::Plain(format!(
-                "seq {seq} is no longer in the files: they reach back to seq {oldest}; {WINDOW_ADVICE}"
-            ))
+            failure!("seq {seq} is no longer in the files: they reach back to seq {oldest}; {WINDOW_ADVICE}")
         };
         if seq == Seq(0) || (begin.is_none() && !has_all) {
             return Err(too_old());
@@ -298,7 +296,7 @@ impl Directory {
         };
         if directory.last_seq != seq {
             let last = directory.last_seq;
-            return Err(Failure::Plain(format!("seq {seq} is not in the files: they end with seq {last}")));
+            bail!("seq {seq} is not in the files: they end with seq {last}");
         }
         Ok(Directory { is_rewound: true, ..directory })
     }
@@ -437,10 +435,10 @@ pub(crate) fn reject_corrupt_tail(path: &Path) -> Result<(), Failure> {
     let has_crashed = identify(path).is_ok_and(|(_, block, _)| block.clean_seq == Seq(0));
     let open = || crate::partitions::Loading::Paged.during(|| Directory::open(path));
     if has_crashed && open().is_ok_and(|directory| directory.has_corrupt_tail()) {
-        return Err(Failure::Plain(format!(
+        bail!(
             "the last commit of {} is corrupt, and may have been confirmed; check the disk, and use the result of `combctl salvage`",
             path.display()
-        )));
+        );
     }
     Ok(())
 }
@@ -477,11 +475,21 @@ pub(crate) fn checkpoint_info<F: Fs>(
     log: LogId,
     seq: Seq,
 ) -> Result<CheckpointInfo, Failure> {
+    Ok(*open_checkpoint(fs, layout, log, seq)?.info())
+}
+
+/// A checkpoint whose records can be read.
+pub(crate) fn open_checkpoint<F: Fs>(
+    fs: &F,
+    layout: &Layout,
+    log: LogId,
+    seq: Seq,
+) -> Result<Decoder<impl FnMut(u64, usize) -> Result<bytes::Bytes, Failure> + use<F>>, Failure> {
     let path = layout.checkpoint(seq);
     let file = fs.open(&path, OpenMode::Read)?;
-    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-    let decoder = Decoder::new(read, file.bytes()?, log, seq).map_err(|error| error.within(&path))?;
-    Ok(*decoder.info())
+    let size = file.bytes()?;
+    let read = move |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
+    Decoder::new(read, size, log, seq).map_err(|error| error.within(&path))
 }
 
 /// A commit that nothing vouches for yet.

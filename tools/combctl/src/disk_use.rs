@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use comb::broker::state::State;
+use comb::format::run::RUN_HEADER_BYTES;
 use comb::types::{FileNumber, Offset, PartitionId, QueueId};
 use comb::unstable::{ArchiveShares, Round, Tally};
 
@@ -83,7 +84,8 @@ impl DiskUse {
                 && let Ok(Some(run)) = messages.run(state, id, offset)
             {
                 // Reporting corruption is the job of `verify`.
-                shares.add(&mut round, &run, id, &messages.stored_entries(&run).unwrap_or_default());
+                let stored = messages.stored_run(&run).unwrap_or_default();
+                shares.add(&mut round, &run, id, stored.get(RUN_HEADER_BYTES..).unwrap_or_default());
             }
             shares.divide(start, bytes, &mut self.evidence);
         }

@@ -2,6 +2,7 @@
 //!
 //! A file that is named is read without the state, so that one of a directory with damage can be looked at, too.
 
+use std::io::{BufWriter, StdoutLock, Write as _};
 use std::path::Path;
 
 use clap::Args;
@@ -20,10 +21,10 @@ use serde_json::{Value, json};
 
 use crate::directory::{Directory, identify};
 use crate::export::{Message, with_raw};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::files::Files;
 use crate::groups::each_group;
-use crate::output::{Lines, Output, relative, warn};
+use crate::output::{Output, buffered, relative, warn};
 use crate::range::Range;
 use crate::records::{attribute_fields, described, names};
 use crate::scan::Scan;
@@ -66,13 +67,13 @@ pub(crate) fn run(
     output: &Output,
 ) -> Result<bool, Failure> {
     let mut dump =
-        Dump { selection, keys, is_json: output.is_json, state: State::default(), lines: Lines::new() };
+        Dump { selection, keys, is_json: output.is_json, state: State::default(), lines: buffered() };
     let result = match &selection.file {
         Some(file) => dump.file(path, file),
         None => dump.groups(path).map(|()| true),
     };
     // Not lost with an error that came behind it.
-    dump.lines.end()?;
+    dump.lines.flush()?;
     result
 }
 
@@ -82,7 +83,7 @@ struct Dump<'a> {
     is_json: bool,
     /// For names. Empty where a file is read alone.
     state: State,
-    lines: Lines,
+    lines: BufWriter<StdoutLock<'static>>,
 }
 
 /// A frame's place.
@@ -110,7 +111,7 @@ impl Dump<'_> {
             }
             false => format!("{seq}  {file}:{position}  {kind}  {fields}"),
         };
-        Ok(self.lines.put(&escape::json(&line))?)
+        Ok(writeln!(self.lines, "{}", escape::json(&line))?)
     }
 
     /// Groups from the cursor files that are kept, each with its messages.
@@ -153,10 +154,10 @@ impl Dump<'_> {
             Some((kind, number))
         });
         let Some((kind, number)) = known else {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{name:?} is neither a segment nor a cursor file or partition table of {}; use a name such as cursors/0000000000000001.wal",
                 root.display()
-            )));
+            );
         };
         if kind == FileKind::Segment {
             crate::frame_copies::redo(&view, &layout, &superblock)?;

@@ -11,18 +11,16 @@ use std::sync::Arc;
 
 use comb::broker::state::ledger::Ledger;
 use comb::cursor::read_body;
-use comb::format::checkpoint::Decoder;
 use comb::format::delta::Delta;
 use comb::format::ledger::{LedgerDelta, Operation};
 use comb::format::record::Record;
 use comb::http::evidence::{full_record, full_statement, record};
-use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 use comb::types::{FileNumber, IdHash, OperationId, Seq};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::directory::{Directory, open_checkpoint};
+use crate::failure::{Failure, bail, failure};
 use crate::groups::each_group;
 use crate::output::{Output, relative};
 use crate::table::{Table, shown};
@@ -67,9 +65,9 @@ struct Witness {
 /// # Errors
 /// It is not known, or the files cannot be read, or they contradict themselves.
 pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Result<bool, Failure> {
-    let id = uuid::Uuid::try_parse(id).map(|id| OperationId(id.as_u128())).map_err(|_| {
-        Failure::Plain(format!("{id:?} is not an operation id; expected a UUID such as {}", OperationId(0)))
-    })?;
+    let id = uuid::Uuid::try_parse(id)
+        .map(|id| OperationId(id.as_u128()))
+        .map_err(|_| failure!("{id:?} is not an operation id; expected a UUID such as {}", OperationId(0)))?;
     let mut trail = follow(directory, id)?;
     let in_memory = directory.state.ledger().operations.get(&id).cloned();
     let is_archived = in_memory.is_none();
@@ -88,25 +86,22 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
         (operation, record(&directory.state.operation_view(known)))
     };
     if trail.last.as_ref().is_some_and(|last| without_history(last) != without_history(&operation)) {
-        return Err(Failure::Plain(format!(
+        bail!(
             "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
-        )));
+        );
     }
     comb::unstable::tables::load_letters(&mut directory.state, &operation)?;
     let report = directory.state.operation_report(directory.state.operation_view(&operation));
     let (completion, record) = (full_statement(&report), full_record(&report));
     let is_complete = completion.get("complete") == Some(&Value::Bool(true));
     let source = if is_archived { "archive" } else { "ledger" };
-    if output.is_json {
-        output.json(&json!({
-            "directory": output.about(directory),
-            "completion": completion,
-            "operation": record,
-            "heldBy": source,
-            "witnesses": trail.witnesses,
-        }))?;
-        return Ok(is_complete);
-    }
+    let document = json!({
+        "directory": output.about(directory),
+        "completion": completion,
+        "operation": record,
+        "heldBy": source,
+        "witnesses": trail.witnesses,
+    });
     let mut text = output.head(directory);
     let said = shown("", completion.get("statement"));
     let history = record.get("history").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
@@ -116,7 +111,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
     }
     let _ = writeln!(text, "\nSupporting records (from the {source}):\n");
     text.push_str(&table(&trail.witnesses));
-    output.text(&text)?;
+    output.print(&document, &text)?;
     Ok(is_complete)
 }
 
@@ -143,13 +138,9 @@ fn table(witnesses: &[Witness]) -> String {
             witness.position.to_string(),
             witness.record.to_owned(),
         ];
-        if witness.changes.is_empty() {
-            let [seq, time, file, position, record] = std::mem::take(&mut place);
-            table.row([seq, time, file, position, record, String::new(), String::new(), String::new()]);
-        }
-        for Change { field, from, to } in &witness.changes {
-            let [seq, time, file, position, record] = std::mem::take(&mut place);
-            table.row([seq, time, file, position, record, field.clone(), word(from), word(to)]);
+        let changes = witness.changes.iter().map(|it| [it.field.clone(), word(&it.from), word(&it.to)]);
+        for change in changes.chain(witness.changes.is_empty().then(Default::default)) {
+            table.row([&std::mem::take(&mut place)[..], &change].concat());
         }
     }
     table.text()
@@ -165,17 +156,14 @@ struct Trail {
 
 /// Follows an operation from the older checkpoint on, or from the newer one where files behind the older are damaged.
 fn follow(directory: &Directory, id: OperationId) -> Result<Trail, Failure> {
-    let mut result = None;
+    let mut failure = None;
     for checkpoint in directory.checkpoints.iter().copied().map(Some) {
         match follow_from(directory, id, checkpoint) {
             Ok(trail) => return Ok(trail),
-            Err(error) => result = Some(error),
+            Err(error) => failure = Some(error),
         }
     }
-    match result {
-        Some(error) => Err(error),
-        None => follow_from(directory, id, None),
-    }
+    failure.map_or_else(|| follow_from(directory, id, None), Err)
 }
 
 fn follow_from(
@@ -227,10 +215,7 @@ struct Absorbed {
 impl Absorbed {
     fn read(directory: &Directory, seq: Seq, id: OperationId) -> Result<Absorbed, Failure> {
         let path = directory.layout.checkpoint(seq);
-        let file = directory.view.open(&path, OpenMode::Read)?;
-        let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-        let mut decoder = Decoder::new(read, file.bytes()?, directory.log(), seq)
-            .map_err(|error: Failure| error.within(&path))?;
+        let mut decoder = open_checkpoint(&directory.view, &directory.layout, directory.log(), seq)?;
         let mut operation = None;
         decoder.for_each(|delta| {
             if let Delta::Ledger(delta) = delta

@@ -8,6 +8,18 @@ use comb::format::DecodeError;
 use comb::types::Seq;
 use thiserror::Error;
 
+/// A [`Failure::Plain`] with a formatted text.
+macro_rules! failure {
+    ($($text:tt)+) => { $crate::failure::Failure::Plain(format!($($text)+)) };
+}
+
+/// Returns such a failure from the enclosing function or closure.
+macro_rules! bail {
+    ($($text:tt)+) => { return Err($crate::failure::failure!($($text)+)) };
+}
+
+pub(crate) use {bail, failure};
+
 /// An error that ends the command.
 #[derive(Debug, Error)]
 pub(crate) enum Failure {

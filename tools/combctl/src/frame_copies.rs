@@ -84,22 +84,25 @@ pub(crate) fn last_segment(files: Files<'_>) -> io::Result<Option<FileNumber>> {
 pub(crate) fn patches(files: Files<'_>) -> io::Result<HashMap<PathBuf, Vec<(u64, Bytes)>>> {
     let (mut messages, mut patches) = (files.messages(), HashMap::<_, Vec<_>>::new());
     let mut is_local = HashMap::new();
+    let mut add = |(segment, position): Place, copy: &[u8]| {
+        let mut frame = copy.to_vec();
+        frame.resize(copy.len().next_multiple_of(BLOCK_BYTES), 0);
+        patches
+            .entry(files.layout.path(FileKind::Segment, segment))
+            .or_default()
+            .push((position, frame.into()));
+    };
     each_commit(files, |found| {
         let Some((at, copy)) = read_copy(&found.body) else { return };
-        let path = messages.path(at.segment);
 
         if *is_local.entry(at.segment).or_insert_with(|| files.local(at.segment).is_some())
             && !matches!(messages.frame_of(found.header.seq, &at), Ok(Some(_)))
         {
-            let mut frame = copy.to_vec();
-            frame.resize(copy.len().next_multiple_of(BLOCK_BYTES), 0);
-            patches.entry(path).or_default().push((at.position, frame.into()));
+            add((at.segment, at.position), copy);
         }
     })?;
     for (at, copy) in damaged_copies(files)? {
-        let mut frame = copy.to_vec();
-        frame.resize(copy.len().next_multiple_of(BLOCK_BYTES), 0);
-        patches.entry(messages.path(at.0)).or_default().push((at.1, frame.into()));
+        add(at, &copy);
     }
     Ok(patches)
 }

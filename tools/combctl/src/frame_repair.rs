@@ -22,7 +22,6 @@ use comb::format::id_hash;
 use comb::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, Runs};
 use comb::io::{BLOCK_BYTES, FsFile as _, ReadAt as _};
 use comb::log::walk::REPLACED_HEADER;
-use comb::log::walk::Walk;
 use comb::types::{FileNumber, LogId, LogTime, MessageId, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::tables::peek_partition;
 use comb::unstable::{bound_offset, entry_mask};
@@ -165,9 +164,7 @@ fn made_up_header(
     (segment, range): (FileNumber, Range<u64>),
     neighbour: Option<FrameHeader>,
 ) -> Result<FrameHeader, Failure> {
-    let first = Walk::open(files.open(FileKind::Segment, segment)?, files.log, FileKind::Segment, segment)
-        .ok()
-        .map(|walk| walk.header().after_seq);
+    let first = files.walk(FileKind::Segment, segment).ok().map(|walk| walk.header().after_seq);
     let first = first.filter(|seq| *seq != REPLACED_HEADER && range.start == BLOCK_BYTES as u64);
     let mut header = FrameHeader {
         kind: FrameKind::Commit,

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use comb::engine::{Layout, history};
-use comb::format::checkpoint::{CheckpointInfo, Decoder};
+use comb::format::checkpoint::CheckpointInfo;
 use comb::format::delta::Delta;
 use comb::format::file_header::FileKind;
 use comb::format::superblock::Superblock;
-use comb::io::{Entry, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _};
+use comb::io::{Entry, OsFs};
 use comb::types::{LogId, Seq};
 
+use crate::directory::open_checkpoint;
 use crate::failure::Failure;
 use crate::view::{Horizon, Retired, View};
 
@@ -91,9 +92,7 @@ pub(crate) fn dropped_segments(
     log: LogId,
     checkpoint: Seq,
 ) -> Result<(CheckpointInfo, Vec<RangeInclusive<u64>>), Failure> {
-    let file = view.open(&layout.checkpoint(checkpoint), OpenMode::Read)?;
-    let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-    let mut decoder = Decoder::new(read, file.bytes()?, log, checkpoint)?;
+    let mut decoder = open_checkpoint(view, layout, log, checkpoint)?;
     let mut dropped = Vec::new();
     decoder.for_each(|delta| {
         if let Delta::SegmentsDropped { first, last } = delta {

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use comb::engine::machine::Machine as _;
 use comb::engine::{Layout, index_file};
 use comb::format::file_header::FileKind;
-use comb::io::{Fs, FsFile as _, LockGuard, OpenMode, OsFs, ReadAt as _};
+use comb::io::{Fs as _, FsFile as _, LockGuard, OpenMode, OsFs, ReadAt as _};
 use comb::types::{FileNumber, LogId};
 use comb::unstable::{Content, compress_segment};
 use serde_json::json;
 
 use crate::directory::{Directory, identify};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::files::Files;
 use crate::output::{Output, warn};
 use crate::progress::Progress;
@@ -120,10 +120,10 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
         }
         let difference = compare(layout, log, *segment)?;
         if difference == Some(Difference::SegmentIsShort) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} is damaged: it has fewer messages than its index, so the index was kept; run `combctl verify` to see what is lost",
                 layout.path(FileKind::Segment, *segment).display()
-            )));
+            );
         }
         if difference.is_some() {
             let rebuilt = index_file::rebuild(&disk, layout, log, *segment);
@@ -156,11 +156,7 @@ pub(crate) fn reindex(path: &Path, output: &Output) -> Result<bool, Failure> {
     }
     built.sort_unstable();
     built.dedup();
-    match output.is_json {
-        true => output.json(&json!({"segments": sealed.len(), "built": built}))?,
-        false => {
-            output.text(&format!("sealed segments: {}, indexes rebuilt: {}\n", sealed.len(), built.len()))?
-        }
-    }
+    let text = format!("sealed segments: {}, indexes rebuilt: {}\n", sealed.len(), built.len());
+    output.print(&json!({"segments": sealed.len(), "built": built}), &text)?;
     Ok(is_complete)
 }

@@ -8,7 +8,7 @@ use comb::log::files::UNFINISHED_SALVAGE;
 use comb::{Builder, Comb, ErrorKind};
 
 use crate::directory::{identify, reject_corrupt_tail};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::keys::KeySource;
 
 /// By default the broker keeps partitions and caches in memory for consumers, and here there are none. Unlike a fixed
@@ -50,11 +50,11 @@ impl Inside {
     /// It holds other files, a daemon has it open, or recovery fails.
     pub(crate) fn open(path: &Path, keys: &KeySource) -> Result<Inside, Failure> {
         if comb::replication::is_member(path) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} belongs to a cluster, and writing to it would make it differ from the other members; \
                  send the messages to the running cluster with --to",
                 path.display()
-            )));
+            );
         }
         if path.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
             match identify(path) {
@@ -67,10 +67,10 @@ impl Inside {
         reject_corrupt_tail(path)?;
         // Opening it would remove the list before a daemon has reported it.
         if path.join(crate::gaps::NAME).exists() {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} is an incomplete backup; `combctl verify` names its losses. Restore it, and write to the result",
                 path.display()
-            )));
+            );
         }
         let builder =
             SETTINGS.iter().fold(Comb::builder(path), |builder, (key, value)| builder.set(key, value));

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use comb::broker::operation::steps::Standing;
-use comb::broker::state::{Group, Queue};
+use comb::broker::state::Group;
 use comb::engine::{Layout, history};
 use comb::format::attribute::Owner;
 use comb::format::attribute::timeline::Timeline;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::directory::{Directory, checkpoint_info, identify};
 use crate::disk_use::{DiskUse, partition_bytes};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::listing::{Listing, print_json};
 use crate::output::Output;
 use crate::partitions::PartitionWalk;
@@ -202,7 +202,7 @@ fn state(
         None => state.queues().names().map(|(_, id)| id).collect(),
         Some(name) => {
             let known = state.queues().id_of(name);
-            vec![known.ok_or_else(|| Failure::Plain(format!("there is no queue {name:?}")))?]
+            vec![known.ok_or_else(|| failure!("there is no queue {name:?}"))?]
         }
     };
     ids.sort_unstable();
@@ -254,7 +254,17 @@ fn state(
         }
         let Some(queue) = state.queues().get(&id) else { continue };
         let letters = members.iter().map(|(group, ..)| u64::from(group.letters)).sum::<u64>();
-        queues.push(queue_row(queue, used, queue.partitions.len(), members.len(), count, letters));
+        queues.push(json!({
+            "queue": &*queue.name,
+            "partitions": queue.partitions.len(),
+            "messages": count,
+            "groups": members.len(),
+            "deadLetters": letters,
+            "bytes": used.queues.get(&id).unwrap_or(&0),
+            "deadLetterBytes": used.dead_letters.get(&id).unwrap_or(&0),
+            "evidenceBytes": used.evidence.get(&id).unwrap_or(&0),
+            "created": wire_time(queue.created),
+        }));
         for (group, waiting, leased) in members {
             groups.push(json!({
                 "queue": &*queue.name,
@@ -279,27 +289,6 @@ fn state(
     add(document, "operations", Standing::ALL.iter().filter_map(count).collect());
     add(document, "tables", crate::rows::tables(state));
     Ok(Vec::new())
-}
-
-fn queue_row(
-    queue: &Queue,
-    used: &DiskUse,
-    partitions: usize,
-    groups: usize,
-    messages: u64,
-    letters: u64,
-) -> Value {
-    json!({
-        "queue": &*queue.name,
-        "partitions": partitions,
-        "messages": messages,
-        "groups": groups,
-        "deadLetters": letters,
-        "bytes": used.queues.get(&queue.id).unwrap_or(&0),
-        "deadLetterBytes": used.dead_letters.get(&queue.id).unwrap_or(&0),
-        "evidenceBytes": used.evidence.get(&queue.id).unwrap_or(&0),
-        "created": wire_time(queue.created),
-    })
 }
 
 fn text(document: &Value) -> String {

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::headers::{self, Headers};
 use crate::output::Output;
 use crate::table::Table;
@@ -50,7 +50,7 @@ fn from_environment() -> Option<String> {
 
 impl From<EncryptionError> for Failure {
     fn from(error: EncryptionError) -> Failure {
-        Failure::Plain(format!("{error} ({})", error.code()))
+        failure!("{error} ({})", error.code())
     }
 }
 
@@ -66,8 +66,7 @@ pub(crate) fn decrypt_field(
     field: &Value,
     message_id: Option<&str>,
 ) -> Result<(Headers, String), Failure> {
-    let invalid =
-        || Failure::Plain("encryptedPayload or messageId is invalid; do not edit these fields".into());
+    let invalid = || failure!("encryptedPayload or messageId is invalid; do not edit these fields");
     let stored = field.get("base64").and_then(|text| STANDARD.decode(text.as_str()?).ok());
     let stored = stored.filter(|stored| KeyId::of_payload(stored).is_some()).ok_or_else(invalid)?;
     let id = message_id.and_then(|id| uuid::Uuid::try_parse(id).ok()).ok_or_else(invalid)?;
@@ -96,12 +95,10 @@ pub(crate) fn run(directory: &Directory, keys: &Keyring, output: &Output) -> Res
         json!({"keyId": key.to_string(), "status": status(key, messages), "queue": queue, "messages": messages})
     });
     let rows: Vec<Value> = rows.collect();
-    if output.is_json {
-        output.json(&json!({"keys": rows}))?;
-    } else if rows.is_empty() {
-        output.text("no retained message is encrypted\n")?;
-    } else {
-        output.text(&Table::of(&["keyId", "status", "queue", "messages"], &rows).text())?;
-    }
+    let text = match rows.is_empty() {
+        true => "no retained message is encrypted\n".to_owned(),
+        false => Table::of(&["keyId", "status", "queue", "messages"], &rows).text(),
+    };
+    output.print(&json!({"keys": rows}), &text)?;
     Ok(given.is_empty() || needed.keys().all(|(key, _)| given.contains(key)))
 }

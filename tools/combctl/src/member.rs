@@ -11,7 +11,7 @@ use comb::wiring::broker_settings;
 use serde_json::{Value, json};
 
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::output::warn;
 use crate::timeline::timeline_in;
 
@@ -58,7 +58,7 @@ pub(crate) fn open_at(path: &Path, seq: Seq) -> Result<Directory, Failure> {
         let directory = extend(data.filter(|data| data.last_seq < seq).ok_or(error)?, Until::Seq(seq))?;
         match directory.last_seq {
             last if last == seq => Ok(directory),
-            last => Err(Failure::Plain(format!("seq {seq} is not in the files: they end with seq {last}"))),
+            last => Err(failure!("seq {seq} is not in the files: they end with seq {last}")),
         }
     })
 }

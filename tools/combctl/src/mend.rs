@@ -25,7 +25,7 @@ use comb::unstable::{Content, check_index, substitute_for};
 use comb::wiring::broker_settings;
 
 use crate::directory::{checkpoint_info, freeze};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::files::Files;
 use crate::frame_copies::{last_segment, patches};
 use crate::frame_repair::FrameRepair;
@@ -109,8 +109,9 @@ fn with_indexes(
         return Ok(None);
     }
     let (view, mut indexed) = (View::new(plain.clone()), plain.clone());
+    let files = Files::new(&view, layout, block.log);
     for (segment, path) in paths {
-        indexed.held.insert(path.clone(), make_index(&view, layout, block.log, *segment, (&[], 0))?);
+        indexed.held.insert(path.clone(), make_index(files, *segment, (&[], 0))?);
     }
     let readable = View::new(indexed.clone());
     freeze(&readable, layout, block)?;
@@ -121,7 +122,7 @@ fn with_indexes(
     let expected = expected_messages(&state, &paths.iter().map(|(segment, _)| *segment).collect::<Vec<_>>());
     drop((state, readable));
     for ((segment, (spans, total)), (_, path)) in expected.into_iter().zip(paths) {
-        indexed.held.insert(path.clone(), make_index(&view, layout, block.log, segment, (&spans, total))?);
+        indexed.held.insert(path.clone(), make_index(files, segment, (&spans, total))?);
     }
     Ok(Some(indexed))
 }
@@ -158,13 +159,11 @@ fn needs_index(view: &View, layout: &Layout, log: LogId, segment: FileNumber) ->
 
 /// Writes an index to a temporary file, which has no name afterwards.
 fn make_index(
-    view: &View,
-    layout: &Layout,
-    log: LogId,
+    files @ Files { log, .. }: Files<'_>,
     segment: FileNumber,
     expected: (&[SpanRow], u64),
 ) -> Result<Arc<Content<DirectFile>>, Failure> {
-    let frames = headed(view.open(&layout.path(FileKind::Segment, segment), OpenMode::Read)?, log, segment)?;
+    let frames = headed(files, segment)?;
     let (fs, root) =
         (OsFs::buffered(), std::env::temp_dir().join(format!("combctl-{}", uuid::Uuid::new_v4())));
     let work = Layout::new(&root);
@@ -174,9 +173,9 @@ fn make_index(
         .and_then(|()| Content::open(&fs, &work.index(segment), OpenMode::Read));
     let _ = std::fs::remove_dir_all(&root);
     index.map(Arc::new).map_err(|error| {
-        Failure::Plain(format!(
+        failure!(
             "cannot make an index for segment {segment}: {error}; check the disk, and that TMPDIR is writable and has space"
-        ))
+        )
     })
 }
 

@@ -14,16 +14,19 @@ use comb::format::delta::CursorState;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, body_hash};
+use comb::format::index::Filter;
 use comb::format::lost::repair_run;
 use comb::format::run::{Damage, RUN_HEADER_BYTES};
 use comb::index::runs::{Place, Run};
 use comb::index::{Found, Ids, Lookup};
 use comb::io::{Fs as _, OpenMode, ReadAt as _};
-use comb::log::walk::{self, Walk};
+use comb::log::sealed::Sealed;
+use comb::log::walk;
 use comb::types::{FileNumber, GroupId, IdHash, LogId, LogTime, Offset, PartitionId, Seq, WallTime};
 use comb::unstable::tables::PartitionsBySegment;
 
 use crate::failure::Failure;
+use crate::files::Files;
 use crate::remote;
 use crate::view::{View, ViewFile};
 
@@ -131,15 +134,6 @@ impl Messages {
         Ok(file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize)?)
     }
 
-    /// The bytes after a run's header, unverified.
-    ///
-    /// # Errors
-    /// The segment cannot be read.
-    pub(crate) fn stored_entries(&mut self, run: &Run) -> Result<bytes::Bytes, Failure> {
-        let position = run.place.position + RUN_HEADER_BYTES as u64;
-        Ok(self.segment(run.place.segment)?.read_at(position, run.bytes as usize)?)
-    }
-
     /// Where a group stands in a partition, also where it has yet to begin. If only an unreadable offloaded index
     /// knows its start, this is the earliest that is possible.
     ///
@@ -185,6 +179,12 @@ impl Messages {
             }
         }
         Ok(hits)
+    }
+
+    /// The filter of the ids in a segment; `None` if its index file is unreadable.
+    pub(crate) fn id_filter(&self, segment: FileNumber) -> Option<Filter> {
+        let file = self.view.open(&self.layout.index(segment), OpenMode::Cached).ok()?;
+        Sealed::open(file, self.log, segment).ok()?.filter().ok()
     }
 
     fn segment(&mut self, segment: FileNumber) -> Result<&ViewFile, Failure> {
@@ -341,9 +341,8 @@ impl Messages {
     /// There is none that is whole.
     pub(crate) fn frame(&self, place: Place) -> Result<walk::Found, Failure> {
         let path = self.path(place.segment);
-        let file = self.view.open(&path, OpenMode::Read)?;
-        let mut walk = Walk::open(file, self.log, FileKind::Segment, place.segment)
-            .map_err(|error| Failure::file(&path, 0, error))?;
+        let mut walk =
+            Files::new(&self.view, &self.layout, self.log).walk(FileKind::Segment, place.segment)?;
         while let Some(found) = walk.next_frame()? {
             if walk.resume().position > place.position {
                 return Ok(found);

@@ -18,23 +18,15 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Prints a document.
-    ///
-    /// # Errors
-    /// Standard output does not take it.
-    pub(crate) fn json(&self, value: &Value) -> io::Result<()> {
-        self.text(&format!("{value:#}\n"))
-    }
-
     /// Prints the document, or the text for people.
     pub(crate) fn print(&self, value: &Value, text: &str) -> io::Result<()> {
-        if self.is_json { self.json(value) } else { self.text(text) }
+        if self.is_json { self.text(&format!("{value:#}\n")) } else { self.text(text) }
     }
 
     /// Prints lines of text, escaped. The caller escapes names that may contain line breaks.
     ///
     /// # Errors
-    /// As `Lines::put`.
+    /// Standard output does not take them. `main` treats a closed pipe as success.
     pub(crate) fn text(&self, text: &str) -> io::Result<()> {
         let lines: Vec<_> = text.split('\n').map(escape::text).collect();
         io::stdout().write_all(lines.join("\n").as_bytes())
@@ -44,10 +36,9 @@ impl Output {
     #[must_use]
     pub(crate) fn head(&self, directory: &Directory) -> String {
         let mut text = format!("{} up to seq {}", directory.layout.root().display(), directory.last_seq);
-        let _ = match &directory.live {
-            Some(pid) => write!(text, "; process {pid} is writing to it, and later changes are not shown"),
-            None => Ok(()),
-        };
+        if let Some(pid) = &directory.live {
+            let _ = write!(text, "; process {pid} is writing to it, and later changes are not shown");
+        }
         if let Some(cut) = directory.report.cut {
             let _ = write!(text, "; the next startup discards seq {cut}, which is incomplete");
         }
@@ -77,31 +68,9 @@ pub(crate) fn warn(text: &str) {
     let _ = writeln!(io::stderr(), "combctl: {}", escape::text(text));
 }
 
-/// Lines that are printed one after the other, however many there are.
-pub(crate) struct Lines(BufWriter<StdoutLock<'static>>);
-
-impl Lines {
-    /// On standard output.
-    pub(crate) fn new() -> Lines {
-        Lines(BufWriter::with_capacity(64 << 10, io::stdout().lock()))
-    }
-
-    /// Prints a line.
-    ///
-    /// # Errors
-    /// Standard output does not take it. `main` knows that a reader who has seen enough is none.
-    pub(crate) fn put(&mut self, line: &str) -> io::Result<()> {
-        self.0.write_all(line.as_bytes())?;
-        self.0.write_all(b"\n")
-    }
-
-    /// Prints what is left.
-    ///
-    /// # Errors
-    /// As `put`.
-    pub(crate) fn end(mut self) -> io::Result<()> {
-        self.0.flush()
-    }
+/// Standard output with a buffer, for any number of lines. Flush it at the end.
+pub(crate) fn buffered() -> BufWriter<StdoutLock<'static>> {
+    BufWriter::with_capacity(64 << 10, io::stdout().lock())
 }
 
 /// A file's path as it is shown: within the data directory.

@@ -9,12 +9,6 @@ pub(crate) struct Range {
     pub(crate) last: u64,
 }
 
-impl Default for Range {
-    fn default() -> Range {
-        Range { first: 0, last: u64::MAX }
-    }
-}
-
 impl Range {
     /// Whether a number is in it.
     pub(crate) fn contains(self, number: u64) -> bool {

@@ -4,6 +4,7 @@
 
 use std::io;
 
+use comb::format::file_header::FileKind;
 use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, mark};
 use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, Runs};
 use comb::io::{BLOCK_BYTES, FsFile as _, ReadAt as _};
@@ -11,6 +12,7 @@ use comb::log::appender::Resume;
 use comb::log::walk::{Found, Walk};
 use comb::types::{FileNumber, LogId, LogTime, Seq};
 
+use crate::files::Files;
 use crate::view::ViewFile;
 
 /// Frames, one after the other, and what is between them.
@@ -143,12 +145,11 @@ fn split_at_damage(found: Found, since: LogTime) -> Vec<Found> {
 /// # Errors
 /// The file cannot be read.
 pub(crate) fn headed(
-    file: ViewFile,
-    log: LogId,
+    files: Files<'_>,
     segment: FileNumber,
 ) -> io::Result<impl Iterator<Item = io::Result<Found>>> {
-    let mut last = LogTime(0);
-    Ok(frame_headers(&file, log, segment)?.into_iter().flat_map(move |(position, header)| {
+    let (file, mut last) = (files.open(FileKind::Segment, segment)?, LogTime(0));
+    Ok(frame_headers(&file, files.log, segment)?.into_iter().flat_map(move |(position, header)| {
         let since = std::mem::replace(&mut last, header.log_time);
         match file.read_at(position + FRAME_HEADER_BYTES as u64, header.body_bytes as usize) {
             Ok(body) => {

@@ -10,6 +10,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
@@ -37,6 +38,12 @@ pub(crate) fn temporary_bytes() -> u64 {
     });
     // This much stays in the buffer.
     usable.max(buffer_bytes() as u64 / 2)
+}
+
+/// Creates a private file and removes its name.
+pub(crate) fn unnamed_file(path: &Path) -> io::Result<File> {
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+    fs::remove_file(path).map(|()| file)
 }
 
 pub(crate) struct Sorter<const N: usize> {
@@ -83,8 +90,7 @@ impl<const N: usize> Sorter<N> {
             Some(last) => (Rc::clone(&last.file), last.rest.end),
             None => {
                 let path = std::env::temp_dir().join(format!("combctl-{}", uuid::Uuid::new_v4()));
-                let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-                fs::remove_file(path).map(|()| (Rc::new(file), 0))?
+                (Rc::new(unnamed_file(&path)?), 0)
             }
         };
         let encoded = self.encode();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 
 pub(crate) struct Spool {
     pub(crate) path: PathBuf,
@@ -26,7 +26,7 @@ impl Spool {
         let is_inside = directory.is_dir() && access(directory.join(".."), Access::WRITE_OK).is_err();
         let path = if is_inside { directory.join(name) } else { directory.with_file_name(name) };
         if path.exists() {
-            return Err(Failure::Plain(format!("{} already exists; name another target", path.display())));
+            bail!("{} already exists; name another target", path.display());
         }
         Ok(Spool { path, messages: 0, file: None })
     }

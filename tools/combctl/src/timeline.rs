@@ -10,7 +10,6 @@ use comb::cursor::read_body;
 use comb::engine::Layout;
 use comb::format::attribute::Owner;
 use comb::format::attribute::timeline::Timeline;
-use comb::format::checkpoint::Decoder;
 use comb::format::delta::{Cause, Delta};
 use comb::format::file_header::FileKind;
 use comb::format::frame::{FrameKind, MessageRef};
@@ -18,12 +17,12 @@ use comb::format::record::Record;
 use comb::format::run::{RunForm, Runs};
 use comb::format::superblock::Superblock;
 use comb::http::wire_time;
-use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb::io::ReadAt as _;
 use comb::log::walk::{Found, Walk};
 use comb::types::{Epoch, FileNumber, Seq, WallTime};
 
-use crate::directory::{Directory, WINDOW_ADVICE, with_history};
-use crate::failure::Failure;
+use crate::directory::{Directory, WINDOW_ADVICE, open_checkpoint, with_history};
+use crate::failure::{Failure, bail, failure};
 use crate::files::Files;
 use crate::member::{self, Until};
 use crate::messages::Messages;
@@ -99,9 +98,9 @@ pub(crate) fn open_at(path: &Path, time: WallTime) -> Result<Directory, Failure>
             return Ok(whole);
         }
         if live.is_none() || seq < block.checkpoint {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "the commits after seq {seq} cannot be read, so their times are unknown; run `combctl verify`, or use --to-seq"
-            )));
+            );
         }
         drop(whole);
         // A running member can have confirmed more commits before that time than its files had when they were searched.
@@ -169,9 +168,7 @@ impl Log<'_> {
 
     fn checkpoint(&self, seq: Seq) -> Result<Base, Failure> {
         let path = self.layout.checkpoint(seq);
-        let file = self.view.open(&path, OpenMode::Read)?;
-        let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-        let mut decoder = Decoder::new(read, file.bytes()?, self.block.log, seq)?;
+        let mut decoder = open_checkpoint(&self.view, self.layout, self.block.log, seq)?;
         let mut timeline = None;
         decoder.for_each_record(|record| {
             timeline = timeline_in(record).or(timeline);
@@ -193,9 +190,7 @@ impl Log<'_> {
     /// The last commit that is not later than a time, and whether no readable commit follows it.
     fn commit_at(&self, time: WallTime) -> Result<(Seq, bool), Failure> {
         let mut bases = self.bases()?;
-        let first = bases
-            .next()
-            .ok_or_else(|| Failure::Plain("no checkpoint is usable; run `combctl salvage`".to_owned()))?;
+        let first = bases.next().ok_or_else(|| failure!("no checkpoint is usable; run `combctl salvage`"))?;
         let oldest = first.until;
         let base = bases.take_while(|base| base.point.is_by(time)).last().unwrap_or(first);
         let (mut certain, mut possible) = (Seq(0), Seq(0));
@@ -219,11 +214,11 @@ impl Log<'_> {
             }));
         }
         if certain < possible {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "seq {} to {possible} may be before or after {time}, because format version 1 dates only pushes and pops; \
                  choose a commit with `combctl dump` and use --to-seq",
                 certain.next().max(base.point.seq)
-            )));
+            );
         }
         Ok((certain, later.is_none()))
     }

@@ -67,10 +67,7 @@ impl Finding {
 /// It is no data directory, or it cannot be read.
 pub(crate) fn run(path: &Path, output: &Output) -> Result<bool, Failure> {
     let report = examine(path)?;
-    match output.is_json {
-        true => output.json(&report.document)?,
-        false => output.text(&report.text)?,
-    }
+    output.print(&report.document, &report.text)?;
     Ok(report.is_whole)
 }
 
@@ -96,13 +93,9 @@ pub(crate) fn examine(path: &Path) -> Result<Report, Failure> {
     if directory.is_none() {
         crate::frame_copies::redo(&view, &layout, &superblock)?;
     }
-    let (mended, stand_ins) = match directory.is_none() && !is_live {
-        true => mend(&layout, &superblock)?,
+    let ((mended, stand_ins), salvaged) = match directory.is_none() && !is_live {
+        true => (mend(&layout, &superblock)?, crate::salvage::preview(&layout, superblock)?),
         false => Default::default(),
-    };
-    let salvaged = match directory.is_none() && !is_live {
-        true => crate::salvage::preview(&layout, superblock)?,
-        false => None,
     };
     let messages = Messages::new(&layout, salvaged.as_ref().map_or(&view, |it| &it.view), superblock.log);
     let mut check = Check {

@@ -21,7 +21,7 @@ use rustls::server::WebPkiClientVerifier;
 use serde_json::json;
 
 use crate::arguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::output::Output;
 
 const CA_CERTIFICATE: &str = "ca.pem";
@@ -61,10 +61,10 @@ impl Certificates {
     pub(super) fn run(&self, output: Output) -> Result<bool, Failure> {
         let folders: Vec<PathBuf> = self.hosts.iter().map(|host| self.directory.join(host)).collect();
         if let Some(folder) = folders.iter().find(|folder| !self.renew && folder.join("key.pem").exists()) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} already has a certificate; leave that host out, or replace it with --renew",
                 folder.display()
-            )));
+            );
         }
         let authority = Authority::open(&self.directory)?;
         for host in &self.hosts {
@@ -101,10 +101,10 @@ impl Authority {
             write(&pem_path, &certificate.pem(), 0o644)?;
         }
         let unusable = |path: &Path, error: &dyn Display| {
-            Failure::Plain(format!(
+            failure!(
                 "cannot read {}: {error}; name the directory in which the first certificates were created",
                 path.display()
-            ))
+            )
         };
         let read = |path: &Path| fs::read_to_string(path).map_err(|error| unusable(path, &error));
         let key = KeyPair::from_pem(&read(&key_path)?).map_err(|error| unusable(&key_path, &error))?;
@@ -123,11 +123,11 @@ impl Authority {
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         self.verify(&certificate).map_err(|error| {
-            Failure::Plain(format!(
+            failure!(
                 "{CA_CERTIFICATE} and {CA_KEY} in {} are not a pair that this command created ({error}); \
                  use another directory, or issue the certificate with your own tools",
                 self.directory.display()
-            ))
+            )
         })?;
         let folder = self.directory.join(host);
         write(&folder.join(CA_CERTIFICATE), &self.pem, 0o644)?;
@@ -169,7 +169,7 @@ fn describe(params: &mut CertificateParams, name: &str, days: u16) {
 }
 
 fn failed(error: rcgen::Error) -> Failure {
-    Failure::Plain(format!("cannot create a certificate: {error}"))
+    failure!("cannot create a certificate: {error}")
 }
 
 /// Replaces a file atomically, and creates its directory. The file never has wider permissions than `mode`.
@@ -182,5 +182,5 @@ pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    attempt().map_err(|error| Failure::Plain(format!("cannot write {}: {error}", path.display())))
+    attempt().map_err(|error| failure!("cannot write {}: {error}", path.display()))
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::arguments;
 use crate::directory::{Directory, identify, reject_corrupt_tail};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::{Confirm, Plan};
 use crate::output::{Output, warn};
 use crate::partitions::Loading;
@@ -42,12 +42,12 @@ impl Init {
         let data = if self.config.is_some() && !has_data { &settings.data } else { data };
         let address = match (self.address.as_deref(), settings.cluster_address()) {
             (Some(flag), Some(file)) if flag != file => {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "--address is {flag}, but cluster.address is {file}; remove --address or correct the file"
-                )));
+                );
             }
             (flag, file) => flag.or(file).ok_or_else(|| {
-                Failure::Plain("the configuration has no cluster.address; set it, or pass --address".into())
+                failure!("the configuration has no cluster.address; set it, or pass --address")
             })?,
         };
         let path = data.display().to_string();
@@ -83,19 +83,18 @@ output.print(&json!({"path": path, "clusterId": cluster, "nodeId": node, "addres
 fn has_log(data: &Path) -> Result<bool, Failure> {
     let path = data.display();
     if let Some(process) = lock_holder(data)? {
-        return Err(Failure::Plain(format!("process {process} is using {path}; stop the daemon first")));
+        bail!("process {process} is using {path}; stop the daemon first");
     }
     replication::check_unjoined(data)?;
     reject_corrupt_tail(data)?;
     if has_commits_outside_data(data) {
-        return Err(Failure::Plain(format!(
+        bail!(
             "the former Raft log of {path} has commits that its data lacks; run `combctl salvage`, and use the result"
-        )));
+        );
     }
     match identify(data) {
-        Ok(_) => Ok(true),
         Err(Failure::NoDirectory(_)) => Ok(false),
-        Err(failure) => Err(failure),
+        found => found.map(|_| true),
     }
 }
 

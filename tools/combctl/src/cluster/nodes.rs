@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::init::load_settings;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::{Client, Connection};
 use crate::output::warn;
 
@@ -39,7 +39,7 @@ pub(super) fn run(
         nodes.0.first().filter(|first| port.is_some_and(|port| port != 0 && port != first.settings.port))
     {
         let file = first.file.display();
-        return Err(Failure::Plain(format!("{file} has another port; omit --port, or name a new directory")));
+        bail!("{file} has another port; omit --port, or name a new directory");
     }
     // Otherwise the requests of `join` could reach another daemon.
     for node in &nodes.0 {
@@ -54,9 +54,7 @@ pub(super) fn run(
         }
         is_joined = is_joined || join(&nodes.0)?;
         if !is_joined && began.elapsed() > START_TIMEOUT {
-            return Err(Failure::Plain(
-                "the nodes did not join each other; see the logs in the trial's directory".into(),
-            ));
+            bail!("the nodes did not join each other; see the logs in the trial's directory");
         }
     }
     warn("stopping the nodes");
@@ -65,9 +63,7 @@ pub(super) fn run(
 
 pub(super) fn listen(port: u16, remedy: &str) -> Result<TcpListener, Failure> {
     TcpListener::bind((HOST, port)).map_err(|error| {
-        Failure::Plain(format!(
-            "cannot listen on {HOST}:{port}: {error}; stop the process that uses it, or {remedy}"
-        ))
+        failure!("cannot listen on {HOST}:{port}: {error}; stop the process that uses it, or {remedy}")
     })
 }
 
@@ -109,17 +105,14 @@ impl Node {
 
     fn start(&mut self) -> Result<u32, Failure> {
         let log = fs::File::options().create(true).append(true).open(self.log());
-        let log =
-            log.map_err(|error| Failure::Plain(format!("cannot write {}: {error}", self.log().display())))?;
+        let log = log.map_err(|error| failure!("cannot write {}: {error}", self.log().display()))?;
         let mut command = Command::new(&self.combd);
         // The user's variables would override the files. In its own group, a node gets no signals from the terminal.
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))).process_group(0);
         command.arg("--config").arg(&self.file).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().map_err(|error| {
             let combd = self.combd.display();
-            Failure::Plain(format!(
-                "cannot run {combd}: {error}; install combd, or give its path with --combd"
-            ))
+            failure!("cannot run {combd}: {error}; install combd, or give its path with --combd")
         })?;
         Ok(self.process.insert(child).id())
     }
@@ -138,10 +131,7 @@ impl Node {
         if !may_restart || matches!(status.code(), Some(1 | 2)) {
             let log = fs::read_to_string(self.log()).unwrap_or_default();
             let (name, path, last) = (self.name(), self.log(), log.lines().last().unwrap_or_default());
-            return Err(Failure::Plain(format!(
-                "{name} stopped ({status}); {} ends with: {last}",
-                path.display()
-            )));
+            bail!("{name} stopped ({status}); {} ends with: {last}", path.display());
         }
         warn(&format!(
             "{} stopped ({status}); restarting it in {} seconds",

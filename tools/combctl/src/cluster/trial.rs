@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::certificates::{Authority, HOST_DAYS, write};
 use super::nodes::{self, HOST, Node, listen};
 use crate::arguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::live::{Connection, Route, members, topology};
 use crate::output::Output;
 use crate::table::Table;
@@ -85,10 +85,7 @@ impl Trial {
 
 fn check_empty(home: &Path) -> Result<(), Failure> {
     match home.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        true => Err(Failure::Plain(format!(
-            "{} is not empty and holds no trial; name another directory",
-            home.display()
-        ))),
+        true => Err(failure!("{} is not empty and holds no trial; name another directory", home.display())),
         false => Ok(()),
     }
 }

@@ -6,20 +6,16 @@
 use std::collections::HashMap;
 
 use comb::broker::state::State;
-use comb::engine::Layout;
 use comb::format::entry::Entry;
 use comb::format::index::{Filter, id_key};
 use comb::index::{Found, IdHit, Lookup};
-use comb::io::{Fs as _, OpenMode};
-use comb::log::sealed::Sealed;
-use comb::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
+
+use comb::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
 use comb::unstable::tables::load_partitions;
 
 use super::stretches::Stretch;
-use crate::directory::Directory;
 use crate::failure::Failure;
 use crate::messages::{Messages, is_loss};
-use crate::view::View;
 
 /// Reading a message costs about as much as this many probes of a Bloom filter.
 const PROBES_PER_READ: u64 = 32;
@@ -41,10 +37,8 @@ fn fold(number: u128) -> u64 {
     ((number >> 64) as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ number as u64
 }
 
+#[derive(Default)]
 pub(super) struct EarlierIds {
-    layout: Layout,
-    view: View,
-    log: LogId,
     /// `None` if the index file is unreadable.
     filters: HashMap<FileNumber, Option<Filter>>,
     /// The current partition, and its offsets before the selection that are looked up.
@@ -57,19 +51,6 @@ pub(super) struct EarlierIds {
 }
 
 impl EarlierIds {
-    pub(super) fn new(directory: &Directory) -> EarlierIds {
-        EarlierIds {
-            layout: directory.layout.clone(),
-            view: directory.view.clone(),
-            log: directory.log(),
-            filters: HashMap::new(),
-            partition: None,
-            before: Offset(0)..Offset(0),
-            segments: Vec::new(),
-            first: HashMap::new(),
-        }
-    }
-
     /// Call it for the messages of each stretch in order.
     pub(super) fn is_repeat(
         &mut self,
@@ -135,10 +116,7 @@ impl EarlierIds {
         let mut hits: Vec<IdHit> = state.index().find_resident(partition, hash, LogTime(0)).collect();
         let key = id_key(partition, hash);
         for &segment in &self.segments {
-            let filter = self.filters.entry(segment).or_insert_with(|| {
-                let file = self.view.open(&self.layout.index(segment), OpenMode::Cached).ok()?;
-                Sealed::open(file, self.log, segment).ok()?.filter().ok()
-            });
+            let filter = self.filters.entry(segment).or_insert_with(|| messages.id_filter(segment));
             if filter.as_ref().is_none_or(|filter| filter.may_hold(key))
                 && let Found::Ids(ids) = messages.look(Lookup::Find { segment, partition, hash })?
             {

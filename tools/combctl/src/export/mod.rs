@@ -31,7 +31,7 @@ pub(crate) use self::printer::{INTERRUPTED, Printer};
 pub(crate) use self::resume::{OutputFile, unfinished_mark};
 pub(crate) use self::timers::{TimerHead, stored_timers};
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::headers::{self, Headers};
 use crate::left_behind;
 use crate::partitions::Loading;
@@ -122,11 +122,12 @@ pub(crate) struct After {
 impl After {
     /// The position of a name is its place in the order of creation, so it means nothing once the name is reused.
     pub(crate) fn lost(&self) -> Failure {
-        Failure::Plain(format!(
+        failure!(
             "cannot resume after offset {} of partition {:?}: that message is gone, and its partition may have been created \
              again, so later messages could be skipped; start again without --after, and with a new --output",
-            self.offset, self.partition
-        ))
+            self.offset,
+            self.partition
+        )
     }
 }
 
@@ -167,8 +168,8 @@ impl Selection {
     pub(crate) fn check_times(&self) -> Result<(), Failure> {
         match self.since.zip(self.before).is_some_and(|(since, before)| since >= before) {
             false => Ok(()),
-            true => Err(Failure::Plain(
-                "--since is not earlier than --before, so no message is selected; a date means the start of that day".into(),
+            true => Err(failure!(
+                "--since is not earlier than --before, so no message is selected; a date means the start of that day"
             )),
         }
     }

@@ -23,7 +23,7 @@ use super::stretches::{Part, Stretches};
 use super::timers::{line_of, stored_timers};
 use super::{Marks, Order, Selection, StoredQueue};
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::messages::Messages;
 use crate::output::warn;
 use crate::partitions::{Loading, load_only};
@@ -130,10 +130,10 @@ impl<'a> Cursors<'a> {
 /// A running daemon removes the files that it has compacted.
 fn explain_removal(failure: Failure, is_live: bool) -> Failure {
     match failure {
-        Failure::File { path, .. } if is_live && !path.exists() => Failure::Plain(format!(
+        Failure::File { path, .. } if is_live && !path.exists() => failure!(
             "the daemon removed {} while it was read, which is no damage; try again, or export with --url",
             path.display()
-        )),
+        ),
         failure => failure,
     }
 }
@@ -166,7 +166,7 @@ fn read_all(
     };
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
     let (mut removals, mut cursors) = (Removals::new(directory), Cursors::default());
-    let (mut earlier, state) = (EarlierIds::new(directory), &mut directory.state);
+    let (mut earlier, state) = (EarlierIds::default(), &mut directory.state);
     let (mut losses, mut unindexed) = (Losses::new(&selection.queue), Losses::new(&selection.queue));
     thread::scope(|scope| {
         let spawn = |_| {
@@ -204,7 +204,7 @@ fn read_all(
                 return has_more.map(|_| losses.count + unindexed.count + passed);
             };
             for (stretch, offset, outcome) in
-                results.recv().map_err(|_| Failure::Plain("a reader thread failed".into()))?
+                results.recv().map_err(|_| failure!("a reader thread failed"))?
             {
                 let partition = &*stretch.name;
                 match outcome {

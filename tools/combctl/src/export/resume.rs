@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scope::Scope;
 use super::{After, Printer, Selection};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 /// Where an export goes.
 #[derive(Clone, Debug, Args)]
@@ -41,7 +41,7 @@ impl OutputFile {
     pub(crate) fn open(&self, selection: &Selection) -> Result<(Printer, Selection), Failure> {
         let mut selection = selection.clone();
         let Some(path) = &self.output else { return Ok((Printer::to_stdout()?, selection)) };
-        let rejected = |problem: &str| Failure::Plain(format!("{} {problem}", path.display()));
+        let rejected = |problem: &str| failure!("{} {problem}", path.display());
         let file = File::options().read(true).append(true).create(true).open(path);
         let file = file.map_err(|error| with_path(&error, "opening", path))?;
         if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {

@@ -5,7 +5,7 @@ use comb::types::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::Selection;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::range::Range;
 
 #[derive(Serialize, Deserialize)]
@@ -53,11 +53,11 @@ impl Scope {
         {
             return Ok(());
         }
-        Err(Failure::Plain(format!(
+        Err(failure!(
             "the unfinished run selected {}, and this one would leave out some of that; repeat its selection, or start again \
              with a new --output",
             self.options()
-        )))
+        ))
     }
 
     fn options(&self) -> String {

@@ -14,7 +14,7 @@ use comb::unstable::tables::load_named;
 
 use super::Selection;
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::groups::each_group;
 use crate::messages::Messages;
 use crate::partitions::PartitionWalk;
@@ -58,11 +58,10 @@ impl<'a> Stretches<'a> {
         let committed = selection.seq.map(|seqs| committed(directory, seqs)).transpose()?.map(Rc::new);
         let state = &mut directory.state;
         let queue = state.queue_named(&selection.queue).map(|queue| queue.id);
-        let queue =
-            queue.ok_or_else(|| Failure::Plain(format!("there is no queue {:?}", selection.queue)))?;
+        let queue = queue.ok_or_else(|| failure!("there is no queue {:?}", selection.queue))?;
         let mut named = |name: &str| {
             let known = load_named(state, &selection.queue, name)?;
-            known.ok_or_else(|| Failure::Plain(format!("the queue has no partition {name:?}")))
+            known.ok_or_else(|| failure!("the queue has no partition {name:?}"))
         };
         let only = selection.partition.as_deref().map(&mut named).transpose()?;
         let after =
@@ -79,11 +78,11 @@ impl<'a> Stretches<'a> {
             && has_reused_name(state, id)
             && PartitionWalk::new(queue).remaining(state).next() != Some(id)
         {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "partition {:?} was removed and created again, so --after {place} could skip messages; start again without it, \
                  or use the value that the interrupted command printed",
                 place.partition
-            )));
+            );
         }
         let first = only.max(after.map(|(id, _)| id)).unwrap_or_default();
         let walk = PartitionWalk::between(queue, first, only.unwrap_or(PartitionId(u64::MAX)));
@@ -160,9 +159,7 @@ fn committed(directory: &Directory, seqs: Range) -> Result<HashMap<PartitionId, 
     let (after, first) = directory.checkpoints.first().copied().unwrap_or((Seq(0), FileNumber(1)));
     if seqs.first.max(1) <= after.0 {
         let (wanted, oldest) = (seqs.first.max(1), after.next());
-        return Err(Failure::Plain(format!(
-            "seq {wanted} is no longer in the files: they reach back to seq {oldest}"
-        )));
+        bail!("seq {wanted} is no longer in the files: they reach back to seq {oldest}");
     }
     let mut messages = directory.messages();
     let mut committed: HashMap<PartitionId, Range> = HashMap::new();

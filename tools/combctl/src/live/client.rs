@@ -27,7 +27,7 @@ use super::connection::{Connection, base_urls};
 use super::deployment::{self, Patience, Scope};
 use super::print::text;
 use super::release::Releases;
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, failure};
 use crate::output::warn;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
@@ -314,6 +314,21 @@ impl Client {
         self.call(&method, route, body.to_string().into(), true)
     }
 
+    /// A `change` by POST.
+    pub(crate) fn post(&self, route: &Route, body: impl Display) -> Result<Value, Failure> {
+        self.change(Method::POST, route, body)
+    }
+
+    /// A `change` by DELETE.
+    pub(super) fn delete(&self, route: &Route) -> Result<Value, Failure> {
+        self.change(Method::DELETE, route, "")
+    }
+
+    /// A `change` by PUT.
+    pub(super) fn put(&self, route: &Route, body: impl Display) -> Result<Value, Failure> {
+        self.change(Method::PUT, route, body)
+    }
+
     /// Has the daemon validate a change without making it.
     pub(super) fn dry_run<T: DeserializeOwned>(
         &self,
@@ -322,11 +337,6 @@ impl Client {
         body: &str,
     ) -> Result<T, Failure> {
         self.call(&method, &route.with("dryRun", true), body.to_owned().into(), false)
-    }
-
-    /// A POST with a binary body.
-    pub(super) fn post_bytes(&self, route: &Route, body: Bytes) -> Result<Value, Failure> {
-        self.call(&Method::POST, route, body, false)
     }
 
     pub(super) fn call<T: DeserializeOwned>(
@@ -342,9 +352,8 @@ impl Client {
                 None => self.call_one(method, route, &body, is_change),
                 Some(map) => {
                     deployment::call(self, map, (method, route, &body), is_change).and_then(|json| {
-                        serde_json::from_str(&json).map_err(|error| {
-                            Failure::Plain(format!("unexpected response from the shards: {error}"))
-                        })
+                        serde_json::from_str(&json)
+                            .map_err(|error| failure!("unexpected response from the shards: {error}"))
                     })
                 }
             };

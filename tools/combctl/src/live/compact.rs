@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
@@ -122,7 +121,7 @@ impl Compact {
         if self.accept_loss {
             starter.timeout = starter.timeout.max(self.wait.unwrap_or(SEARCH));
         }
-        let start = || starter.change(Method::POST, &route, "").map(|started| number(&started["id"]));
+        let start = || starter.post(&route, "").map(|started| number(&started["id"]));
         let (mut id, progress) = (start()?, Progress::new("compacting"));
         let (mut active, mut noticed) = (Some(Instant::now()), Instant::now());
         loop {

@@ -6,8 +6,8 @@ use clap::Args;
 use comb::telemetry::escape;
 use serde_json::{Value, json};
 
-use super::{Session, print};
-use crate::failure::Failure;
+use super::{Route, Session, print};
+use crate::failure::{Failure, bail};
 use crate::output::{Output, warn};
 
 /// Rows of a plan's table.
@@ -59,7 +59,18 @@ impl Confirm {
         self.run_on(&format!("{prefix}{}", session.client.url), session.output, plan, apply)
     }
 
-    /// The same for a target that the prompt names, such as a directory.
+    /// Like `run`, for a change that is one DELETE request. `done` describes its success.
+    pub(super) fn delete(
+        self,
+        session: &Session,
+        plan: Plan,
+        route: &Route,
+        done: String,
+    ) -> Result<bool, Failure> {
+        self.run(session, plan, || session.report(&session.client.delete(route)?, done))
+    }
+
+    /// Like `run`, for a target that the prompt names, such as a directory.
     pub(crate) fn run_on(
         self,
         target: &str,
@@ -76,9 +87,7 @@ impl Confirm {
             return apply();
         }
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-            return Err(Failure::Plain(format!(
-                "this would {action}; without a terminal, add --yes to confirm or --dry-run to preview"
-            )));
+            bail!("this would {action}; without a terminal, add --yes to confirm or --dry-run to preview");
         }
         for line in print::sections(&[details, format!("This will {action}.")]).lines() {
             writeln!(io::stderr(), "{}", escape::text(line))?;

@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore};
 use super::input;
 use super::release::Releases;
 use crate::arguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::output::warn;
 
 const DEFAULT_URL: &str = "http://127.0.0.1:6632";
@@ -67,17 +67,14 @@ pub(super) fn variable(name: &str) -> Option<String> {
 
 fn file(flag: Option<&PathBuf>, name: &str) -> Result<Option<PathBuf>, Failure> {
     let path = flag.cloned().map(Ok).or_else(|| variable(name).map(comb::config::parse::path));
-    path.transpose().map_err(|error| Failure::Plain(format!("{name}: {error}")))
+    path.transpose().map_err(|error| failure!("{name}: {error}"))
 }
 
 /// Validates a URL, and returns it with a scheme and without a trailing slash.
 pub(super) fn base_url(text: &str) -> Result<String, Failure> {
     if text.contains(['@', '?', '#']) {
         // The URL is not repeated, because it may contain a secret.
-        return Err(Failure::Plain(
-            "the URL must not contain credentials, a query or a fragment; pass a token with --token-file"
-                .into(),
-        ));
+        bail!("the URL must not contain credentials, a query or a fragment; pass a token with --token-file");
     }
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
     let url =
@@ -88,9 +85,9 @@ pub(super) fn base_url(text: &str) -> Result<String, Failure> {
         let has_host = uri.host().is_some_and(|host| !host.chars().all(|c| c.is_ascii_digit()));
         matches!(uri.scheme_str(), Some("http" | "https")) && has_host && has_valid_port
     });
-    is_valid.then_some(url).ok_or_else(|| {
-        Failure::Plain(format!("the URL is {text:?}; it must look like {DEFAULT_URL} or https://HOST:PORT"))
-    })
+    is_valid
+        .then_some(url)
+        .ok_or_else(|| failure!("the URL is {text:?}; it must look like {DEFAULT_URL} or https://HOST:PORT"))
 }
 
 /// Validates a list of URLs, which commas or spaces separate. The result is not empty.
@@ -172,16 +169,15 @@ impl Connection {
             (Some(token), None) => (token, "--token or COMB_TOKEN".to_owned()),
             (None, Some(path)) => (input::read(&path)?, path.display().to_string()),
             (Some(_), Some(_)) => {
-                return Err(Failure::Plain("both a token and a token file are set; use only one".into()));
+                bail!("both a token and a token file are set; use only one");
             }
         };
         let token = text.trim().trim_matches(['"', '\'']).trim_start_matches("Bearer ").trim();
         let is_token = !token.is_empty()
             && token.trim_end_matches('=').chars().all(|c| c.is_ascii_alphanumeric() || "-._~+/".contains(c));
         let header = HeaderValue::from_str(&format!("Bearer {token}")).ok().filter(|_| is_token);
-        let mut header = header.ok_or_else(|| {
-            Failure::Plain(format!("{source} must contain one token on one line, and nothing else"))
-        })?;
+        let mut header = header
+            .ok_or_else(|| failure!("{source} must contain one token on one line, and nothing else"))?;
         header.set_sensitive(true);
         Ok(Some(header))
     }
@@ -194,16 +190,12 @@ impl Connection {
         let mut roots = RootCertStore::empty();
         if !url.starts_with("https:") {
             if self.ca_cert.is_some() || self.client_cert.is_some() || self.client_key.is_some() {
-                return Err(Failure::Plain(format!(
-                    "{url} does not use TLS; certificate options need an https:// URL"
-                )));
+                bail!("{url} does not use TLS; certificate options need an https:// URL");
             }
             return Ok(builder.with_root_certificates(roots).with_no_client_auth());
         }
         let builder = match file(self.ca_cert.as_ref(), "COMB_CA_CERT")? {
-            None => builder
-                .with_native_roots()
-                .map_err(|error| Failure::Plain(format!("{error}; set --ca-cert")))?,
+            None => builder.with_native_roots().map_err(|error| failure!("{error}; set --ca-cert"))?,
             Some(path) => {
                 for certificate in certificates(&path)? {
                     roots.add(certificate).map_err(|error| input::invalid(&path, error))?;
@@ -216,9 +208,7 @@ impl Connection {
             file(self.client_key.as_ref(), "COMB_CLIENT_KEY")?,
         ) {
             (None, None) => Ok(builder.with_no_client_auth()),
-            (None, Some(_)) => {
-                Err(Failure::Plain("a client key needs its certificate; set --client-cert".into()))
-            }
+            (None, Some(_)) => Err(failure!("a client key needs its certificate; set --client-cert")),
             (Some(chain), key) => {
                 let path = key.as_ref().unwrap_or(&chain);
                 let key = PrivateKeyDer::from_pem_slice(input::read(path)?.as_bytes()).map_err(|_| {

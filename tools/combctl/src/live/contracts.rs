@@ -1,7 +1,6 @@
 //! `combctl contracts`
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::client::found;
@@ -11,7 +10,7 @@ use super::input::name;
 use super::operations::Operator;
 use super::print::{self, Column, count, number, plain, rows, short};
 use super::{Client, Route, Session, lost_interval};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 const LIST: &[Column] = &[
     ("QUEUE", "/queue", plain),
@@ -179,10 +178,12 @@ impl Command {
                 let affected = key.get(client)?;
                 require_settled(number(&affected["openOperations"]))?;
                 let action = format!("end the contract of {key}, so that its acks no longer need evidence");
-                confirm.run(session, Plan { action, details: heading(&affected), affected }, || {
-                    let response = client.change(Method::DELETE, &key.route(), "")?;
-                    print::result(*output, &response, &[format!("Ended the contract of {key}.")])
-                })
+                confirm.delete(
+                    session,
+                    Plan { action, details: heading(&affected), affected },
+                    &key.route(),
+                    format!("Ended the contract of {key}."),
+                )
             }
             Command::Release { key, reason, operator, confirm } => {
                 let body = json!({"by": operator.name(client)?, "reason": reason});
@@ -213,7 +214,7 @@ fn set(session: &Session, key: &Key, edits: &Edits, confirm: Confirm) -> Result<
         affected: json!({"queue": key.queue, "group": key.group, "changes": changes}),
     };
     confirm.only_if(!is_new && !changes.is_empty()).run(session, plan, || {
-        let response = session.client.change(Method::PUT, &key.route(), contract)?;
+        let response = session.client.put(&key.route(), contract)?;
         let text = format!("The contract of {key} is at version {}.", response["version"]);
         print::result(session.output, &response, &[text, gaps(&response)])
     })
@@ -243,10 +244,10 @@ pub(crate) fn matching(
 fn require_settled(open: u64) -> Result<(), Failure> {
     match open {
         0 => Ok(()),
-        _ => Err(Failure::Plain(format!(
+        _ => Err(failure!(
             "{} must be resolved first; see `combctl operations list`",
             count(open, "open operation")
-        ))),
+        )),
     }
 }
 

@@ -8,7 +8,7 @@ use super::confirm::{Confirm, Plan};
 use super::input::{self, name};
 use super::print::{self, Column, plain, rows, short};
 use super::{Client, Route, Session, groups};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 const CONTROLLED: &[Column] = &[
     ("GROUP", "/consumerGroup", plain),
@@ -167,11 +167,7 @@ impl Group {
             controls if controls == "-" => "running without limits".into(),
             controls => format!("running, limited to {controls}"),
         };
-        print::result(
-            session.output,
-            &status,
-            &[format!("Group {:?} in queue {:?} is {state}.", self.group, self.queue)],
-        )
+        session.report(&status, format!("Group {:?} in queue {:?} is {state}.", self.group, self.queue))
     }
 }
 
@@ -196,13 +192,12 @@ impl Partition {
         let details = print::sparse_table(groups::LAG, std::slice::from_ref(&state));
         let plan = Plan { action: format!("{plan} {place}"), details, affected: state };
         confirm.only_if(action != "retry").run(session, plan, || {
-            let response =
-                session.client.change(Method::POST, &of.route(&["partitions", partition, action]), body)?;
+            let response = session.client.post(&of.route(&["partitions", partition, action]), body)?;
             let mut text = format!("{} {place}.", if response["changed"] == true { done } else { unchanged });
             if response["deadLetterId"].is_string() {
                 text += &format!(" The dead letter is {}.", plain(&response["deadLetterId"]));
             }
-            print::result(session.output, &response, &[text])
+            session.report(&response, text)
         })
     }
 }
@@ -258,10 +253,7 @@ impl Command {
             Command::DeadLetter { target, offset, reason, force } => {
                 let state = target.state(client)?;
                 let offset = offset.or(state["headOffset"].as_u64()).ok_or_else(|| {
-                    Failure::Plain(format!(
-                        "the group has consumed every message of partition {:?}",
-                        target.partition
-                    ))
+                    failure!("the group has consumed every message of partition {:?}", target.partition)
                 })?;
                 let body = json!({"offset": offset, "reason": reason, "force": force});
                 let [plan, done] =

@@ -47,11 +47,7 @@ impl Demo {
         if self.seconds > 0 {
             notice += &format!("\nSending traffic for {} seconds; press Ctrl-C to stop.", self.seconds);
         }
-        if session.output.is_json {
-            session.output.json(&json!({"console": format!("{url}/"), "queues": QUEUES}))?;
-        } else {
-            session.output.text(&format!("{notice}\n"))?;
-        }
+        session.output.print(&json!({"console": format!("{url}/"), "queues": QUEUES}), &(notice + "\n"))?;
         let began = Instant::now();
         for round in (INITIAL_ROUNDS..).take_while(|_| began.elapsed().as_secs() < self.seconds) {
             shop.round(round, first_order + round)?;
@@ -77,7 +73,7 @@ impl Shop<'_> {
             "attemptMaxSeconds": 10,
             "indeterminate": {"order": "park", "maxAgeSeconds": 60, "lookup": "Search the payment dashboard for the provider key"},
         });
-        self.0.change(Method::PUT, &Route::api(&["contracts", ORDERS, "billing"]), contract)?;
+        self.0.put(&Route::api(&["contracts", ORDERS, "billing"]), contract)?;
         let orders: Value = self.0.get(&Route::api(&["resources", "queues", ORDERS]))?;
         Ok(orders.pointer("/totals/total").and_then(Value::as_u64).unwrap_or(0))
     }
@@ -167,7 +163,7 @@ impl Shop<'_> {
     }
 
     fn post(&self, path: &[&str], body: Value) -> Result<(), Failure> {
-        self.0.change(Method::POST, &Route::api(path), body).map(drop)
+        self.0.post(&Route::api(path), body).map(drop)
     }
 }
 

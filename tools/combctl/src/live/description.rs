@@ -10,17 +10,11 @@ use serde_json::{Value, json};
 
 use super::client::found;
 use super::partitions::{Partition, Partitions};
-use super::print::{number, rows, text};
-use super::{Client, Route, contracts, groups, inventory, queues};
+use super::print::{number, text};
+use super::{Client, Route, contracts, groups, inventory, queues, record};
 use crate::export::{Contract, Description, Group, Marks, Selection, TimerHead, Whole, parse_time};
 use crate::failure::Failure;
 use crate::keys::encrypted_field;
-
-/// The cursors of a group in the partitions that the daemon lists, which are those with the largest lag.
-struct Cursors {
-    group: String,
-    listed: HashMap<String, u64>,
-}
 
 #[derive(Default)]
 pub(super) struct LiveQueue {
@@ -28,7 +22,8 @@ pub(super) struct LiveQueue {
     pub(super) marks: Marks,
     /// The queue is encrypted, or the token cannot read that.
     pub(super) needs_protection: bool,
-    cursors: Vec<Cursors>,
+    /// The cursors of each tracked group in the partitions that the daemon lists, which are those with the largest lag.
+    cursors: Vec<(String, HashMap<String, u64>)>,
 }
 
 /// A time as the lines of an export have it.
@@ -117,7 +112,7 @@ impl LiveQueue {
         let mut cursors = Vec::new();
         for group in description.tracked() {
             let listed = found(groups::cursors(client, queue, &group.name))?.unwrap_or_default();
-            cursors.push(Cursors { group: group.name.clone(), listed });
+            cursors.push((group.name.clone(), listed));
         }
         let is_encrypted = preview["options"]["encryptionEnabled"] == true;
         // The output that a run resumes has the description.
@@ -133,7 +128,7 @@ impl LiveQueue {
         queue: &str,
         partition: &Partition,
     ) -> Result<Vec<(String, u64)>, Failure> {
-        let cursor = |Cursors { group, listed }: &Cursors| {
+        let cursor = |(group, listed): &(String, HashMap<_, _>)| {
             let ask = || {
                 let route =
                     Route::api(&["consumer-groups", group, "queues", queue, "partitions", &partition.name]);
@@ -151,26 +146,17 @@ impl LiveQueue {
 /// Call it before the messages are listed, so that those include every timer that has fired meanwhile. The daemon's
 /// `timers.memory_bytes` bounds the result.
 pub(super) fn timers(client: &Client, selection: &Selection) -> Result<Vec<(String, String)>, Failure> {
-    let route = Route::api(&["timers", &selection.queue]).with("limit", 1000);
-    let (mut timers, mut after) = (Vec::new(), None::<String>);
-    loop {
-        let page: Value = client.get(&route.optional("after", &after))?;
-        for row in rows(&page["rows"]) {
-            let [due, set] =
-                ["deliverAt", "updatedAt"].map(|name| parse_time(text(&row[name])).unwrap_or_default());
-            if selection.has_timer(text(&row["partition"]), set) {
-                timers.push((due, set, text(&row["timerKey"]).to_owned()));
-            }
-        }
-        after = page["nextAfter"].as_str().map(str::to_owned);
-        if after.is_none() {
-            timers.sort_unstable();
-            return timers
-                .iter()
-                .filter_map(|(.., key)| timer_line(client, &selection.queue, key).transpose())
-                .collect();
+    let mut timers = Vec::new();
+    for row in record::each(client, Route::api(&["timers", &selection.queue])) {
+        let row = row?;
+        let [due, set] =
+            ["deliverAt", "updatedAt"].map(|name| parse_time(text(&row[name])).unwrap_or_default());
+        if selection.has_timer(text(&row["partition"]), set) {
+            timers.push((due, set, text(&row["timerKey"]).to_owned()));
         }
     }
+    timers.sort_unstable();
+    timers.iter().filter_map(|(.., key)| timer_line(client, &selection.queue, key).transpose()).collect()
 }
 
 /// `None` if the timer has ended.

@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -14,9 +13,10 @@ use serde_json::{Value, json};
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, text};
+use super::record::Record;
 use super::{Client, Route, Session, deployment, groups, queues};
 use crate::export::with_raw;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::output::warn;
 use crate::progress::Progress;
 
@@ -199,9 +199,9 @@ impl<'a> Search<'a> {
             Ok(replays.len() < PREVIEW_ROWS)
         })?;
         if replays.len() > 1 {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "several replays of {id:?} have failed; use one of their transaction ids, such as {replays:?}"
-            )));
+            );
         }
         self.filter.transaction_id = replays.pop_first().or(Some(id));
         Ok(self)
@@ -307,10 +307,10 @@ fn find(client: &Client, queue: Option<&str>, id: &str) -> Result<Letter, Failur
         page = first_pages(&mut Search::with_replays(client, queue, &by_transaction)?, 1)?;
     }
     if page.total > 1 {
-        return Err(Failure::Plain(format!(
+        bail!(
             "{} dead letters have the transaction id {id:?}; choose an id from `combctl dlq list --transaction-id`",
             page.total
-        )));
+        );
     }
     page.messages.pop().ok_or_else(|| {
         Failure::NotFound(format!("there is no dead letter {id:?}; it may have been replayed or purged"))
@@ -338,14 +338,9 @@ impl Command {
             }
             Command::Show { id, queue } => {
                 let letter = find(client, queue.as_deref(), id)?;
-                output.text(&match output.is_json {
-                    true => print::one_line(&letter.json()) + "\n",
-                    false => print::sections(&[
-                        print::fields(&letter.fields()),
-                        print::one_line(letter.data.get()),
-                    ]),
-                })?;
-                Ok(true)
+                let (json, fields) = (letter.json(), letter.fields());
+                let parts = [print::fields(&fields), print::one_line(letter.data.get())];
+                Record { json, fields }.print(*output, &print::sections(&parts))
             }
             Command::Replay(replay) => replay.run(session),
             Command::Purge { queue, filter, confirm } => {
@@ -358,7 +353,7 @@ impl Command {
                 confirm.run(session, plan(action, &messages, total), || {
                     let mut responses = Vec::new();
                     for search in &searches {
-                        let response = search.client.change(Method::DELETE, &search.route(&["dlq"]), "");
+                        let response = search.client.delete(&search.route(&["dlq"]));
                         let reached: Vec<u8> = responses.iter().map(|(shard, _)| *shard).collect();
                         let response = response.map_err(|failure| match reached.as_slice() {
                             [] => failure,
@@ -371,7 +366,7 @@ impl Command {
                     }
                     let response = deployment::merge(&responses);
                     let deleted = count(number(&response["deleted"]), "dead letter");
-                    print::result(*output, &response, &[format!("Deleted {deleted}.")])
+                    session.report(&response, format!("Deleted {deleted}."))
                 })
             }
         }
@@ -405,11 +400,11 @@ impl Replay {
         if let Some((map, into)) = self.into.as_ref().and_then(|into| Some((client.discover().ok()??, into)))
             && map.shards_of(into) != map.shards_of(&self.queue)
         {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "a dead letter cannot move to another shard; choose a queue with the same shards as {:?}, or push \
                      the payloads of `combctl dlq list --json`",
                 self.queue
-            )));
+            );
         }
         let body = json!({"queue": self.into, "partition": self.into_partition, "scope": self.scope});
         if let Some(id) = &self.id {
@@ -418,7 +413,7 @@ impl Replay {
             let owner = client.of(&letter.fields());
             return self.confirm.run(session, self.plan(&[letter], 1), || {
                 self.create_destination(client)?;
-                let response = owner.change(Method::POST, &route, body)?;
+                let response = owner.post(&route, body)?;
                 response["warning"].as_str().into_iter().for_each(warn);
                 let is_moved = response["result"] == "moved";
                 report(session, is_moved.into(), (!is_moved).into(), 0)
@@ -448,10 +443,8 @@ impl Replay {
                             .note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
                     };
                     let route = search.route(&["dlq", "replay"]).with("limit", end - replayed);
-                    let response = search
-                        .client
-                        .change(Method::POST, &route, &body)
-                        .map_err(|failure| stopped(failure, replayed))?;
+                    let response =
+                        search.client.post(&route, &body).map_err(|failure| stopped(failure, replayed))?;
                     response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
                     replayed += number(&response["replayed"]);
                     // These are kept, so each request counts them again.
@@ -502,6 +495,6 @@ fn report(session: &Session, replayed: u64, duplicates: u64, lost: u64) -> Resul
         counts["lost"] = lost.into();
         text += &format!(", and kept {lost} whose message was lost");
     }
-    print::result(session.output, &counts, &[format!("Replayed {text}.")])?;
+    session.report(&counts, format!("Replayed {text}."))?;
     Ok(duplicates + lost == 0)
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::input;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 #[derive(Debug, Args)]
 pub(crate) struct Document {
@@ -42,8 +42,8 @@ impl Document {
         if self.text {
             return Ok(Value::from(text).to_string());
         }
-        serde_json::from_str::<&RawValue>(&text).map(RawValue::to_string).map_err(|error| {
-            Failure::Plain(format!("expected one JSON value: {error}; for plain text, add --text"))
-        })
+        serde_json::from_str::<&RawValue>(&text)
+            .map(RawValue::to_string)
+            .map_err(|error| failure!("expected one JSON value: {error}; for plain text, add --text"))
     }
 }

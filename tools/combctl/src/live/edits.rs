@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::{input, print};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 /// Keys whose value is a string even if it looks like a number.
 const TEXT_KEYS: [&str; 9] = [
@@ -120,9 +120,9 @@ impl Edits {
         let mut known =
             fields.as_object().into_iter().flat_map(Map::keys).map(String::as_str).chain(OPTIONAL_KEYS);
         match known.any(|known| strsim::osa_distance(&key, &known.to_lowercase()) <= known.len() / 5) {
-            true => Err(Failure::Plain(format!(
+            true => Err(failure!(
                 "{name:?} looks like an option; put the {noun} name before the options, or add --literal-name if this is the name"
-            ))),
+            )),
             false => Ok(()),
         }
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use comb::config::parse;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::client::found;
@@ -16,7 +15,7 @@ use super::print::{self, Column, Paging, count, number, plain, rows, size};
 use super::record;
 use super::{Route, Session};
 use crate::export::with_raw;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::headers::HeaderArgs;
 
 const LIST: &[Column] = &[
@@ -132,7 +131,7 @@ pub(crate) struct Removal {
 
 impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let Session { client, output } = session;
+        let client = &session.client;
         match self {
             Command::List { prefix, paging } => {
                 let route = Route::api(&["ephemeral", "queues"]).optional("prefix", prefix);
@@ -144,34 +143,26 @@ impl Command {
                 let message = headers.added_to(json!({"headers": null}));
                 let messages = format!("[{}]", with_raw(&message, "payload", &payload.read()?));
                 let body = with_raw(&json!({"queue": name, "partition": partition}), "messages", &messages);
-                let response = client.change(Method::POST, &Route::api(&["ephemeral", "push"]), body)?;
-                print::result(*output, &response, &[format!("Pushed 1 message to ephemeral queue {name:?}.")])
+                let response = client.post(&Route::api(&["ephemeral", "push"]), body)?;
+                session.report(&response, format!("Pushed 1 message to ephemeral queue {name:?}."))
             }
             Command::Reset(Removal { queue, confirm }) => {
                 confirm.run(session, queue.plan(session, "reset")?, || {
-                    let response = client.change(
-                        Method::POST,
-                        &Route::api(&["ephemeral", "reset"]),
-                        json!({"queue": queue.name}),
-                    )?;
-                    print::result(
-                        *output,
+                    let response =
+                        client.post(&Route::api(&["ephemeral", "reset"]), json!({"queue": queue.name}))?;
+                    session.report(
                         &response,
-                        &[format!("Dropped {}.", count(number(&response["dropped"]), "message"))],
+                        format!("Dropped {}.", count(number(&response["dropped"]), "message")),
                     )
                 })
             }
             Command::Unsubscribe { queue, group, confirm } => queue.unsubscribe(session, group, *confirm),
-            Command::Delete(Removal { queue, confirm }) => {
-                confirm.run(session, queue.plan(session, "delete")?, || {
-                    let response = client.change(
-                        Method::DELETE,
-                        &Route::api(&["ephemeral", "queue", &queue.name]),
-                        "",
-                    )?;
-                    print::result(*output, &response, &[format!("Deleted ephemeral queue {:?}.", queue.name)])
-                })
-            }
+            Command::Delete(Removal { queue, confirm }) => confirm.delete(
+                session,
+                queue.plan(session, "delete")?,
+                &Route::api(&["ephemeral", "queue", &queue.name]),
+                format!("Deleted ephemeral queue {:?}.", queue.name),
+            ),
         }
     }
 }
@@ -216,11 +207,8 @@ impl Queue {
             details: print::table(GROUPS, std::slice::from_ref(row)),
             affected: row.clone(),
         };
-        confirm.run(session, plan, || {
-            let route = Route::api(&["ephemeral", "queue", name, "groups", group]);
-            let response = session.client.change(Method::DELETE, &route, "")?;
-            print::result(session.output, &response, &[format!("Deleted group {group:?}.")])
-        })
+        let route = Route::api(&["ephemeral", "queue", name, "groups", group]);
+        confirm.delete(session, plan, &route, format!("Deleted group {group:?}."))
     }
 
     fn show(&self, session: &Session) -> Result<bool, Failure> {
@@ -250,9 +238,8 @@ impl Queue {
                 && let Some(text) = value.as_str()
             {
                 let parsed = unit.map_or_else(|| parse::size(text), |unit| parse::duration_in(text, unit));
-                *value = parsed
-                    .map_err(|error| Failure::Plain(format!("{}: {error}", pointer.trim_start_matches('/'))))?
-                    .into();
+                *value =
+                    parsed.map_err(|error| failure!("{}: {error}", pointer.trim_start_matches('/')))?.into();
             }
         }
         let body = json!({"queue": self.name, "options": options});
@@ -274,8 +261,7 @@ impl Queue {
             affected: json!({"queue": self.name, "changes": changes}),
         };
         confirm.only_if(may_drop).run(session, plan, || {
-            let response =
-                session.client.change(Method::POST, &Route::api(&["ephemeral", "configure"]), body)?;
+            let response = session.client.post(&Route::api(&["ephemeral", "configure"]), body)?;
             let parts =
                 [format!("Configured ephemeral queue {:?}.", self.name), print::fields(&response["options"])];
             print::result(session.output, &response, &parts)

@@ -10,7 +10,7 @@ use super::messages::next_offset;
 use super::partitions::{Partition, Partitions, Position};
 use super::{Client, Connection, Route, deployment, input, inventory};
 use crate::export::{Head, Printer, Selection, parse_time};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::output::warn;
 use crate::repeats::Repeats;
 
@@ -36,9 +36,7 @@ pub(crate) fn export(
     printer: Printer,
 ) -> Result<bool, Failure> {
     if selection.seq.is_some() {
-        return Err(Failure::Plain(
-            "--seq reads the log's files; use --data, or select by --since or --offsets".into(),
-        ));
+        bail!("--seq reads the log's files; use --data, or select by --since or --offsets");
     }
     let (only, mut after) = (selection.partition.as_deref(), selection.after.as_ref());
     let shards = Client::routing(&connection.live_url(), connection)?.shards(Some(&selection.queue), only)?;
@@ -125,10 +123,10 @@ pub(crate) fn export(
     }
     exporter.printer.end()?;
     if born.is_some_and(|born| birth().is_some_and(|now| now != born)) {
-        return Err(Failure::Plain(format!(
+        bail!(
             "queue {:?} was deleted and created again while it was read, so the output is incomplete",
             selection.queue
-        )));
+        );
     }
     if exporter.removed > 0 {
         warn(&format!(
@@ -141,10 +139,7 @@ pub(crate) fn export(
         // Only a line can carry the description.
         let description =
             exporter.queue.description.as_ref().filter(|_| exporter.queue.marks.description.is_none());
-        match inventory::left_behind(client, &selection.queue, description) {
-            Ok(left) => left.report(&selection.queue),
-            Err(failure) => warn(&format!("what else the queue has is unknown: {failure}")),
-        }
+        inventory::report_left_behind(client, &selection.queue, description);
     }
     Ok(!exporter.has_skipped)
 }
@@ -239,10 +234,11 @@ impl Exporter<'_> {
             let Some(entry) =
                 entry.filter(|it| !is_gone(it) && (!it.records.is_empty() || it.error.is_some()))
             else {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "partition {:?} has no message at offset {} any more, so the output is incomplete",
-                    partition.name, partition.next
-                )));
+                    partition.name,
+                    partition.next
+                );
             };
             for record in entry.records.iter().take_while(|record| record.offset < partition.end) {
                 let repeats_id = !is_single && repeats.note((), &record.transaction_id, &record.message_id);
@@ -276,6 +272,5 @@ impl Exporter<'_> {
 }
 
 fn created(record: &Record) -> Result<WallTime, Failure> {
-    parse_time(&record.ts)
-        .ok_or_else(|| Failure::Plain(format!("the daemon sent the invalid time {:?}", record.ts)))
+    parse_time(&record.ts).ok_or_else(|| failure!("the daemon sent the invalid time {:?}", record.ts))
 }

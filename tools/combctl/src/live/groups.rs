@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use clap::{ArgGroup, Args, Subcommand};
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -14,7 +13,7 @@ use super::partitions::{Partitions, Position};
 use super::print::{self, Column, count, number, plain, rows, seconds, text};
 use super::subscriptions::Selection;
 use super::{Client, Route, Session, contracts, controls, deployment, queues};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::output::{Output, warn};
 
 pub(super) const LIST: &[Column] = &[
@@ -333,13 +332,9 @@ impl Seek {
             None => Route::api(&["consumer-groups", group, "queues", queue, "seek"]),
         };
         self.confirm.run(session, self.plan(&session.client, &position)?, || {
-            let response = session.client.change(Method::POST, &route, body)?;
+            let response = session.client.post(&route, body)?;
             let moved = count(response["partitionsUpdated"].as_u64().unwrap_or(1), "partition");
-            print::result(
-                session.output,
-                &response,
-                &[format!("Moved group {group:?} in {moved} of queue {queue:?}.")],
-            )
+            session.report(&response, format!("Moved group {group:?} in {moved} of queue {queue:?}."))
         })
     }
 
@@ -416,7 +411,7 @@ impl Seek {
         if skipped > 0 && !contracts::matching(client, Some(queue), Some(group))?.is_empty() {
             action += ", and terminate the operations of the skipped messages";
             if !self.skip {
-                return Err(Failure::Plain(format!("the group has a contract; add --skip to {action}")));
+                bail!("the group has a contract; add --skip to {action}");
             }
         }
         Ok(Plan {
@@ -478,9 +473,9 @@ impl Rename {
             affected: json!({"groups": groups, "contracts": contracts}),
         };
         confirm.run(session, plan, || {
-            let response = client.change(Method::POST, &route, json!({"name": new_name}))?;
+            let response = client.post(&route, json!({"name": new_name}))?;
             let text = format!("Renamed group {group:?} to {new_name:?} in {place}.");
-            print::result(session.output, &response, &[text])
+            session.report(&response, text)
         })
     }
 }
@@ -507,10 +502,10 @@ fn free(session: &Session, queue: Option<&str>, group: &str, confirm: Confirm) -
             names.iter().any(|name| name["queue"].is_null() || name["queue"] == row["queueName"])
         };
         if let Some(row) = matching(&session.client, queue, Some(group))?.iter().find(is_reserved) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "the rename of group {group:?} has not reached all shards of queue {:?}; repeat it first",
                 text(&row["queueName"])
-            )));
+            );
         }
     }
     let route = match queue {
@@ -524,9 +519,9 @@ fn free(session: &Session, queue: Option<&str>, group: &str, confirm: Confirm) -
         details: preview(FORMER, &names, names.len()),
         affected: json!({"names": names}),
     };
-    confirm.run(session, plan, || match session.client.change(Method::DELETE, &route, "")? {
+    confirm.run(session, plan, || match session.client.delete(&route)? {
         response if response["freed"] == 0 => Err(not_reserved()),
-        response => print::result(session.output, &response, &[format!("Freed the name {group:?}.")]),
+        response => session.report(&response, format!("Freed the name {group:?}.")),
     })
 }
 
@@ -565,8 +560,10 @@ fn delete(
         details: preview(LIST, &groups, groups.len()),
         affected: json!({"groups": groups, "contracts": contracts}),
     };
-    confirm.run(session, plan, || {
-        let response = client.change(Method::DELETE, &route.with("force", force), "")?;
-        print::result(session.output, &response, &[format!("Deleted group {group:?} from {place}.")])
-    })
+    confirm.delete(
+        session,
+        plan,
+        &route.with("force", force),
+        format!("Deleted group {group:?} from {place}."),
+    )
 }

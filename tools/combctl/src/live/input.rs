@@ -8,7 +8,7 @@ use std::time::Duration;
 use encoding_rs::{Encoding, UTF_8};
 use jiff::Timestamp;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 /// Rejects an empty value, such as an unset shell variable, which as a filter would match everything.
 pub(super) fn name(text: &str) -> Result<String, &'static str> {
@@ -45,7 +45,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
 /// A failure that names the file.
 pub(super) fn invalid(path: &Path, cause: impl Display) -> Failure {
     let name = if path == Path::new("-") { Path::new("standard input") } else { path };
-    Failure::Plain(format!("{}: {cause}", name.display()))
+    failure!("{}: {cause}", name.display())
 }
 
 /// Reads a file, or standard input for `-`. The text is UTF-8, or UTF-16 with a byte order mark.

@@ -8,19 +8,20 @@ use super::record;
 use super::{Client, Route, contracts, groups, policies, queues, schedules};
 use crate::export::Description;
 use crate::failure::Failure;
-use crate::left_behind::LeftBehind;
+use crate::left_behind::report_parts;
+use crate::output::warn;
 
 /// The lease time of a queue that was never configured.
 pub(crate) const IMPLICIT_LEASE_SECONDS: u64 = 60;
 
-/// What an export leaves behind. A part whose count the token may not read is named without one.
-pub(super) fn left_behind(
-    client: &Client,
-    queue: &str,
-    description: Option<&Description>,
-) -> Result<LeftBehind, Failure> {
-    let groups = groups::matching(client, Some(queue), None)?;
-    Ok(LeftBehind::new(description, |part| count(client, queue, &groups, part).ok().flatten()))
+/// Names what an export leaves behind. A part whose count the token may not read is named without one.
+pub(super) fn report_left_behind(client: &Client, queue: &str, description: Option<&Description>) {
+    match groups::matching(client, Some(queue), None) {
+        Ok(groups) => {
+            report_parts(queue, description, |part| count(client, queue, &groups, part).ok().flatten())
+        }
+        Err(failure) => warn(&format!("what else the queue has is unknown: {failure}")),
+    }
 }
 
 /// Whether a group is registered for a queue, and the token may see that.

@@ -15,7 +15,7 @@ use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plai
 use super::record::{self, Page, Record};
 use super::{Client, Route, Session};
 use crate::export::with_raw;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 const OPERATIONS_PER_REQUEST: usize = 256;
 
@@ -251,7 +251,7 @@ impl Key {
     /// Sends one write, and returns whether its condition held.
     fn write(&self, session: &Session, operation: &str) -> Result<bool, Failure> {
         let result = apply(&session.client, &format!("[{operation}]"))?.pop();
-        let result = result.ok_or_else(|| Failure::Plain("the daemon returned no result".into()))?;
+        let result = result.ok_or_else(|| failure!("the daemon returned no result"))?;
         let (fields, key) = (&result.fields, self.describe());
         let (value, version) = (short(&fields["value"]), &fields["version"]);
         let description = match (text(&fields["op"]), text(&fields["reason"])) {
@@ -314,6 +314,6 @@ fn purge(
             0 => format!("Deleted {}.", count(deleted, "key")),
             changed => format!("Deleted {}; {changed} changed or expired after the preview.", count(deleted, "key")),
         };
-        print::result(session.output, &json!({"deleted": deleted, "skipped": total - deleted}), &[description])
+        session.report(&json!({"deleted": deleted, "skipped": total - deleted}), description)
     })
 }

@@ -1,7 +1,6 @@
 //! `combctl locks`
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan, preview};
@@ -111,11 +110,8 @@ fn release(session: &Session, lock: &str, shown: &[Value], confirm: Confirm) -> 
         for permit in permits(session, lock)?.iter().filter(was_shown) {
             let operation =
                 json!({"op": "release", "name": lock, "slot": permit["slot"], "token": permit["token"]});
-            let response = session.client.change(
-                Method::POST,
-                &Route::api(&["locks"]),
-                json!({"operations": [operation]}),
-            )?;
+            let response =
+                session.client.post(&Route::api(&["locks"]), json!({"operations": [operation]}))?;
             released += u64::from(response["results"][0]["released"] == true);
         }
         let description = match total - released {
@@ -124,11 +120,7 @@ fn release(session: &Session, lock: &str, shown: &[Value], confirm: Confirm) -> 
                 format!("Released {}; {changed} changed after the preview.", count(released, "permit"))
             }
         };
-        print::result(
-            session.output,
-            &json!({"released": released, "skipped": total - released}),
-            &[description],
-        )?;
+        session.report(&json!({"released": released, "skipped": total - released}), description)?;
         Ok(released == total)
     })
 }

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan};
@@ -73,7 +72,7 @@ pub(super) fn warn_of_undelivered(client: &Client, queue: Option<&str>, group: O
 
 /// Records that a daemon may lack commits.
 pub(super) fn send_declaration(client: &Client, by: &str, reason: &str) -> Result<Value, Failure> {
-    client.change(Method::POST, &route(), json!({"by": by, "reason": reason}))
+    client.post(&route(), json!({"by": by, "reason": reason}))
 }
 
 pub(super) fn declare(session: &Session, by: &str, reason: &str, confirm: Confirm) -> Result<bool, Failure> {
@@ -94,7 +93,7 @@ pub(super) fn declare(session: &Session, by: &str, reason: &str, confirm: Confir
 }
 
 pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> {
-    let Session { client, output } = session;
+    let client = &session.client;
     let affected: Value = client.get(&route())?;
     let action = "end the lookup period, so that workers repeat any effect of the lost interval that is pushed from now on";
     let (period, held) = (&affected["lookupPeriod"], print::table(HELD, rows(&affected["groups"])));
@@ -103,10 +102,10 @@ pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> 
     }
     let (details, confirm) = (print::sections(&[describe(period), held]), confirm.only_if(!period.is_null()));
     confirm.run(session, Plan { action: action.into(), details, affected }, || {
-        let response = client.change(Method::DELETE, &route(), "")?;
+        let response = client.delete(&route())?;
         let text =
             if response["ended"] == true { "Ended the lookup period." } else { "There is no lookup period." };
-        print::result(*output, &response, &[text.into()])
+        session.report(&response, text.into())
     })
 }
 
@@ -136,7 +135,7 @@ pub(super) fn release(
     body: &Value,
     confirm: Confirm,
 ) -> Result<bool, Failure> {
-    let Session { client, output } = session;
+    let client = &session.client;
     let (held, undelivered) = (number(&affected["heldOperations"]), number(&affected["undeliveredInDoubt"]));
     let handed_off = match affected["contract"]["commitBoundary"] == "pending_effect" {
         true => ", and all handed-off work that no relay has claimed since the restore",
@@ -182,7 +181,7 @@ pub(super) fn release(
     );
     confirm.run(session, Plan { action, details, affected }, || {
         let response =
-            client.change(Method::POST, &Route::api(&["contracts", queue, group, "release"]), body)?;
+            client.post(&Route::api(&["contracts", queue, group, "release"]), body)?;
         let released = count(number(&response["releasedOperations"]), "operation");
         if let operations @ 1.. = number(&response["withoutMessage"]) {
             warn(&format!(
@@ -190,6 +189,6 @@ pub(super) fn release(
                 count(operations, "released operation")
             ));
         }
-        print::result(*output, &response, &[format!("Released {released} and all undelivered messages.")])
+        session.report(&response, format!("Released {released} and all undelivered messages."))
     })
 }

@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use comb::config::parse::peer_address;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan};
 use super::input::{duration, name};
 use super::print::{self, count, number, rows, text};
 use super::{Client, Connection, Route, Session};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::output::{Output, warn};
 
 const POLL: Duration = Duration::from_millis(200);
@@ -90,10 +89,7 @@ impl Command {
 pub(crate) fn local(client: &Client) -> Result<Value, Failure> {
     let status: Value = client.get(&Route::api(&["raft", "status"]))?;
     if status["enabled"] != true {
-        return Err(Failure::Plain(format!(
-            "{} is a single node; `combctl help cluster init` describes how to convert it",
-            client.url
-        )));
+        bail!("{} is a single node; `combctl help cluster init` describes how to convert it", client.url);
     }
     Ok(status)
 }
@@ -108,10 +104,10 @@ fn before_change(client: &Client) -> Result<Value, Failure> {
     let node = local(client)?;
     if node["nodeId"].is_string() && matches!(text(&node["role"]), "waiting" | "removed") {
         let url = &client.url;
-        return Err(Failure::Plain(format!(
+        bail!(
             "{url} is not a member of a cluster; set --url to a member. If there is no cluster yet, stop one \
              node, run `combctl cluster init` for it, and start it again"
-        )));
+        );
     }
     from_leader(client)
 }
@@ -132,7 +128,7 @@ fn require<'a>(view: &'a Value, name: &str) -> Result<&'a Value, Failure> {
 }
 
 pub(crate) fn request_addition(client: &Client, address: &str) -> Result<Value, Failure> {
-    client.change(Method::POST, &Route::api(&["raft", "members"]), json!({"address": address}))
+    client.post(&Route::api(&["raft", "members"]), json!({"address": address}))
 }
 
 fn voters(view: &Value) -> impl Iterator<Item = &Value> {
@@ -231,9 +227,9 @@ fn remove(session: &Session, name: &str, confirm: Confirm) -> Result<bool, Failu
     confirm.run(session, plan, || {
         // The id cannot name a node that took over the address during the prompt.
         let route = Route::api(&["raft", "members", text(&member["id"])]);
-        let response = session.client.change(Method::DELETE, &route, "")?;
+        let response = session.client.delete(&route)?;
         let line = format!("Removed {address}; stop its daemon. The cluster has {remaining}.");
-        print::result(session.output, &response, &[line])
+        session.report(&response, line)
     })
 }
 
@@ -242,7 +238,7 @@ fn transfer(Session { client, output }: &Session, name: Option<&str>) -> Result<
     let target = name.map(|name| require(&before, name)).transpose()?;
     if target.is_none_or(|member| member["leader"] != true) {
         let body = target.map_or_else(|| json!({}), |member| json!({"to": member["id"]}));
-        client.change(Method::POST, &Route::api(&["raft", "transfer"]), body)?;
+        client.post(&Route::api(&["raft", "transfer"]), body)?;
     }
     let after = from_leader(client)?;
     print::result(*output, &after, &[format!("The leader is {}.", text(&after["leader"]["address"]))])

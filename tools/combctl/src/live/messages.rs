@@ -1,6 +1,7 @@
 //! `combctl peek` and `tail`. Both read by offset, which takes no lease, moves no cursor and creates nothing.
 
 use std::collections::HashMap;
+use std::io::Write as _;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ use super::fetch::{self, Entry, RESPONSE_BYTES, Record};
 use super::input::{name, time};
 use super::partitions::{Partition, Partitions, Position};
 use super::{Client, Session, groups, print};
-use crate::failure::Failure;
-use crate::output::{Lines, warn};
+use crate::failure::{Failure, bail};
+use crate::output::{buffered, warn};
 
 const PEEK_LIMIT: u64 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -129,7 +130,7 @@ impl<'a> Reader<'a> {
             }
         }
         records.sort_by_key(|(latest, ..)| *latest);
-        let mut lines = Lines::new();
+        let mut lines = buffered();
         for (_, (_, partition, record)) in (self.fetched..self.limit).zip(&records) {
             let Record { offset, transaction_id, ts, .. } = record;
             let payload = print::one_line(record.payload.get());
@@ -143,10 +144,10 @@ impl<'a> Reader<'a> {
                 let headers = serde_json::json!(record.headers);
                 format!("{ts}  {partition}:{offset}  {transaction_id}  {payload}  headers {headers}")
             };
-            lines.put(&escape::text(&line))?;
+            writeln!(lines, "{}", escape::text(&line))?;
         }
         self.fetched += records.len() as u64;
-        Ok(lines.end()?)
+        Ok(lines.flush()?)
     }
 }
 
@@ -180,9 +181,7 @@ pub(super) fn next_offset(
             next + 1
         }
         (_, Some(error)) => {
-            return Err(Failure::Plain(format!(
-                "cannot read offset {next} of partition {name:?}: {error}; see the daemon's log"
-            )));
+            bail!("cannot read offset {next} of partition {name:?}: {error}; see the daemon's log");
         }
     })
 }

@@ -227,6 +227,11 @@ impl Session {
     fn new(connection: &Connection, output: Output) -> Result<Session, Failure> {
         Ok(Session { client: Client::routing(&connection.live_url(), connection)?, output })
     }
+
+    /// Prints a response, or the one paragraph that describes it.
+    fn report(&self, response: &serde_json::Value, text: String) -> Result<bool, Failure> {
+        print::result(self.output, response, &[text])
+    }
 }
 
 impl Command {

@@ -1,9 +1,9 @@
 //! `combctl operations`
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -15,8 +15,8 @@ use super::input::{name, time};
 use super::lost_interval::warn_of_undelivered;
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, rows, short, text};
 use super::{Client, Route, Session, queues};
-use crate::failure::Failure;
-use crate::output::{Lines, warn};
+use crate::failure::{Failure, failure};
+use crate::output::{buffered, warn};
 
 const LIST: &[Column] = &[
     ("ID", "/id", plain),
@@ -270,10 +270,10 @@ pub(super) fn scan(
     }
     match unreadable {
         0 => Ok(warning),
-        _ => Err(Failure::Plain(format!(
+        _ => Err(failure!(
             "the result is incomplete: {} could not be read; run `combctl verify`",
             count(unreadable, "archived operation")
-        ))),
+        )),
     }
 }
 
@@ -291,7 +291,7 @@ impl Operator {
             identity["subject"].as_str().map(str::to_owned)
         };
         let name = self.by.clone().or_else(subject).or_else(|| variable("USER"));
-        name.ok_or_else(|| Failure::Plain("the ledger records who made a decision; add --by NAME".into()))
+        name.ok_or_else(|| failure!("the ledger records who made a decision; add --by NAME"))
     }
 }
 
@@ -324,13 +324,8 @@ impl Compensate {
         let body =
             json!({"resultId": self.result_id, "source": self.source, "reason": self.reason, "by": by});
         self.confirm.run(session, Plan { action, details: describe(&operation), affected: operation }, || {
-            let response =
-                owner.change(Method::POST, &Route::api(&["operations", &id, "compensate"]), body)?;
-            print::result(
-                session.output,
-                &response,
-                &[format!("Recorded the compensation of operation {id}.")],
-            )
+            let response = owner.post(&Route::api(&["operations", &id, "compensate"]), body)?;
+            session.report(&response, format!("Recorded the compensation of operation {id}."))
         })
     }
 }
@@ -372,16 +367,16 @@ impl Command {
             Command::Compensate(compensate) => compensate.run(session),
             Command::Export { filter, keys } => {
                 filter.scope.check(client);
-                let mut lines = Lines::new();
+                let mut lines = buffered();
                 filter.search(
                     client,
                     &filter.route().with("keys", keys).with("limit", PAGE_ROWS),
                     |operation| {
-                        lines.put(&print::one_line(&operation.to_string()))?;
+                        writeln!(lines, "{}", print::one_line(&operation.to_string()))?;
                         Ok(true)
                     },
                 )?;
-                lines.end()?;
+                lines.flush()?;
                 Ok(true)
             }
         }

@@ -10,7 +10,7 @@ use super::fetch::Entry;
 use super::print::{number, rows, text};
 use super::{Client, Route, deployment, queues};
 use crate::export::parse_time;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 
 /// The offsets `next..end` of a partition. A listing returns all that are retained.
 #[derive(Clone)]
@@ -30,11 +30,11 @@ impl Partition {
         let first = entry.records.first().filter(|record| record.offset < self.end);
         // The listing has whole milliseconds.
         match first.and_then(|record| parse_time(&record.ts)).zip(self.written) {
-            Some((stored, listed)) if stored.0 / 1000 > listed.0 / 1000 => Err(Failure::Plain(format!(
+            Some((stored, listed)) if stored.0 / 1000 > listed.0 / 1000 => Err(failure!(
                 "partition {:?} was removed and created again while it was read, so the output is incomplete; discard it, and \
                  repeat the command",
                 self.name
-            ))),
+            )),
             _ => Ok(()),
         }
     }
@@ -134,9 +134,9 @@ impl Partitions<'_> {
                 Position::Cursors(cursors) => *cursors.get(name).unwrap_or(end),
                 Position::Offset(offset) if (*next..=*end).contains(offset) => *offset,
                 Position::Offset(offset) => {
-                    return Err(Failure::Plain(format!(
+                    bail!(
                         "offset {offset} is outside partition {name:?}; use {next} (the oldest retained message) to {end} (the end)"
-                    )));
+                    );
                 }
             };
             *next = offset.max(*next);

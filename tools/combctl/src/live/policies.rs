@@ -1,7 +1,6 @@
 //! `combctl policies`
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Map, Value, json};
 
 use super::client::found;
@@ -10,7 +9,7 @@ use super::edits::{self, Edits};
 use super::input::name;
 use super::print::{self, Column, count, number, plain, rows, size};
 use super::{Client, Route, Session};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::output::warn;
 
 const LIST: &[Column] = &[
@@ -182,9 +181,9 @@ impl Command {
             Command::Set { policy, queues, edits, confirm } => set(session, policy, queues, edits, *confirm),
             Command::Delete { policy, confirm } => {
                 get(client, policy)?;
-                let preview = client.change(Method::DELETE, &route(policy).with("dryRun", true), "")?;
+                let preview = client.delete(&route(policy).with("dryRun", true))?;
                 confirm.run(session, plan("delete", policy, preview, *confirm), || {
-                    let response = client.change(Method::DELETE, &route(policy), "")?;
+                    let response = client.delete(&route(policy))?;
                     print::result(
                         *output,
                         &response,
@@ -213,12 +212,12 @@ fn set(
         body["queues"] = queues.iter().map(|pattern| pattern.trim()).collect();
     }
     if !body["queues"].is_array() {
-        return Err(Failure::Plain("a policy needs a list of patterns; add --queues 'billing.*'".into()));
+        bail!("a policy needs a list of patterns; add --queues 'billing.*'");
     }
-    let preview = client.change(Method::PUT, &route(policy).with("dryRun", true), &body)?;
+    let preview = client.put(&route(policy).with("dryRun", true), &body)?;
     let confirm = confirm.only_if(preview["retentionChanged"] != 0);
     confirm.run(session, plan("set", policy, preview, confirm), || {
-        let response = client.change(Method::PUT, &route(policy), &body)?;
+        let response = client.put(&route(policy), &body)?;
         let matched = count(number(&get(client, policy)?["usage"]["queues"]), "queue");
         let text = match rows(&response["changes"]) {
             [] => format!("Policy {policy:?} is unchanged."),

@@ -124,7 +124,7 @@ pub(super) fn result(output: Output, response: &Value, parts: &[String]) -> Resu
     let reached = serde_json::from_value::<Vec<u8>>(response["shardsReached"].clone());
     let reached =
         reached.map(|shards| format!("Reached {}.\n", super::deployment::named(&shards))).unwrap_or_default();
-    if output.is_json { output.json(response) } else { output.text(&(sections(parts) + &reached)) }?;
+    output.print(response, &(sections(parts) + &reached))?;
     Ok(true)
 }
 

@@ -13,13 +13,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::deployment::spread::{self, Counts, Stored};
+use super::deployment::spread::{self, Stored};
 use super::input::{self, name};
 use super::print::{self, count, plain, rows};
 use super::spreadsheet::{Csv, Sheet};
 use super::{Client, Route, Session, deployment, timers};
 use crate::export::{is_same_json, with_raw};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail};
 use crate::headers::HeaderArgs;
 use crate::output::warn;
 use crate::progress::Progress;
@@ -105,7 +105,7 @@ struct Tally {
 impl Push {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (client, mut messages) = (&session.client, self.messages()?);
-        let mut stored = self.stored.counts(client)?;
+        let mut stored = self.stored.checked(client)?;
         if self.dry_run {
             let parts = self.split(client, &mut messages, self.skip, &stored);
             for message in parts.into_values().flatten() {
@@ -176,11 +176,7 @@ impl Push {
             0 => format!("{text}."),
             _ => format!("{text}; skipped {}.", count(duplicates, "duplicate")),
         };
-        print::result(
-            session.output,
-            &json!({"stored": stored, "duplicates": duplicates, "last": last}),
-            &[text],
-        )?;
+        session.report(&json!({"stored": stored, "duplicates": duplicates, "last": last}), text)?;
         if let Some(id) = first_conflict {
             warn(&match self.id_field {
                 Some(_) => format!(
@@ -206,7 +202,7 @@ impl Push {
         client: &Client,
         messages: &'a mut [Message],
         skip: usize,
-        stored: &Counts,
+        stored: &Stored,
     ) -> BTreeMap<u8, Vec<&'a Message>> {
         let (map, mut stored, mut parts) = (client.map(), stored.clone(), BTreeMap::<_, Vec<_>>::new());
         for (index, message) in messages.iter_mut().enumerate().skip(skip) {
@@ -307,9 +303,7 @@ impl Push {
     /// Reads and validates all messages.
     fn messages(&self) -> Result<Vec<Message>, Failure> {
         if self.payload.is_none() && self.file.is_none() && std::io::stdin().is_terminal() {
-            return Err(Failure::Plain(
-                "no payload; pass it as an argument, with --file or on standard input".into(),
-            ));
+            bail!("no payload; pass it as an argument, with --file or on standard input");
         }
         let argument = self.payload.as_deref().filter(|payload| *payload != "-");
         let source =

@@ -1,7 +1,6 @@
 //! `combctl queues`
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::client::found;
@@ -10,7 +9,7 @@ use super::edits::{self, Edits};
 use super::input::name;
 use super::print::{self, Column, count, number, plain, rows, size, text};
 use super::{Client, Route, Session, contracts, groups, schedules};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::output::warn;
 
 const LIST: &[Column] = &[
@@ -252,9 +251,7 @@ fn configure(
         edits.check_name("queue", queue, &checked["options"])?;
     }
     if let Some(cause) = overridden(&checked).next() {
-        return Err(Failure::Plain(format!(
-            "{cause}; leave it out, or ask an admin to change the policy; nothing was changed"
-        )));
+        bail!("{cause}; leave it out, or ask an admin to change the policy; nothing was changed");
     }
     if confirm.is_dry_run() {
         rows(&checked["warnings"]).iter().map(text).for_each(warn);
@@ -276,7 +273,7 @@ fn configure(
         affected: json!({"queue": queue, "changes": changes, "expiring": checked["expiring"]}),
     };
     confirm.only_if(may_expire || (replace && !is_new && !changes.is_empty())).run(session, plan, || {
-        let response = session.client.change(Method::POST, &Route::api(&["configure"]), body)?;
+        let response = session.client.post(&Route::api(&["configure"]), body)?;
         // The daemon accepts null for any name, even a misspelled one.
         for (key, value) in options.as_object().into_iter().flatten() {
             if value.is_null() && old.get(key).or(response["options"].get(key)).is_none() {
@@ -339,10 +336,7 @@ fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Resu
             "queue": queue, "messages": current["totals"], "groups": groups, "contracts": contracts, "schedules": recurring,
         }),
     };
-    confirm.run(session, plan, || {
-        let response = client.change(Method::DELETE, &route(queue).with("force", force), "")?;
-        print::result(session.output, &response, &[format!("Deleted queue {queue:?}.")])
-    })
+    confirm.delete(session, plan, &route(queue).with("force", force), format!("Deleted queue {queue:?}."))
 }
 
 fn delete_partition(
@@ -376,22 +370,20 @@ fn delete_partition(
         0 => String::new(),
         _ if force => format!(", and terminate {work}"),
         _ => {
-            return Err(Failure::Plain(format!(
-                "the partition has {work}; let its consumers finish, or add --force"
-            )));
+            bail!("the partition has {work}; let its consumers finish, or add --force");
         }
     };
     let details = rows(&current["warnings"]).iter().map(text).collect();
     let plan = Plan { action: format!("delete {}{ending}", describe(&current)), details, affected: current };
     confirm.run(session, plan, || {
-        let response = session.client.change(Method::DELETE, &route.with("force", force), "")?;
+        let response = session.client.delete(&route.with("force", force))?;
         if let open @ 1.. = number(&response["openOperations"]) {
             warn(&format!(
                 "terminated {}; an attempt may still have had its effect, so check `combctl operations list --verdict indeterminate`",
                 count(open, "open operation")
             ));
         }
-        print::result(session.output, &response, &[format!("Deleted {}.", describe(&response))])
+        session.report(&response, format!("Deleted {}.", describe(&response)))
     })
 }
 

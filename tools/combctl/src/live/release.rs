@@ -69,11 +69,6 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
 }
 
 impl Client {
-    /// Fails if an earlier request has met an older daemon, even if its caller has ignored that failure.
-    pub(crate) fn check_releases(&self) -> Result<(), Failure> {
-        self.releases.check()
-    }
-
     /// Checks the release of the daemon at a URL, and of its leader, unless that was done before.
     ///
     /// If it returns a response, the daemon is unavailable. The caller reports that response instead of sending its

@@ -1,7 +1,6 @@
 //! `combctl streams`
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::{Value, json};
 
 use super::client::found;
@@ -87,12 +86,12 @@ pub(crate) struct Stream {
 
 impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let Session { client, output } = session;
+        let client = &session.client;
         match self {
             Command::List(paging) => record::list(session, Route::api(&["streams"]), "streams", LIST, paging),
             Command::Show(stream) => {
                 let stream = stream.get(session)?;
-                print::result(*output, &stream, &[print::summary(SUMMARY, &stream)])
+                session.report(&stream, print::summary(SUMMARY, &stream))
             }
             Command::State { stream, partition, prefix, paging } => {
                 state(session, &stream.get(session)?, partition.as_deref(), prefix.as_deref(), paging)
@@ -108,21 +107,16 @@ impl Command {
                         "config_hash": current["configHash"],
                         "reset": true,
                     });
-                    let response = client.of(&current).change(
-                        Method::POST,
-                        &Route::root("/streams/v1/queries"),
-                        body,
-                    )?;
-                    print::result(*output, &response, &[format!("Reset stream {:?}.", stream.name)])
+                    let response = client.of(&current).post(&Route::root("/streams/v1/queries"), body)?;
+                    session.report(&response, format!("Reset stream {:?}.", stream.name))
                 })
             }
             Command::Delete { stream, confirm } => {
                 let plan = stream.plan(session, "delete")?;
                 let client = client.of(&plan.affected);
                 confirm.run(session, plan, || {
-                    let response =
-                        client.change(Method::DELETE, &Route::api(&["streams", &stream.name]), "")?;
-                    print::result(*output, &response, &[format!("Deleted stream {:?}.", stream.name)])
+                    let response = client.delete(&Route::api(&["streams", &stream.name]))?;
+                    session.report(&response, format!("Deleted stream {:?}.", stream.name))
                 })
             }
         }

@@ -1,7 +1,6 @@
 //! `combctl groups subscriptions` and `combctl groups unsubscribe`
 
 use clap::Args;
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -58,9 +57,9 @@ impl Selection {
             affected: found.clone(),
         };
         confirm.run(session, plan, || {
-            let response = session.client.change(Method::DELETE, &self.route(), "")?;
+            let response = session.client.delete(&self.route())?;
             let deleted = count(number(&response["deleted"]), "subscription");
-            print::result(session.output, &response, &[format!("Deleted {deleted}.")])
+            session.report(&response, format!("Deleted {deleted}."))
         })
     }
 }

@@ -6,7 +6,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use comb::format::timer::delayed_key;
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -19,7 +18,7 @@ use super::input::{self, name};
 use super::print::{self, Column, Paging, count, plain, rows, short, text};
 use super::record;
 use super::{Client, Route, Session};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::headers::HeaderArgs;
 use crate::output::warn;
 
@@ -177,11 +176,11 @@ impl Command {
             Command::Cancel { queue, key, confirm, .. } => {
                 let timer = Timer { queue: queue.clone(), key: key.clone().unwrap_or_default() };
                 confirm.run(session, timer.plan("cancel", Some(timer.get(&session.client)?)), || {
-                    let response = session.client.change(Method::DELETE, &timer.route(), "")?;
+                    let response = session.client.delete(&timer.route())?;
                     if response["ok"] != true {
                         return Err(timer.missing());
                     }
-                    print::result(session.output, &response, &[format!("Cancelled {}.", timer.describe())])
+                    session.report(&response, format!("Cancelled {}.", timer.describe()))
                 })
             }
             Command::Purge { queue, prefix, confirm } => purge(session, queue, prefix, *confirm),
@@ -243,14 +242,14 @@ impl Schedule {
                     &apply(&session.client, json!([self.headers.added_to(operation)]))?["results"][0];
                 let description =
                     format!("Scheduled {} for {}.", timer.describe(), text(&result["deliverAt"]));
-                print::result(session.output, result, &[description])
+                session.report(result, description)
             },
         )
     }
 }
 
 fn apply(client: &Client, operations: Value) -> Result<Value, Failure> {
-    client.change(Method::POST, &Route::api(&["timers"]), json!({"operations": operations}))
+    client.post(&Route::api(&["timers"]), json!({"operations": operations}))
 }
 
 /// The timers of a queue whose keys start with a prefix.
@@ -303,10 +302,11 @@ fn withdraw(
             timer
         }
         [first, second, ..] => {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "several partitions have a {message}, such as {} and {}; choose one with --partition",
-                first["partition"], second["partition"]
-            )));
+                first["partition"],
+                second["partition"]
+            );
         }
     };
     let plan = Plan {
@@ -320,7 +320,7 @@ fn withdraw(
         if result["ok"] != true {
             return Err(missing());
         }
-        print::result(session.output, result, &[format!("Cancelled {message}.")])
+        session.report(result, format!("Cancelled {message}."))
     })
 }
 
@@ -352,10 +352,6 @@ fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confi
                 format!("Cancelled {}; {absent} may have fired after the preview.", count(cancelled, "timer"))
             }
         };
-        print::result(
-            session.output,
-            &json!({"cancelled": cancelled, "absent": total - cancelled}),
-            &[description],
-        )
+        session.report(&json!({"cancelled": cancelled, "absent": total - cancelled}), description)
     })
 }

@@ -284,17 +284,14 @@ pub(super) fn each_run(
             && index.contents(&mut |_, _| ()).is_ok()
         {
             let mut each_row = |row: RunRow, ids: &[_]| {
-                let RunRow { partition, base, count, bytes, created, logged, packing, .. } = row;
-                let form = if row.bare { RunForm::Bare } else { RunForm::Pushed };
-                let run = RunHeader { form, packing, partition, base, count, bytes, created, logged };
-                each(&run, ids, segment, row.position.into());
+                each(&comb::unstable::header_of(&row), ids, segment, row.position.into());
             };
             index
                 .contents(&mut each_row)
                 .map_err(|error| Failure::file(&files.layout.index(segment), 0, error))?;
             continue;
         }
-        for found in headed(files.open(FileKind::Segment, segment)?, files.log, segment)? {
+        for found in headed(files, segment)? {
             let (found, mut ids) = (found?, Vec::new());
             for item in Runs::new(&found.body).map_while(Result::ok) {
                 ids.clear();

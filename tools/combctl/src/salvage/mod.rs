@@ -34,7 +34,7 @@ use self::report::Doubt;
 use self::rest::Rest;
 use crate::copy::{Damaged, contents, copy_anew, save_state};
 use crate::directory::Directory;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
 use crate::lost_work::{CONTRACT_LOST, LostWork};
 use crate::member;
@@ -66,10 +66,10 @@ pub(crate) fn run(
         return replaced::run(path, target, output);
     }
     if let Some(pid) = lock_holder(path)? {
-        return Err(Failure::Plain(format!(
+        bail!(
             "process {pid} is using {}; use `combctl backup` to copy the data of a running daemon",
             path.display()
-        )));
+        );
     }
     let spools = [Spool::beside(target, ".ndjson")?, Spool::beside(target, ".contracts.ndjson")?];
     let layout = Layout::new(path);
@@ -197,10 +197,7 @@ pub(crate) fn run(
     }
     if rest.contracted.messages > 0 {
         import_in_doubt(&rest.contracted.path, target, keys, &mut in_doubt).map_err(|error| {
-            Failure::Plain(format!(
-                "{error}; {} is incomplete, do not start a daemon on it",
-                target.display()
-            ))
+            failure!("{error}; {} is incomplete, do not start a daemon on it", target.display())
         })?;
     }
     if restored.is_some() {

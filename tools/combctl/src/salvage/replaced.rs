@@ -21,7 +21,7 @@ use serde_json::json;
 
 use crate::directory::Directory;
 use crate::export::{Message, with_raw};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::output::Output;
 use crate::partitions::Loading;
 use crate::spool::Spool;
@@ -99,7 +99,7 @@ fn timer_line(key: &[u8], value: &[u8]) -> Option<String> {
 
 /// Runs the command. The result is false, because such a file exists only if changes may have been lost.
 pub(super) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, Failure> {
-    let rejected = |problem: &str| Failure::Plain(format!("{} {problem}", path.display()));
+    let rejected = |problem: &str| failure!("{} {problem}", path.display());
     let root = std::path::absolute(path)?.ancestors().nth(2).map(Path::to_owned);
     let root = root.filter(|root| {
         path.extension().is_some_and(|it| it == "commits") && root.join("SUPERBLOCK").exists()
@@ -199,16 +199,15 @@ fn report(
             .iter()
             .map(|(kind, count)| format!("changes that cannot be imported, of {kind}: {count}")),
     );
-    if !output.is_json {
-        return Ok(output.text(&(notes.join("\n") + "\n"))?);
-    }
+
     let file = |spool: &Spool| (spool.messages > 0).then(|| spool.path.display().to_string());
-    Ok(output.json(&json!({
+    let document = json!({
         "messages": messages.messages,
         "messagesIn": file(messages),
         "timers": timers.messages,
         "timersIn": file(timers),
         "otherChanges": reader.changes,
         "notes": notes,
-    }))?)
+    });
+    Ok(output.print(&document, &(notes.join("\n") + "\n"))?)
 }

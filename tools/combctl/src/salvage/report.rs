@@ -161,10 +161,7 @@ impl Rest<'_> {
         let has_lost_messages = loss.messages > 0 || self.lost.iter().any(|lost| !is_cursor_file(lost));
         let inputs = inputs.filter(|_| has_lost_messages);
         crate::inspect::add(&mut document, "possibleInputs", inputs.iter().flat_map(Inputs::rows).collect());
-        if output.is_json {
-            output.json(&document)?;
-            return Ok(checked.verdict()? && is_whole);
-        }
+
         let mut text = match last {
             Some(last) => format!("{}\n", checked.headline(target, last)),
             None => {
@@ -234,8 +231,8 @@ impl Rest<'_> {
                 field("why")
             );
         }
-        output
-            .text(&(text + &inputs.as_ref().map(Inputs::text).unwrap_or_default() + &self.in_doubt.text()))?;
+        text += &(inputs.as_ref().map(Inputs::text).unwrap_or_default() + &self.in_doubt.text());
+        output.print(&document, &text)?;
         Ok(checked.verdict()? && is_whole)
     }
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use comb::cursor::read_body;
 use comb::engine::Layout;
-use comb::format::checkpoint::Decoder;
 use comb::format::delta::Delta;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
@@ -16,7 +15,7 @@ use comb::format::record::Record;
 use comb::format::run::{RunForm, RunHeader, Runs};
 use comb::format::superblock::Superblock;
 use comb::index::runs::{Place, Run};
-use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb::io::{Fs as _, FsFile as _, OpenMode};
 use comb::log::walk::Walk;
 use comb::types::{FileNumber, GroupId, MessageId, Offset, PartitionId, QueueId, Seq};
 use comb::unstable::tables::{TableFiles, is_on_disk, peek_partition};
@@ -27,7 +26,7 @@ use super::has_contract;
 use super::later_commits::Gap;
 use super::report::Doubt;
 use super::strays::Strays;
-use crate::directory::Directory;
+use crate::directory::{Directory, open_checkpoint};
 use crate::export::{Message, mark_recipient};
 use crate::failure::Failure;
 use crate::files::Files;
@@ -188,9 +187,7 @@ impl<'a> Rest<'a> {
             })?;
         }
         for seq in [self.block.previous_checkpoint, self.block.checkpoint] {
-            let Ok(file) = self.view.open(&self.layout.checkpoint(seq), OpenMode::Read) else { continue };
-            let read = |position, bytes| file.read_at(position, bytes).map_err(Failure::from);
-            if let Ok(mut decoder) = Decoder::new(read, file.bytes()?, self.block.log, seq) {
+            if let Ok(mut decoder) = open_checkpoint(&self.view, self.layout, self.block.log, seq) {
                 self.reached = self.reached.max(decoder.info().until);
                 decoder.for_each(|delta| {
                     self.learn(delta);
@@ -337,10 +334,9 @@ impl<'a> Rest<'a> {
 
     /// The runs of a segment without an index that were pushed after this commit, or to a partition of no known queue.
     fn pushed_runs(&self, segment: FileNumber, last: Seq) -> Result<Vec<(PartitionId, Run)>, Failure> {
-        let file = self.view.open(&self.layout.path(FileKind::Segment, segment), OpenMode::Read)?;
         let is_orphan = |id| self.gap.as_ref().is_some_and(|gap| gap.repairs.orphans.contains(&id));
         let mut runs = Vec::new();
-        for found in headed(file, self.block.log, segment)? {
+        for found in headed(Files::new(&self.view, self.layout, self.block.log), segment)? {
             let found = found?;
             for item in Runs::new(&found.body).map_while(Result::ok) {
                 let RunHeader { form, partition, base, count, bytes, packing, created, logged } = item.header;

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::Target;
 use super::progress::CopyProgress;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::inside::{Inside, explain};
 use crate::keys::KeySource;
 use crate::live::deployment::spread;
@@ -137,7 +137,7 @@ fn post(client: &Client, request: &str, items: usize) -> Result<Value, Failure> 
 }
 
 fn decode<T: serde::de::DeserializeOwned>(response: Value) -> Result<T, Failure> {
-    serde_json::from_value(response).map_err(|error| Failure::Plain(format!("unexpected response: {error}")))
+    serde_json::from_value(response).map_err(|error| failure!("unexpected response: {error}"))
 }
 
 impl Destination {
@@ -182,10 +182,7 @@ impl Destination {
     pub(super) fn read(&self, queue: &str) -> Result<BTreeMap<u8, ShardState>, Failure> {
         let read = |shard| {
             let state = self.send(shard, &json!({"queue": queue}).to_string(), 0)?.target;
-            Ok((
-                shard,
-                state.ok_or_else(|| Failure::Plain("the response does not describe the queue".into()))?,
-            ))
+            Ok((shard, state.ok_or_else(|| failure!("the response does not describe the queue"))?))
         };
         self.shards(queue)?.into_iter().map(read).collect()
     }
@@ -214,7 +211,7 @@ impl Destination {
     pub(super) fn configure(&self, queue: &str, options: Map<String, Value>) -> Result<(), Failure> {
         let options = Value::from(options);
         let body = json!({"queue": queue, "options": options});
-        let online = |client: &Client| client.change(Method::POST, &Route::api(&["configure"]), &body);
+        let online = |client: &Client| client.post(&Route::api(&["configure"]), &body);
         self.change(online, |comb| Ok(comb.configure(queue, options.clone())?.options)).map(drop)
     }
 

@@ -15,7 +15,7 @@ use super::plan::Summary;
 use super::progress::identity;
 use super::spool::Spool;
 use crate::export::{parse_time, unfinished_mark};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::output::warn;
 use crate::progress::Progress;
 use crate::repeats::Repeats;
@@ -32,7 +32,7 @@ pub(super) struct Input {
 }
 
 fn at_line(number: u64, error: impl std::fmt::Display) -> Failure {
-    Failure::Plain(format!("line {number}: {error}"))
+    failure!("line {number}: {error}")
 }
 
 impl Input {
@@ -44,11 +44,11 @@ impl Input {
         let (file, mark) = (File::open(path), unfinished_mark(path));
         let file = file.map_err(|error| comb::io::with_path(&error, "opening", path))?;
         if mark.exists() {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} shows that the export has not finished, so nothing was stored; complete it with `combctl export \
                  --resume`. If the file was replaced since, delete that mark",
                 mark.display()
-            )));
+            );
         }
         let contents = match file.metadata()? {
             metadata if metadata.is_file() => Contents::File(file, metadata.len()),
@@ -74,17 +74,15 @@ impl Input {
         loop {
             number += 1;
             let text = match lines.next() {
-                Ok(None) if lines.is_interrupted() => {
-                    return Err(Failure::Plain(
-                        "the export that wrote this input has failed; repeat or resume it".into(),
-                    ));
+                Ok(None) if lines.is_interrupted => {
+                    bail!("the export that wrote this input has failed; repeat or resume it");
                 }
                 Ok(None) => return Ok(number - 1),
                 Ok(Some(text)) => text,
                 Err(error) if number <= self.skip && error.kind() == io::ErrorKind::InvalidData => continue,
                 Err(error) => return Err(at_line(number, error)),
             };
-            progress.set(lines.bytes_read(), bytes);
+            progress.set(lines.bytes_read, bytes);
             match Line::parse(&text) {
                 Err(_) if number <= self.skip || text.is_empty() => {}
                 line => visit(number, &text, line.map_err(|error| at_line(number, error))?)?,
@@ -149,9 +147,7 @@ impl Input {
         });
         let lines = lines.map_err(|failure| failure.note("nothing was stored"))?;
         if skip > lines {
-            return Err(Failure::Plain(format!(
-                "--skip {skip} passes over the whole file, which has {lines} line(s)"
-            )));
+            bail!("--skip {skip} passes over the whole file, which has {lines} line(s)");
         } else if lines == 0 {
             warn("the input is empty; if its queue is not, the export has not finished");
         }

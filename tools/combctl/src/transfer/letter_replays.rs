@@ -6,13 +6,12 @@
 //! failed message again, and does not need the replay.
 
 use comb::types::WallTime;
-use hyper::Method;
 use serde_json::json;
 
 use super::destination::{Destination, Verdict};
 use super::line::{Item, Line};
 use crate::export::{is_same_json, parse_time, with_raw};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::headers::ORIGINAL_ID;
 use crate::inside::explain;
 use crate::live::{Route, fetch};
@@ -106,10 +105,10 @@ fn replay(
             let scope = if is_for_one_group { "group" } else { "queue" };
             let body = json!({"queue": queue, "partition": partition, "scope": scope});
             let route = Route::api(&["dlq", &letter.to_string(), "replay"]);
-            match client.shard(shard).change(Method::POST, &route, body) {
+            match client.shard(shard).post(&route, body) {
                 Ok(response) => Ok(Some(response["result"] == "moved")),
                 Err(Failure::NotFound(_) | Failure::Denied(_)) => Ok(None),
-                Err(failure) => Err(Failure::Plain(format!("replaying the dead letter {letter}: {failure}"))),
+                Err(failure) => Err(failure!("replaying the dead letter {letter}: {failure}")),
             }
         }
         Destination::Offline(inside) => inside

@@ -12,7 +12,7 @@ use super::letter_replays::{REPLAY_PREFIX, time_in};
 use super::plan::Plan;
 use super::progress::identity;
 use crate::export::{Description, parse_time, with_payload};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::headers::{Headers, ORIGINAL_ID};
 use crate::keys::decrypt_field;
 
@@ -60,27 +60,24 @@ impl Line<'_> {
     pub(super) fn parse(text: &str) -> Result<Line<'_>, Failure> {
         const FORM: &str = "each line must be one JSON object with queue, transactionId and payload";
         if text.starts_with('[') {
-            return Err(Failure::Plain(format!("{FORM}; convert an array with `jq -c '.[]'`")));
+            bail!("{FORM}; convert an array with `jq -c '.[]'`");
         }
         let line: Line<'_> = serde_json::from_str(text).map_err(|error| {
             if error.is_eof() {
-                return Failure::Plain(format!(
+                return failure!(
                     "the line is incomplete; {FORM}. If an export was interrupted there, later messages are missing, so repeat it"
-                ));
+                );
             }
             if text.contains("}\r{") {
-                return Failure::Plain("the lines end with CR alone; save the file with LF or CRLF".into());
+                return failure!("the lines end with CR alone; save the file with LF or CRLF");
             }
-            Failure::Plain(format!(
-                "{}; {FORM}",
-                error.to_string().replace(" at line 1 column ", " at column ")
-            ))
+            failure!("{}; {FORM}", error.to_string().replace(" at line 1 column ", " at column "))
         })?;
         match (line.payload, &line.encrypted_payload) {
-            (None, None) => Err(Failure::Plain(format!("missing field `payload`; {FORM}"))),
-            (Some(_), Some(_)) => Err(Failure::Plain("give only one of payload and encryptedPayload".into())),
+            (None, None) => Err(failure!("missing field `payload`; {FORM}")),
+            (Some(_), Some(_)) => Err(failure!("give only one of payload and encryptedPayload")),
             _ if line.timer_key.is_some() != line.deliver_at.as_deref().and_then(parse_time).is_some() => {
-                Err(Failure::Plain("a timer needs both timerKey and a time as deliverAt".into()))
+                Err(failure!("a timer needs both timerKey and a time as deliverAt"))
             }
             _ => Ok(line),
         }

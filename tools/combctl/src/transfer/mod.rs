@@ -36,7 +36,7 @@ use self::progress::{Extent, identity};
 use self::sender::{Counts, Sender};
 use crate::directory::Directory;
 use crate::export::{Order, Selection, StoredQueue, each_line, stored_timers};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
 use crate::live::Connection;
 use crate::output::Output;
@@ -183,10 +183,7 @@ pub(crate) fn replay(
     if let Some(path) =
         target.to_data.as_ref().filter(|path| root.is_some() && path.canonicalize().ok() == root)
     {
-        return Err(Failure::Plain(format!(
-            "{} is the source directory; name another target",
-            path.display()
-        )));
+        bail!("{} is the source directory; name another target", path.display());
     }
     let (keyring, queue, mut selection) =
         (keys.load()?, target.queue_for(&selection.queue), selection.clone());
@@ -238,10 +235,10 @@ fn check_keys(directory: &Directory, selection: &Selection, keyring: &Keyring) -
     let missing = needed.find(|(key, queue)| *queue == selection.queue && !keyring.ids().contains(key));
     match missing.filter(|_| selection.is_whole_queue()) {
         None => Ok(()),
-        Some((key, _)) => Err(Failure::Plain(format!(
+        Some((key, _)) => Err(failure!(
             "the queue has messages that are encrypted with the key {key}; pass it with --encryption-key-file \
              (encryption_key_missing)"
-        ))),
+        )),
     }
 }
 

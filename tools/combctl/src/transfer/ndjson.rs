@@ -10,8 +10,9 @@ pub(super) struct Lines<'a> {
     input: BufReader<Box<dyn Read + 'a>>,
     /// Converts a code unit, if the input is UTF-16.
     utf16: Option<fn([u8; 2]) -> u16>,
-    bytes_read: u64,
-    is_interrupted: bool,
+    pub(super) bytes_read: u64,
+    /// Whether the input has the mark of an export that failed, without further lines of its queue.
+    pub(super) is_interrupted: bool,
     previous: String,
 }
 
@@ -37,15 +38,6 @@ impl<'a> Lines<'a> {
             _ => None,
         };
         Ok(Lines { input, utf16, bytes_read: 0, is_interrupted: false, previous: String::new() })
-    }
-
-    pub(super) fn bytes_read(&self) -> u64 {
-        self.bytes_read
-    }
-
-    /// Whether the input has the mark of an export that failed, without further lines of its queue.
-    pub(super) fn is_interrupted(&self) -> bool {
-        self.is_interrupted
     }
 
     /// The next line; a blank line is empty. Invalid text is an error, because replacing it would change a payload.

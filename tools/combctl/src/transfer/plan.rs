@@ -16,7 +16,7 @@ use super::progress::{CopyProgress, Extent, identity};
 use super::setup::lacking_options;
 use super::{Part, Target, Visit};
 use crate::export::{Description, now, parse_time};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::print::count;
 use crate::live::{Client, IMPLICIT_LEASE_SECONDS, contracts, count_schedules};
 
@@ -220,11 +220,11 @@ fn check_removals(destination: &Destination, queue: &str, began: u64) -> Result<
     let removes = options.get("retentionEnabled").is_some_and(|it| it == true)
         || number("maxWaitTimeSeconds") + number("completedRetentionBytes") > 0;
     if removes && began + number("dedupWindowSeconds") * 1_000_000 < now().0 + MARGIN_SECONDS * 1_000_000 {
-        return Err(Failure::Plain(format!(
+        bail!(
             "queue {queue:?} has received this queue from another input, and may have finished and removed those messages, so \
              nothing was stored; repeat the earlier command with the same input, select only the rest with --since, or \
              add --again to accept repeats"
-        )));
+        );
     }
     Ok(())
 }
@@ -241,12 +241,11 @@ fn check_source(
         Ok(())
     })?;
     if open < recorded {
-        return Err(Failure::Plain(
+        bail!(
             "the source has finished, cancelled or removed work since the earlier run, and the target would repeat it, so nothing \
              was stored; stop the source's clients and add --without groups, which copies only the remaining messages and timers \
              and leaves that work open in the target"
-                .into(),
-        ));
+        );
     }
     Ok(())
 }
@@ -450,10 +449,10 @@ impl Check<'_> {
         let parts = self.target.without.iter().chain(self.obstacles.iter().map(|(part, _)| part));
         let parts = Vec::from_iter(parts.filter_map(name).collect::<BTreeSet<_>>()).join(",");
         let texts: Vec<_> = self.obstacles.iter().map(|(_, text)| text.as_str()).collect();
-        Err(Failure::Plain(format!(
+        Err(failure!(
             "nothing was copied into queue {:?}: {}. To copy it anyway, use --without {parts}",
             self.queue,
             texts.join("; ")
-        )))
+        ))
     }
 }

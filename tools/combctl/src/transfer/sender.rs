@@ -17,7 +17,7 @@ use super::progress::CopyProgress;
 use super::setup::Setup;
 use super::{Part, Target};
 use crate::export::{Position, with_raw};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::output::{Output, warn};
 
 /// The daemon's limit on the items of a request.
@@ -132,10 +132,8 @@ impl<'a> Sender<'a> {
         name: String,
     ) -> Result<(), Failure> {
         let (queue, is_timer) = (self.target.queue_for(&line.queue), line.timer_key.is_some());
-        let plan = self
-            .plans
-            .get(queue)
-            .ok_or_else(|| Failure::Plain("the input has changed while it was read".into()))?;
+        let plan =
+            self.plans.get(queue).ok_or_else(|| failure!("the input has changed while it was read"))?;
         if is_timer && !self.target.wants(Part::Timers) {
             return Ok(());
         }
@@ -146,10 +144,7 @@ impl<'a> Sender<'a> {
             &[&name, line.payload()],
         );
         let key = (queue.to_owned(), shard);
-        let stream = self
-            .streams
-            .get(&key)
-            .ok_or_else(|| Failure::Plain("the map of the shards has changed".into()))?;
+        let stream = self.streams.get(&key).ok_or_else(|| failure!("the map of the shards has changed"))?;
         if stream.earlier.copied.contains(plan.summary.extent, position) {
             self.counts.duplicates += 1;
             return Ok(());
@@ -240,7 +235,7 @@ impl<'a> Sender<'a> {
         };
         let verdicts = response?.results.unwrap_or_else(|| vec![Verdict::Stored; items.len()]);
         if verdicts.len() != items.len() {
-            return Err(Failure::Plain("the response does not confirm every message of the request".into()));
+            bail!("the response does not confirm every message of the request");
         }
         (stream.stored, stream.progress) = (Some(text), progress);
         Ok(verdicts)
@@ -280,7 +275,7 @@ impl<'a> Sender<'a> {
                         } else {
                             String::new()
                         };
-                        return Err(Failure::Plain(format!("{} {}{more}: {failure}", self.unit, first.name)));
+                        bail!("{} {}{more}: {failure}", self.unit, first.name);
                     }
                 }
                 (rest, self.sent) = (later, self.sent + items.len() as u64);
@@ -297,9 +292,9 @@ impl<'a> Sender<'a> {
     pub(super) fn finish(mut self, read: Result<bool, Failure>) -> Result<Counts, Failure> {
         if let Err(failure) = read.and_then(|is_complete| self.complete(is_complete)) {
             let stored = self.counts.stored;
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{failure}; this run has stored {stored} message(s), and repeating it continues after them"
-            )));
+            );
         }
         if let earlier @ 1.. = self.streams.values().map(|stream| stream.earlier.conflicts).sum::<u64>() {
             warn(&format!(

@@ -3,9 +3,9 @@
 //! The file has no name, and its blocks are compressed and then encrypted with a key that only this process has, because
 //! the input can be the plaintext of an encrypted queue.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Cursor, Read, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 
@@ -32,14 +32,7 @@ impl Spool {
     pub(super) fn of(mut input: impl Read) -> io::Result<Spool> {
         let path = std::env::temp_dir().join(format!("combctl-import-{}", uuid::Uuid::now_v7()));
         let in_tmpdir = |error| comb::io::with_path(&error, "keeping the input in TMPDIR as", &path);
-        let mut file = File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&path)
-            .map_err(in_tmpdir)?;
-        fs::remove_file(&path)?;
+        let mut file = crate::sorter::unnamed_file(&path).map_err(in_tmpdir)?;
         let secret: [u8; 32] =
             ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(failed)?.expose();
         let key = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &secret).map_err(failed)?);

@@ -1,6 +1,5 @@
 //! The request that changes policies and existing queues in one commit.
 
-use hyper::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -51,7 +50,7 @@ impl Batch {
     }
 
     pub(super) fn apply(&self, client: &Client) -> Result<(), Failure> {
-        let response = client.change(Method::POST, &route(), json!(self)).map_err(|failure| {
+        let response = client.post(&route(), json!(self)).map_err(|failure| {
             failure
                 .note("the policies and existing queues change together or not at all; apply the file again")
         })?;

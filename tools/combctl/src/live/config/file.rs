@@ -7,7 +7,7 @@ use comb::telemetry::escape;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::live::edits::UniqueKeys;
 use crate::live::inventory::{count_schedules, is_paused};
 use crate::live::print::{flatten, rows, text};
@@ -179,11 +179,12 @@ impl Config {
     pub(super) fn export(session: &Session) -> Result<Config, Failure> {
         if let Some(row) = schedules::all(&session.client, None)?.iter().find(|row| row["payload"].is_null())
         {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "the file would lack schedule {} of queue {}, whose encryption key is missing; give the daemon that key, or \
                  delete the schedule",
-                row["name"], row["queue"]
-            )));
+                row["name"],
+                row["queue"]
+            );
         }
         let mut config = Config::outline(session)?;
         let controls: Value = session.client.get(&Route::api(&["group-controls"]))?;
@@ -251,10 +252,7 @@ fn write_tables(out: &mut String, path: &str, value: &Value, depth: usize) -> Re
     let lines = values.into_iter().map(|(key, value)| format!("{key} = {}\n", literal(value)));
     let table = format!("\n[{path}]\n{}", lines.collect::<String>());
     if let Err(error) = toml::from_str::<Value>(&table) {
-        return Err(Failure::Plain(format!(
-            "{path} cannot be written as TOML: {}; use --json",
-            error.message()
-        )));
+        bail!("{path} cannot be written as TOML: {}; use --json", error.message());
     }
     out.push_str(&table);
     Ok(())

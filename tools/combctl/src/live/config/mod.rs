@@ -84,7 +84,7 @@ impl Command {
                 differences.values().for_each(|difference| warn(difference));
                 // The file has neither pauses nor registrations.
                 let is_exact = differences.keys().all(|(kind, ..)| matches!(*kind, "pause" | "registration"));
-                print::result(session.output, &json!(config), &[text]).map(|_| is_exact)
+                session.report(&json!(config), text).map(|_| is_exact)
             }
             Command::Diff(source) => {
                 let planned = source.planner(session)?.plan()?;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::batch::Batch;
 use super::file::{ByGroup, Config, Table};
 use super::{warn_once, warnings_about};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::live::deployment::{self, differences};
 use crate::live::print::{count, number, rows, text};
 use crate::live::record::Record;
@@ -276,9 +276,7 @@ impl Planner<'_> {
             let change = match (item.kind, item.group.as_deref().or(item.schedule.as_deref())) {
                 ("policy", _) => self.policy(&item, old, new, effect.as_ref(), &mut warnings),
                 (_, None) => self.queue(&item, json!(bodies.get(&item.name)), effect.as_ref(), &mut warnings),
-                _ if !has_queue => {
-                    Err(Failure::Plain("the queue neither exists nor is in the file's queues".into()))
-                }
+                _ if !has_queue => Err(failure!("the queue neither exists nor is in the file's queues")),
                 ("contract", Some(group)) => self.contract(&item, group, old, new, stored),
                 ("schedule", Some(name)) => {
                     self.schedule(&item, name, old, new, effect.is_some(), &mut warnings)
@@ -475,9 +473,9 @@ fn limits(
             // The daemon keeps three decimals.
             ("ratePerSecond", Some(rate)) => ((rate * 1000.0).round() / 1000.0).into(),
             _ => {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "{key} = {value} is invalid; expected ratePerSecond from 0.01 or a whole concurrency from 1, each up to 1000000"
-                )));
+                );
             }
         };
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::{Args, ValueEnum as _};
 use comb::telemetry::escape;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -14,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::receipt::{Outcome, Receipt, Status, has_succeeded};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::{Session, input};
 use crate::output::warn;
 
@@ -106,7 +106,7 @@ impl Input {
 type Inputs = Box<dyn Iterator<Item = Result<Input, Failure>>>;
 
 fn no_message(error: impl std::fmt::Display) -> Failure {
-    Failure::Plain(format!("the input is not a receipt from `combctl pop --json` ({error})"))
+    failure!("the input is not a receipt from `combctl pop --json` ({error})")
 }
 
 fn standard_input() -> Result<Box<dyn BufRead>, Failure> {
@@ -123,9 +123,9 @@ impl Ack {
     fn resolve(&self, input: Input) -> Result<(Receipt, Outcome), Failure> {
         if let Some(name) = &input.unknown {
             if self.status.is_none() && input.status.is_none() {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "the field {name:?} has no effect, so the message would be completed; set its status, or pass --status"
-                )));
+                );
             }
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
@@ -135,26 +135,21 @@ impl Ack {
             });
         }
         let own = input.status.map(|text| {
-            Status::from_str(&text, true).map_err(|_| {
-                Failure::Plain(format!("{text:?} is not a status; use completed, failed, retry or dlq"))
-            })
+            Status::from_str(&text, true)
+                .map_err(|_| failure!("{text:?} is not a status; use completed, failed, retry or dlq"))
         });
         let status = match (self.status, own.transpose()?) {
             (Some(option), Some(own)) if option != own => {
-                return Err(Failure::Plain(
-                    "the message has another status than --status; remove one of them".into(),
-                ));
+                bail!("the message has another status than --status; remove one of them");
             }
             (option, own) => option.or(own).unwrap_or(Status::Completed),
         };
         if status == Status::Completed && !input.retry_after_ms.is_null() {
-            return Err(Failure::Plain("retryAfterMs delays a retry; add --status failed or retry".into()));
+            bail!("retryAfterMs delays a retry; add --status failed or retry");
         }
         let error = match (status, input.error.or_else(|| self.error.clone()).filter(|it| !it.is_empty())) {
             (Status::Completed, Some(_)) => {
-                return Err(Failure::Plain(
-                    "an error describes a failure; add --status failed, retry or dlq".into(),
-                ));
+                bail!("an error describes a failure; add --status failed, retry or dlq");
             }
             (Status::Failed | Status::Dlq, None) => Some("failed with `combctl ack`".into()),
             (_, error) => error,

@@ -5,11 +5,10 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::ValueEnum;
-use hyper::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::live::print::text;
 use crate::live::{Client, Connection, Route};
 use crate::output::warn;
@@ -77,9 +76,7 @@ impl Receipt {
         let shards = client.shards(None, None)?;
         let only = shards.first().filter(|_| shards.len() == 1);
         let client = shards.iter().find(|client| client.number() == *shard).or(only).ok_or_else(|| {
-            Failure::Plain(
-                "this receipt names no shard of this deployment; use the --url and --shard of its pop".into(),
-            )
+            failure!("this receipt names no shard of this deployment; use the --url and --shard of its pop")
         })?;
         // A shard or node that hangs must not hold up the acks until their leases end.
         let mut client = client.clone();
@@ -92,7 +89,7 @@ impl Receipt {
             "consumerGroup": group, "transactionId": transaction_id, "partitionId": partition_id, "leaseId": lease_id,
             "status": status, "error": error, "retryAfterMs": retry_after_ms,
         });
-        let result = client.change(Method::POST, &Route::api(&["ack"]), body)?.get_mut(0).map(Value::take);
+        let result = client.post(&Route::api(&["ack"]), body)?.get_mut(0).map(Value::take);
         let result =
             result.ok_or_else(|| Failure::unavailable("the response to the ack has no result".into()))?;
         result["warning"].as_str().into_iter().for_each(warn);
@@ -122,10 +119,10 @@ impl Outcome {
 
 fn no_receipt(text: &str) -> Failure {
     let start: String = text.chars().take(40).collect();
-    Failure::Plain(format!(
+    failure!(
         "{start:?} is not a receipt; pass the word that `combctl pop` has printed, or pipe `combctl pop --json` into this command. \
          An outcome goes after --status"
-    ))
+    )
 }
 
 pub(super) fn has_succeeded(result: &Value) -> bool {

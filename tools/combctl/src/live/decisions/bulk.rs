@@ -5,13 +5,12 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::Args;
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::Step;
 use super::list::{self, Named};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::live::client::found;
 use crate::live::confirm::{Confirm, Plan, preview};
 use crate::live::deployment::shard_of;
@@ -78,9 +77,7 @@ pub(super) struct Matching {
 impl Matching {
     fn operations(&self, client: &Client, step: &Step) -> Result<Vec<Value>, Failure> {
         if self.queue.is_none() && self.group.is_none() && self.state.is_none() {
-            return Err(Failure::Plain(
-                "select the operations with their ids, --file, --queue, --group or --state".into(),
-            ));
+            bail!("select the operations with their ids, --file, --queue, --group or --state");
         }
         let scope = Scope { queue: self.queue.clone(), group: self.group.clone() };
         scope.check(client);
@@ -151,27 +148,25 @@ impl Selected {
         for named in &all {
             let id = named.id.to_string();
             if named.result_id.is_some() && !step.takes_result() {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "operation {id} is listed with a result id, which contradicts this decision; remove it from the list"
-                )));
+                );
             }
             if let Some(word) = named.placeholder() {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "operation {id} is listed with the result id {word:?}, which looks like no result; remove it from the list, \
                      or add a prefix such as `id-` if it really is an id"
-                )));
+                );
             }
             if named.happened.is_some_and(|happened| happened != step.takes_result()) {
-                return Err(Failure::Plain(format!(
+                bail!(
                     "operation {id} is listed with an outcome that contradicts this decision; use one list for each outcome"
-                )));
+                );
             }
             match seen.insert(named.id, named) {
                 Some(earlier) if earlier == named => {}
                 Some(_) => {
-                    return Err(Failure::Plain(format!(
-                        "operation {id} is listed twice with different values; decide it separately"
-                    )));
+                    bail!("operation {id} is listed twice with different values; decide it separately");
                 }
                 None => match found(get(client, &id))? {
                     Some(operation) => selected.planned.push(plan(&operation, named)),
@@ -240,10 +235,9 @@ fn send(
             step.body(by, own.into_iter().chain(address))
         });
         let body = json!({"steps": steps.collect::<Vec<_>>()});
-        let response =
-            client.change(Method::POST, &Route::api(&["operations", "batch"]), body).map_err(|failure| {
-                failure.note(format!("the last {} of {} have no result", planned.len() - done, planned.len()))
-            })?;
+        let response = client.post(&Route::api(&["operations", "batch"]), body).map_err(|failure| {
+            failure.note(format!("the last {} of {} have no result", planned.len() - done, planned.len()))
+        })?;
         results.extend(
             batch
                 .iter()

@@ -6,7 +6,6 @@ mod list;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -14,9 +13,9 @@ use self::bulk::{Matching, Selected};
 use super::confirm::{Confirm, Plan};
 use super::input::{name, time};
 use super::operations::{Operator, describe, get, operation_id};
-use super::print::{self, count, plain, rows};
+use super::print::{count, plain, rows};
 use super::{Client, Route, Session};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::output::warn;
 
 /// The operations that a decision is about, and who makes it.
@@ -74,9 +73,7 @@ impl Commit {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let Justified { reason, decision } = &self.justified;
         if decision.attempt.is_some() {
-            return Err(Failure::Plain(
-                "a commit names no attempt; use --result-id instead of --attempt".into(),
-            ));
+            bail!("a commit names no attempt; use --result-id instead of --attempt");
         }
         let fields = vec![("reason", reason.as_str().into()), ("resultId", self.result_id.clone().into())];
         let effect =
@@ -119,9 +116,7 @@ pub(crate) struct Reconcile {
 impl Reconcile {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         if self.terminate && (matches!(self.outcome, Outcome::Happened) || self.decision.ids.len() != 1) {
-            return Err(Failure::Plain(
-                "--terminate needs --outcome did-not-happen and exactly one operation id".into(),
-            ));
+            bail!("--terminate needs --outcome did-not-happen and exactly one operation id");
         }
         let mut fields: Vec<(_, Value)> = vec![
             ("resultId", self.result_id.clone().into()),
@@ -131,9 +126,7 @@ impl Reconcile {
         let (outcome, effect) = match self.outcome {
             Outcome::Happened => ("happened", "record that the effect happened"),
             Outcome::DidNotHappen if fields.iter().any(|(_, value)| !value.is_null()) => {
-                return Err(Failure::Plain(
-                    "--result-id, --source and --observed-at need --outcome happened".into(),
-                ));
+                bail!("--result-id, --source and --observed-at need --outcome happened");
             }
             Outcome::DidNotHappen if self.terminate => {
                 ("did_not_happen", "record that the effect did not happen, and terminate it")
@@ -241,9 +234,9 @@ impl Decision {
             return self.submit_one(session, step, &id.to_string(), false);
         }
         if self.attempt.is_some() || step.field("resultId").is_some() {
-            return Err(Failure::Plain(
-                "--attempt and --result-id need exactly one operation id; for several, put the values in --file".into(),
-            ));
+            bail!(
+                "--attempt and --result-id need exactly one operation id; for several, put the values in --file"
+            );
         }
         let by = self.operator.name(&session.client)?;
         let selected =
@@ -274,7 +267,7 @@ impl Decision {
         self.confirm.run(session, plan, || {
             let response = match terminates {
                 true => reconcile_and_terminate(client, id, body),
-                false => client.change(Method::POST, &Route::api(&["operations", id, step.name]), body),
+                false => client.post(&Route::api(&["operations", id, step.name]), body),
             };
             let response = response.inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
             let contradiction = step.contradiction(&response).inspect(|text| warn(text));
@@ -291,7 +284,7 @@ impl Decision {
             if needs_replay {
                 text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
             }
-            print::result(session.output, &response, &[text]).map(|_| contradiction.is_none())
+            session.report(&response, text).map(|_| contradiction.is_none())
         })
     }
 }
@@ -300,14 +293,10 @@ impl Decision {
 fn reconcile_and_terminate(client: &Client, id: &str, mut reconcile: Value) -> Result<Value, Failure> {
     let terminate = json!({"operationId": id, "step": "terminate", "by": reconcile["reconciler"], "reason": reconcile["reason"]});
     (reconcile["operationId"], reconcile["step"]) = (id.into(), "reconcile".into());
-    let response = client.change(
-        Method::POST,
-        &Route::api(&["transaction"]),
-        json!({"steps": [reconcile, terminate]}),
-    )?;
+    let response = client.post(&Route::api(&["transaction"]), json!({"steps": [reconcile, terminate]}))?;
     match response["success"] == true {
         true => get(client, id),
-        false => Err(Failure::Plain(format!("nothing was recorded: {}", plain(&response["error"])))),
+        false => Err(failure!("nothing was recorded: {}", plain(&response["error"]))),
     }
 }
 

@@ -7,7 +7,7 @@ use comb::unstable::shards::ShardMap;
 use serde_json::Value;
 
 use super::{placements, union};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::live::print::{rows, text};
 
 const BACKLOG: &str = "/options/maxBacklog";
@@ -102,17 +102,15 @@ pub(in crate::live) fn share(
         let Some(amount) = amount.filter(|amount| *amount > 0 && count > 0) else { continue };
         let name = format!("{object}/{key}").replace('/', ".").split_off(1);
         if object == BACKLOG && lists.iter().any(|list| list.len() < shards.len()) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{name} cannot be divided, because the policy's patterns match queues on different shards; use a \
                  separate policy for the names of each rule"
-            )));
+            );
         }
         let unit = |amount: u64| if key == RATE { rate(amount) } else { amount.into() };
         if amount < minimum * count && count > 1 {
             let least = unit(minimum * count);
-            return Err(Failure::Plain(format!(
-                "{name} = {limit} is too small to divide among {count} shards; use at least {least}"
-            )));
+            bail!("{name} = {limit} is too small to divide among {count} shards; use at least {least}");
         }
         match (position, body.pointer_mut(object)) {
             (Some(index), Some(object)) => {

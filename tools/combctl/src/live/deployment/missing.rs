@@ -63,7 +63,7 @@ impl Client {
     /// The URLs at which to try a shard, in order.
     pub(super) fn responsive_urls(&self, known: &Known, shard: usize) -> Result<Vec<String>, Failure> {
         // The probes are not awaited after an older daemon was found.
-        self.check_releases()?;
+        self.releases.check()?;
         let urls = known.urls.get(shard).cloned().unwrap_or_default();
         let (silent, mut others): (Vec<_>, Vec<_>) =
             urls.into_iter().partition(|url| known.silent.contains(url));

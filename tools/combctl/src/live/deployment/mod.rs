@@ -26,12 +26,13 @@ pub(super) use self::routes::call;
 use super::client::{NoResponse, Pool};
 use super::release::Releases;
 use super::{Client, Connection, Route};
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 
 /// How long the other shards get to say that the first map is out of date.
 const CONFIRMATION: Duration = Duration::from_secs(1);
 
 /// What all clients of a command know about the deployment.
+#[derive(Default)]
 pub(super) struct Known {
     connection: Connection,
     /// The URL that the user gave.
@@ -73,7 +74,7 @@ impl Known {
         let map = serde_json::from_value::<ShardMap>(response["map"].clone())
             .map_err(|error| error.to_string())
             .and_then(|map| map.validate().map(|()| map))
-            .map_err(|cause| Failure::Plain(format!("cannot use the shard map: {cause}; upgrade combctl")))?;
+            .map_err(|cause| failure!("cannot use the shard map: {cause}; upgrade combctl"))?;
         if self.map.as_ref().is_some_and(|old| old.deployment != map.deployment || old.version >= map.version)
         {
             return Ok(());
@@ -127,13 +128,8 @@ impl Client {
         let mut known = Known {
             connection: connection.clone(),
             given: client.url.clone(),
-            given_id: None,
             has_responded: map.is_some(),
-            is_inactive: false,
-            map: None,
-            urls: Vec::new(),
-            silent: BTreeSet::new(),
-            secure: None,
+            ..Known::default()
         };
         known.adopt(&serde_json::json!({"map": map}))?;
         client.scope = Scope::All(Arc::new(Mutex::new(known)));
@@ -200,10 +196,8 @@ impl Client {
             let response = other.send(&Method::GET, &Route::api(&["shards"]), Bytes::new()).ok()?;
             lock(known).adopt(&serde_json::from_slice(response.body()).ok()?).ok()
         };
-        std::thread::scope(|scope| {
-            urls.iter().filter(|url| **url != self.url).for_each(|url| drop(scope.spawn(|| ask(url))));
-        });
-        self.check_releases()?;
+        in_parallel(urls.iter().filter(|url| **url != self.url), ask);
+        self.releases.check()?;
         probes.wait();
         Ok(())
     }
@@ -258,13 +252,7 @@ impl Client {
         each: impl Fn(u8, &Client) -> T + Sync,
     ) -> Vec<(u8, T)> {
         let client = &self.among(shards);
-        std::thread::scope(|scope| {
-            let each = &each;
-            let start = |&shard: &u8| scope.spawn(move || (shard, each(shard, &client.shard(shard))));
-            let threads: Vec<_> = shards.iter().map(start).collect();
-            let results = threads.into_iter().map(|thread| thread.join());
-            results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
-        })
+        in_parallel(shards, |&shard| (shard, each(shard, &client.shard(shard))))
     }
 
     /// The number of the shard that this client addresses.
@@ -387,10 +375,10 @@ impl Client {
     fn pool_for(&self, known: &Mutex<Known>, url: &str) -> Result<Pool, Failure> {
         let mut known = lock(known);
         match (known.given.starts_with("https:"), url.starts_with("https:"), &known.secure) {
-            (true, false, _) => Err(Failure::Plain(format!(
+            (true, false, _) => Err(failure!(
                 "the map has the URL {url}, which lacks TLS although {} has it; give the shard an https URL",
                 known.given
-            ))),
+            )),
             (false, true, Some(pool)) => Ok(pool.clone()),
             (false, true, None) => {
                 let pool = super::client::pool(url, &known.connection)?;
@@ -436,7 +424,7 @@ pub(crate) fn named(shards: &[u8]) -> String {
 
 /// The rejection of something that works only on one shard at a time.
 pub(super) fn needs_one_shard(cause: &str) -> Failure {
-    Failure::Plain(format!("{cause}; select one shard with --shard N"))
+    failure!("{cause}; select one shard with --shard N")
 }
 
 /// The results of the shards that have an item. Fails with every other failure, or if no shard has it.
@@ -455,4 +443,16 @@ pub(super) fn complete<T>(results: Vec<(u8, Result<T, Failure>)>) -> Result<Vec<
         }
     }
     failed.or(absent.filter(|_| found.is_empty())).map_or(Ok(found), Err)
+}
+
+/// Calls `each` with every item on a thread of its own, and returns the results in order.
+pub(super) fn in_parallel<I: Send, T: Send>(
+    items: impl IntoIterator<Item = I>,
+    each: impl Fn(I) -> T + Sync,
+) -> Vec<T> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| each(item))).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    })
 }

@@ -2,17 +2,16 @@
 
 use clap::Args;
 use comb::unstable::shards::{ShardMap, is_keyless, routing_key};
-use hyper::Method;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::complete;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::live::print::{rows, text};
 use crate::live::{Client, Route, queues};
 
-/// Resumes a push that some shards have taken further than others.
+/// Resumes a push that some shards have taken further than others. It counts, by shard number, the stored messages after a
+/// place in the input.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Stored {
     /// With shards: skip this many further messages of each shard, as the error of a failed run says.
@@ -21,50 +20,39 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    pub(crate) fn counts(&self, client: &Client) -> Result<Counts, Failure> {
-        Counts(self.stored.clone()).checked(client)
-    }
-}
-
-/// By shard number: how many of its messages after a place in the input are stored.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Counts(Vec<usize>);
-
-impl Counts {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.iter().all(|count| *count == 0)
+        self.stored.iter().all(|count| *count == 0)
     }
 
     /// Reads the map, without which the messages that are counted cannot be found.
-    pub(crate) fn checked(self, client: &Client) -> Result<Counts, Failure> {
-        if self.is_empty() || client.discover()?.is_some_and(|map| self.0.len() <= map.shards.len()) {
-            return Ok(self);
+    pub(crate) fn checked(&self, client: &Client) -> Result<Stored, Failure> {
+        if self.is_empty() || client.discover()?.is_some_and(|map| self.stored.len() <= map.shards.len()) {
+            return Ok(self.clone());
         }
-        Err(Failure::Plain(
+        Err(failure!(
             "--stored counts messages of shards that the target lacks; resume with the same deployment"
-                .into(),
         ))
     }
 
     pub(crate) fn add(&mut self, shard: u8, count: usize) {
-        self.0.resize(self.0.len().max(usize::from(shard) + 1), 0);
-        self.0[usize::from(shard)] += count;
+        self.stored.resize(self.stored.len().max(usize::from(shard) + 1), 0);
+        self.stored[usize::from(shard)] += count;
     }
 
     /// Counts down. Returns whether the shard's next message is stored.
     pub(crate) fn take(&mut self, shard: u8) -> bool {
-        self.0.get_mut(usize::from(shard)).filter(|count| **count > 0).map(|count| *count -= 1).is_some()
+        self.stored.get_mut(usize::from(shard)).filter(|count| **count > 0).map(|count| *count -= 1).is_some()
     }
 
     pub(crate) fn option(&self) -> Option<String> {
-        let counts: Vec<_> = self.0.iter().map(usize::to_string).collect();
+        let counts: Vec<_> = self.stored.iter().map(usize::to_string).collect();
         (!self.is_empty()).then(|| format!("--stored {}", counts.join(",")))
     }
 }
 
-impl std::fmt::Display for Counts {
+impl std::fmt::Display for Stored {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let counts = self.0.iter().enumerate().filter(|(_, count)| **count > 0);
+        let counts = self.stored.iter().enumerate().filter(|(_, count)| **count > 0);
         let parts: Vec<_> =
             counts.map(|(shard, count)| format!("shard {shard} has stored its first {count}")).collect();
         formatter.write_str(&parts.join(", "))
@@ -125,7 +113,7 @@ pub(crate) fn configure(client: &Client, queue: &str, may_create: bool) -> Resul
         if let Some(existing) = existing {
             body["options"] = options_like(&existing["own"], &preview["own"]);
         }
-        client.shard(*shard).change(Method::POST, &Route::api(&["configure"]), body)?;
+        client.shard(*shard).post(&Route::api(&["configure"]), body)?;
     }
     Ok(())
 }
@@ -147,7 +135,7 @@ fn register(
         return Ok(());
     }
     for shard in shards {
-        let registered = client.shard(*shard).change(Method::POST, &route, json!({"start": start}))?;
+        let registered = client.shard(*shard).post(&route, json!({"start": start}))?;
         if start == "new" {
             start = registered["start"].clone();
         }

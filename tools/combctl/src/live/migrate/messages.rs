@@ -9,7 +9,7 @@ use super::journal::Journal;
 use super::report::{Kind, Outcome};
 use super::source::{Partition, Source};
 use super::target::Target;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::progress::Progress;
 
 const BATCH_BYTES: usize = 4 << 20;
@@ -60,10 +60,10 @@ impl Copier<'_> {
                 let Some(reader) = readers.get_mut(segment.partition.as_str()) else { continue };
                 let (partition, wanted) = (reader.partition.name.as_str(), reader.source..);
                 let messages = frames::decode(&segment).ok_or_else(|| {
-                    Failure::Plain(format!(
+                    failure!(
                         "the source's segment at offset {} of partition {partition:?} is corrupt, or was not written by Queen MQ 1.3",
                         segment.base
-                    ))
+                    )
                 })?;
                 for (offset, mut message) in
                     (segment.base..).zip(messages).filter(|(at, _)| wanted.contains(at))
@@ -92,10 +92,10 @@ impl Copier<'_> {
                 message.payload = plaintext;
                 Ok(true)
             }
-            None if message.is_encrypted => Err(Failure::Plain(format!(
+            None if message.is_encrypted => Err(failure!(
                 "cannot decrypt message {:?}; put the broker's QUEEN_ENCRYPTION_KEY, and any earlier keys, in --source-key-file",
                 message.transaction_id
-            ))),
+            )),
             None => Ok(false),
         }
     }

@@ -27,7 +27,7 @@ use self::source::{Group, PAGE_ROWS, Partition, Queue, Source};
 use self::target::{Target, diverged};
 use super::{Session, input, print};
 use crate::arguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::output::warn;
 
 const DEDUP_WINDOW: &str = "dedupWindowSeconds";
@@ -253,10 +253,10 @@ fn survey(
     outcome.partitions += 1;
     outcome.retained += end.saturating_sub(*start);
     outcome.new += end.checked_sub(journal.partition(name).resume(id).max(*start)).ok_or_else(|| {
-        Failure::Plain(format!(
+        failure!(
             "partition {name:?} of the source ends before the messages that were already copied; check that --from \
              is not an older copy of the database"
-        ))
+        )
     })?;
     outcome.omit(Kind::Leases, cursors.values().filter(|cursor| cursor.leased).count());
     outcome.omit(Kind::RetryCounts, cursors.values().filter(|cursor| cursor.retrying).count());

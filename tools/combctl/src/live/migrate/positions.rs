@@ -1,13 +1,13 @@
 //! Moves a consumer group in Comb to its position in the source.
 
 use std::collections::HashMap;
-use std::thread;
 
 use super::journal::Journal;
 use super::report::{Kind, Outcome};
 use super::source::Partition;
 use super::target::Target;
 use crate::failure::Failure;
+use crate::live::deployment::in_parallel;
 
 /// Concurrent seeks, which share group commits.
 const CONNECTIONS: usize = 16;
@@ -79,11 +79,7 @@ impl<'a> Positions<'a> {
 
     fn seek_all(&self, target: Target<'_>, moves: &[(&str, u64)]) -> Result<(), Failure> {
         let seek = |(partition, offset): &(&str, u64)| target.seek(self.group, partition, *offset);
-        thread::scope(|scope| {
-            let shares = moves.chunks(moves.len().div_ceil(CONNECTIONS));
-            let workers: Vec<_> =
-                shares.map(|share| scope.spawn(move || share.iter().try_for_each(seek))).collect();
-            workers.into_iter().try_for_each(|worker| worker.join().expect("a seek does not panic"))
-        })
+        let shares = moves.chunks(moves.len().div_ceil(CONNECTIONS));
+        in_parallel(shares, |share| share.iter().try_for_each(seek)).into_iter().collect()
     }
 }

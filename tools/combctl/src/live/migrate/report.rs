@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, failure};
 use crate::live::print::{self, Column, count, plain};
 use crate::output::Output;
 
@@ -136,8 +136,6 @@ pub(super) fn print(
     let printed = print::result(output, &report, &parts);
     match sum(|queue| queue.error.is_some().into()) {
         0 => printed.map(|_| omissions.is_empty()),
-        failed => {
-            Err(Failure::Plain(format!("{} failed; fix the cause and run again", count(failed, "queue"))))
-        }
+        failed => Err(failure!("{} failed; fix the cause and run again", count(failed, "queue"))),
     }
 }

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::report::Kind;
 use crate::arguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::connection::variable;
 use crate::live::input::name;
 
@@ -103,11 +103,10 @@ pub(super) struct DeadLetter {
 impl Source {
     pub(super) fn queues(&self) -> Result<Vec<Queue>, Failure> {
         if self.from.trim().to_lowercase().split_once("://").is_some_and(|url| url.0.starts_with("http")) {
-            return Err(Failure::Plain(
+            bail!(
                 "the broker's HTTP API does not expose all options and messages; set --from to its database, \
                  postgresql://PG_USER@PG_HOST:PG_PORT/PG_DATABASE, with the values from the broker's environment"
-                    .into(),
-            ));
+            );
         }
         self.query(sql!("queues"), &[format!("tenant={}", self.tenant)])
     }
@@ -173,10 +172,10 @@ impl Source {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| {
-                Failure::Plain(format!(
+                failure!(
                     "cannot run {}: {error}; install the PostgreSQL client (postgresql-client), or set --psql",
                     self.psql.display()
-                ))
+                )
             })?;
         let script = format!("BEGIN READ ONLY;\nSET LOCAL jit = off;\n{text}COMMIT;\n");
         let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
@@ -192,9 +191,7 @@ impl Source {
             Some(0) if written.is_ok() => {
                 let rows = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
                 rows.collect::<Result<_, _>>().map_err(|error| {
-                    Failure::Plain(format!(
-                        "unexpected {name} in the source: {error}; it must be Queen MQ 1.3"
-                    ))
+                    failure!("unexpected {name} in the source: {error}; it must be Queen MQ 1.3")
                 })
             }
             // The statement failed.

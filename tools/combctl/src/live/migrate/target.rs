@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::frames::{self, Placed};
 use super::source::Group;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::client::found;
 use crate::live::fetch::{self, Entry};
 use crate::live::partitions::Partitions;
@@ -25,10 +25,10 @@ pub(super) struct Target<'a> {
 
 /// The partition is not as the migration left it.
 pub(super) fn diverged(partition: &str) -> Failure {
-    Failure::Plain(format!(
+    failure!(
         "the messages of partition {partition:?} in Comb are not those that this migration copied; use the --state of \
          the earlier runs, or delete the queue in Comb to start over. Do not migrate a queue after its cut-over"
-    ))
+    )
 }
 
 impl Target<'_> {
@@ -74,21 +74,17 @@ impl Target<'_> {
     }
 
     pub(super) fn configure(self, options: Value) -> Result<Value, Failure> {
-        self.client.change(
-            Method::POST,
-            &Route::api(&["configure"]),
-            json!({"queue": self.queue, "options": options}),
-        )
+        self.client.post(&Route::api(&["configure"]), json!({"queue": self.queue, "options": options}))
     }
 
     /// Turns `autoPartitions` off, because cursors are copied by partition and offset.
     pub(super) fn keep_partitions(self) -> Result<(), Failure> {
         let is_on = |response: Value| !response["options"]["autoPartitions"].is_null();
         if is_on(self.configure(json!({}))?) && is_on(self.configure(json!({"autoPartitions": 0}))?) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "a policy forces autoPartitions on queue {:?}; remove that option until the migration is done",
                 self.queue
-            )));
+            );
         }
         Ok(())
     }
@@ -115,7 +111,7 @@ impl Target<'_> {
     /// Stores all of the batch. Returns false, and stores nothing, if it has a duplicate or exceeds a limit.
     pub(super) fn push(self, batch: &[Placed<'_>]) -> Result<bool, Failure> {
         let body = frames::transaction(self.queue, batch)?;
-        match self.client.post_bytes(&Route::api(&["transaction"]), body.into()) {
+        match self.client.call::<Value>(&Method::POST, &Route::api(&["transaction"]), body.into(), false) {
             Ok(response) => Ok(response["success"] == true),
             Err(Failure::Rejected { .. } | Failure::TooLarge(_)) => Ok(false),
             Err(failure) => Err(failure),
@@ -128,7 +124,7 @@ impl Target<'_> {
             failure.note(format!("this is message {:?} of partition {partition:?}", message.transaction_id))
         };
         let payload: &serde_json::value::RawValue = serde_json::from_slice(&message.payload)
-            .map_err(|_| describe(Failure::Plain("a payload in the source is not JSON".into())))?;
+            .map_err(|_| describe(failure!("a payload in the source is not JSON")))?;
         let body = format!(
             r#"{{"queue":{},"partition":{},"transactionId":{},"messageId":"{}","payload":{payload}}}"#,
             json!(self.queue),
@@ -136,7 +132,7 @@ impl Target<'_> {
             json!(message.transaction_id),
             message.id,
         );
-        let response = self.client.change(Method::POST, &Route::api(&["import"]), body).map_err(describe)?;
+        let response = self.client.post(&Route::api(&["import"]), body).map_err(describe)?;
         if response[0]["offset"] == *offset { Ok(()) } else { Err(diverged(partition)) }
     }
 
@@ -151,6 +147,6 @@ impl Target<'_> {
     pub(super) fn seek(self, group: &str, partition: &str, offset: u64) -> Result<(), Failure> {
         let route =
             Route::api(&["consumer-groups", group, "queues", self.queue, "partitions", partition, "seek"]);
-        self.client.change(Method::POST, &route, json!({"offset": offset})).map(drop)
+        self.client.post(&route, json!({"offset": offset})).map(drop)
     }
 }

@@ -14,7 +14,7 @@ use super::input::{self, name};
 use super::print::{self, Column, Paging, plain, rows, seconds, short, text};
 use super::record::{self, Record};
 use super::{Client, Route, Session, edits};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::headers::HeaderArgs;
 use crate::output::warn;
 
@@ -238,9 +238,9 @@ impl Set {
         let (schedule, client) = (&self.schedule, &session.client);
         let payload = self.payload.read_optional()?;
         if self.skip_if_unfinished && self.payload.is_argument("false") {
-            return Err(Failure::Plain(
-                "--skip-if-unfinished takes no value; to turn it off, leave it out, and pass a payload of false with --file".into(),
-            ));
+            bail!(
+                "--skip-if-unfinished takes no value; to turn it off, leave it out, and pass a payload of false with --file"
+            );
         }
         let body = definition::request(&self.headers.added_to(json!({
             "cron": self.cron,

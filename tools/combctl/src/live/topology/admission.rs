@@ -7,7 +7,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::survey::{Found, Survey};
-use crate::failure::Failure;
+use crate::failure::{Failure, bail};
 use crate::live::deployment::differences::{self, Item};
 use crate::live::deployment::{limits, merge, spread};
 use crate::live::{Client, Connection, Route, edits, policies, queues};
@@ -30,10 +30,10 @@ pub(super) fn check_settings(found: &Found, established: &Found) -> Result<(), F
         weaker.push("tls.cert_file".to_owned());
     }
     if !weaker.is_empty() {
-        return Err(Failure::Plain(format!(
+        bail!(
             "{url} is less protected than {other} in {}; nothing was changed: give it the same settings, and restart it",
             weaker.join(", ")
-        )));
+        );
     }
     if !different.is_empty() {
         warn(&format!(
@@ -122,7 +122,7 @@ pub(super) fn complete_policies(survey: &Survey<'_>, rule: &Rule) -> Result<(), 
             let version =
                 limits::like(&survey.map, None, &[(0, policies::document(policy).into())], (shard, None));
             let route = policies::route(policy["name"].as_str().unwrap_or_default());
-            client.shard(shard).change(Method::PUT, &route, version)?;
+            client.shard(shard).put(&route, version)?;
         }
     }
     Ok(())
@@ -145,7 +145,7 @@ pub(super) fn divide_policies(survey: &Survey<'_>, rule: &Rule) -> Result<(), Fa
         if item.0 == "policy"
             && is_moved()
             && versions.iter().any(is_uneven)
-            && let Err(failure) = client.change(Method::PUT, &policies::route(name), &total)
+            && let Err(failure) = client.put(&policies::route(name), &total)
         {
             warn(&format!("the limits of policy {name:?} do not apply on every shard: {failure}"));
         }

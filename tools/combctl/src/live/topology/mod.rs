@@ -12,7 +12,7 @@ use serde_json::json;
 use self::survey::{Found, Purpose, Survey};
 use super::{Confirm, Connection, Plan};
 use crate::cluster::trial::ShardTrial;
-use crate::failure::Failure;
+use crate::failure::{Failure, bail, failure};
 use crate::live::connection::base_urls;
 use crate::output::{Output, warn};
 
@@ -165,7 +165,7 @@ fn init<'a>(urls: &[String], connection: &'a Connection) -> Result<Survey<'a>, F
             found.assign(0, &map, Purpose::Use)?;
         }
         Some(0) => {}
-        Some(shard) => return Err(Failure::Plain(format!("{} is already shard {shard}", found.client.url))),
+        Some(shard) => bail!("{} is already shard {shard}", found.client.url),
     }
     Survey::from(found, connection)?.commit(|_| ())
 }
@@ -209,10 +209,10 @@ fn check_not_cloned(survey: &Survey<'_>, number: usize, found: &Found) -> Result
     if found.reported.map.is_none()
         || survey.shards[number].as_ref().is_ok_and(|known| known.check_same(found).is_err())
     {
-        return Err(Failure::Plain(format!(
+        bail!(
             "{url} runs on a copy of the data directory of shard {number}, as a cloned machine does; to add it, stop it, \
              delete its data directory and start it again"
-        )));
+        );
     }
     if !urls.contains(url) {
         warn(&format!(
@@ -225,14 +225,14 @@ fn check_not_cloned(survey: &Survey<'_>, number: usize, found: &Found) -> Result
 
 fn remove(survey: Survey<'_>, shard: u8, confirm: Confirm, output: Output) -> Result<bool, Failure> {
     let Some(entry) = survey.map.shards.get(usize::from(shard)).cloned() else {
-        return Err(Failure::Plain(format!("there is no shard {shard}; see `combctl shards status`")));
+        bail!("there is no shard {shard}; see `combctl shards status`");
     };
     if let Some(rule) = survey.map.rules.iter().find(|rule| rule.shards.contains(&shard)) {
-        return Err(Failure::Plain(format!(
+        bail!(
             "the rule for {:?} names shard {shard}, and rules never change; to give it other machines, use `combctl shards \
              urls` or `rejoin`",
             rule.prefix
-        )));
+        );
     }
     let mut planned = survey.map.clone();
     planned.remove(shard);
@@ -253,8 +253,7 @@ fn relocate(shard: u8, found: Found, connection: &Connection) -> Result<Survey<'
     let (url, number) = (found.client.url.clone(), usize::from(shard));
     let is_rejected =
         |found: &Found| found.reported.shard == Some(shard) && !found.reported.active && !found.is("copy");
-    let rejection =
-        |found: &Found| Some(Failure::Plain(format!("{url}: {}", found.reported.cause.as_ref()?)));
+    let rejection = |found: &Found| Some(failure!("{url}: {}", found.reported.cause.as_ref()?));
     if let Some(failure) = rejection(&found).filter(|_| is_rejected(&found)) {
         return Err(failure);
     }
@@ -267,9 +266,7 @@ fn relocate(shard: u8, found: Found, connection: &Connection) -> Result<Survey<'
     let is_named =
         |survey: &Survey<'_>| survey.map.shards.get(number).is_some_and(|it| it.id == found.reported.id);
     let mut survey = survey.filter(is_named).ok_or_else(|| {
-        Failure::Plain(format!(
-            "{url} is not shard {shard}; if it was restored, run `combctl shards rejoin {url}`"
-        ))
+        failure!("{url} is not shard {shard}; if it was restored, run `combctl shards rejoin {url}`")
     })?;
     survey.shards[number].iter().try_for_each(|old| old.check_same(&found))?;
     let entry = found.entry();
@@ -300,7 +297,7 @@ fn relocate(shard: u8, found: Found, connection: &Connection) -> Result<Survey<'
 fn check_notation(prefix: &str) -> Result<(), Failure> {
     const REMEDY: &str = "give only the text that the names start with, and add one rule for each prefix";
     if prefix.starts_with('^') || [".>", ".#", "/#", "/+"].iter().any(|end| prefix.ends_with(*end)) {
-        return Err(Failure::Plain(format!("{prefix:?} is a pattern, but a rule has a prefix; {REMEDY}")));
+        bail!("{prefix:?} is a pattern, but a rule has a prefix; {REMEDY}");
     }
     if let Some(character) = prefix.chars().find(|character| "|;%#>+?$[(\\".contains(*character)) {
         warn(&format!(
@@ -315,7 +312,7 @@ impl NewRule {
     fn run(&self, survey: Survey<'_>, output: Output) -> Result<bool, Failure> {
         let prefix = self.prefix.strip_suffix('*').unwrap_or(&self.prefix).to_owned();
         if prefix.contains('*') {
-            return Err(Failure::Plain("a rule has a prefix and not a pattern; remove the `*`".into()));
+            bail!("a rule has a prefix and not a pattern; remove the `*`");
         }
         let stored = survey.map.rules.iter().find(|rule| rule.prefix == prefix);
         if stored.is_none() {
@@ -324,8 +321,7 @@ impl NewRule {
         }
         let listed = match self.spread.as_deref().unwrap_or_default() {
             [] => Vec::new(),
-            words => parse_numbers(&words.join(" "))
-                .map_err(|error| Failure::Plain(format!("--spread: {error}")))?,
+            words => parse_numbers(&words.join(" ")).map_err(|error| failure!("--spread: {error}"))?,
         };
         let mut shards = match (self.pin, listed.as_slice(), stored) {
             (Some(shard), ..) => vec![shard],
@@ -336,10 +332,9 @@ impl NewRule {
         };
         shards.sort_unstable();
         if self.pin.is_none() && shards.len() < 2 {
-            return Err(Failure::Plain(
+            bail!(
                 "a rule never changes, so this one would stay on one shard; add shards first, or use --pin"
-                    .into(),
-            ));
+            );
         }
         let rule = Rule { prefix, shards, auto_partitions: self.auto_partitions };
         let is_new = stored != Some(&rule);

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::survey::{Found, Purpose, Survey};
 use super::{admission, status};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::live::lost_interval::send_declaration;
 use crate::live::{Confirm, Connection, Plan};
 use crate::output::{Output, warn};
@@ -42,14 +42,10 @@ impl Rejoin {
         for found in Found::all(&self.urls, connection)? {
             let url = found.client.url.clone();
             let number = found.reported.shard.or(self.replaces).ok_or_else(|| {
-                Failure::Plain(format!(
-                    "{url} has no map; check its data directory, or name its shard with --replaces"
-                ))
+                failure!("{url} has no map; check its data directory, or name its shard with --replaces")
             })?;
             if copies.insert(usize::from(number), found).is_some() {
-                return Err(Failure::Plain(format!(
-                    "{url} is a second copy of shard {number}; name only one"
-                )));
+                bail!("{url} is a second copy of shard {number}; name only one");
             }
         }
         let newest = copies
@@ -60,9 +56,7 @@ impl Rejoin {
         let (mut survey, deployment) = match (self.new_deployment, newest) {
             (true, Some(map)) => fork(map, &copies, connection)?,
             (true, None) => {
-                return Err(Failure::Plain(
-                    "none of the daemons has a map; use `combctl shards init`".into(),
-                ));
+                bail!("none of the daemons has a map; use `combctl shards init`");
             }
             (false, map) => {
                 let needs_tls = copies.values().any(|found| found.client.url.starts_with("https:"));
@@ -175,9 +169,7 @@ fn fork<'a>(
 ) -> Result<(Survey<'a>, String), Failure> {
     if !copies.keys().copied().eq(map.numbers().into_iter().map(usize::from)) {
         let count = map.numbers().len();
-        return Err(Failure::Plain(format!(
-            "the deployment has {count} shards; name a restored copy of each"
-        )));
+        bail!("the deployment has {count} shards; name a restored copy of each");
     }
     // An interrupted run has left a map that names every copy.
     let is_resumed =
@@ -186,16 +178,11 @@ fn fork<'a>(
         |found: &&Found| (found.reported.active || found.is("copy")) && found.reported.map.is_some();
     if let Some(found) = copies.values().filter(|_| !is_resumed).find(is_active) {
         let url = &found.client.url;
-        return Err(Failure::Plain(format!(
-            "{url} is an active shard; make a copy of it with `combctl restore`"
-        )));
+        bail!("{url} is an active shard; make a copy of it with `combctl restore`");
     }
     let deployment = if is_resumed { map.deployment.clone() } else { uuid::Uuid::new_v4().to_string() };
-    let reopen = |number| {
-        copies
-            .get(&number)
-            .map_or(Err(Failure::Plain("it has been removed".into())), |it| it.reopen(connection))
-    };
+    let reopen =
+        |number| copies.get(&number).map_or(Err(failure!("it has been removed")), |it| it.reopen(connection));
     let shards = (0..map.shards.len()).map(reopen).collect();
     Ok((Survey { connection, map, shards }, deployment))
 }
@@ -211,15 +198,15 @@ fn check_replacement(
         let is_foreign = found.reported.map.is_some() && found.map_of(&survey.map.deployment).is_none();
         let Some(shard) = survey.map.shards.get(*number).filter(|shard| !is_foreign && !shard.is_removed())
         else {
-            return Err(Failure::Plain(format!("{url} is not a copy of a shard of this deployment")));
+            bail!("{url} is not a copy of a shard of this deployment");
         };
         let is_former = found.is("replaced")
             || (shard.id != found.reported.id && found.reported.active && found.reported.map.is_some());
         if is_former {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{url} is a former shard {number}, which has been replaced; stop it, and to use its data, rejoin a \
                  copy from `combctl restore`"
-            )));
+            );
         }
         if found.is("superseded") {
             return Err(Failure::unavailable(format!(
@@ -228,19 +215,19 @@ fn check_replacement(
         }
         survey.shards[*number].iter().try_for_each(|known| known.check_same(found))?;
         if shard.id != found.reported.id && survey.fault(*number).is_none() {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "shard {number} still runs at {}; stop it for good first, or add --new-deployment if {url} is for staging",
                 shard.urls.join(",")
-            )));
+            );
         }
         if shard.id != found.reported.id
             && !is_off
             && survey.shards[*number].as_ref().is_err_and(|it| it.code() == Code::NoResponse)
         {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "shard {number} does not respond, but may only hang, and would then confirm writes that the copy lacks; \
                  kill it, or power its machines off and add --powered-off"
-            )));
+            );
         }
     }
     // The decision for an unconfirmed shard is needed exactly when the others are missing.

@@ -5,8 +5,9 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::live::connection::base_url;
+use crate::live::deployment::in_parallel;
 use crate::live::print::text;
 use crate::live::{Client, Connection, Route, members};
 use crate::output::warn;
@@ -51,7 +52,7 @@ pub(super) enum Purpose {
 impl Found {
     /// Asks the URLs in turn, until one responds.
     pub(super) fn at(urls: &[String], connection: &Connection) -> Result<Found, Failure> {
-        let mut failure = Failure::Plain("the shard has no URL".into());
+        let mut failure = failure!("the shard has no URL");
         for url in urls {
             let client = Client::new(url, connection)?;
             match client.get(&Route::api(&["shards"])) {
@@ -95,17 +96,18 @@ impl Found {
     /// Fails if `other` runs on a copy of the same directory.
     pub(super) fn check_same(&self, other: &Found) -> Result<(), Failure> {
         match self.reported.id == other.reported.id && self.reported.instance != other.reported.instance {
-            true => Err(Failure::Plain(format!(
+            true => Err(failure!(
                 "{} and {} run on copies of one data directory, so both would own its partitions; stop the outdated one \
                  for good, or repeat the command if a cluster has just changed its leader",
-                self.client.url, other.client.url
-            ))),
+                self.client.url,
+                other.client.url
+            )),
             false => Ok(()),
         }
     }
 
     pub(super) fn one(urls: &[String], connection: &Connection) -> Result<Found, Failure> {
-        let several = |_| Failure::Plain("the URLs must belong to exactly one daemon or cluster".into());
+        let several = |_| failure!("the URLs must belong to exactly one daemon or cluster");
         <[Found; 1]>::try_from(Found::all(urls, connection)?).map(|[found]| found).map_err(several)
     }
 
@@ -173,14 +175,14 @@ impl<'a> Survey<'a> {
         let url = &seed.client.url;
         match seed.reported.map.clone() {
             _ if !seed.reported.active && !seed.is("restored") && seed.reported.cause.is_some() => {
-                Err(Failure::Plain(format!("{url}: {}", seed.reported.cause.unwrap_or_default())))
+                Err(failure!("{url}: {}", seed.reported.cause.unwrap_or_default()))
             }
-            None => Err(Failure::Plain(format!("{url} is not a shard; run `combctl shards init` first"))),
-            Some(_) if !seed.reported.active => Err(Failure::Plain(format!(
+            None => Err(failure!("{url} is not a shard; run `combctl shards init` first")),
+            Some(_) if !seed.reported.active => Err(failure!(
                 "{url} is a restored copy of shard {}, and takes no writes; run `combctl shards rejoin {url}`, with \
                  --new-deployment if it is a copy for staging",
                 seed.reported.shard.unwrap_or_default()
-            ))),
+            )),
             Some(map) => Survey::of(map, url.starts_with("https:"), connection),
         }
     }
@@ -195,11 +197,11 @@ impl<'a> Survey<'a> {
         let named =
             is_named.then(|| Found::at(&[connection.live_url()], connection).ok()?.reported.map).flatten();
         if named.as_ref().is_some_and(|named| named.deployment != map.deployment) {
-            return Err(Failure::Plain(format!(
+            bail!(
                 "{} belongs to another deployment than the given daemons; nothing was changed: check their URLs, and --url \
                  or COMB_URL",
                 connection.live_url()
-            )));
+            );
         }
         Survey::of(named.filter(|named| named.version > map.version).unwrap_or(map), needs_tls, connection)
     }
@@ -210,19 +212,11 @@ impl<'a> Survey<'a> {
         loop {
             let find =
                 |shard: &Shard| match shard.urls.iter().find(|url| needs_tls && !url.starts_with("https:")) {
-                    _ if shard.is_removed() => Err(Failure::Plain("it has been removed".into())),
-                    Some(url) => {
-                        Err(Failure::Plain(format!("{url} does not use TLS, so it is not contacted")))
-                    }
+                    _ if shard.is_removed() => Err(failure!("it has been removed")),
+                    Some(url) => Err(failure!("{url} does not use TLS, so it is not contacted")),
                     None => Found::at(&shard.urls, connection),
                 };
-            let shards: Vec<_> = std::thread::scope(|scope| {
-                let threads = Vec::from_iter(map.shards.iter().map(|shard| scope.spawn(|| find(shard))));
-                threads
-                    .into_iter()
-                    .map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-                    .collect()
-            });
+            let shards = in_parallel(&map.shards, find);
             connection.releases.check()?;
             // A joining daemon has a map that is not committed, under the version of the committed one.
             let (joining, others): (Vec<_>, Vec<_>) =

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{Pop, Start};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, failure};
 use crate::live::deployment::spread;
 use crate::live::print::text;
 use crate::live::{Client, Route, contracts, groups, queues};
@@ -169,11 +169,11 @@ impl Pop {
         if contracts::matching(shard, Some(&self.queue), Some(self.group()))?.is_empty() {
             return Ok(());
         }
-        Err(Failure::Plain(format!(
+        Err(failure!(
             "group {:?} has a contract, so only a worker can record the evidence that an ack needs; look with \
              `combctl peek --group`, or decide with `combctl operations`",
             self.group()
-        )))
+        ))
     }
 
     /// The messages before a group's start count as completed by it. If it is the only group, retention removes them unread.
@@ -221,10 +221,10 @@ impl Pop {
             (Some(group), _) => Failure::NotFound(format!(
                 "queue {queue:?} has no consumer group {group:?}; to create it, add --start all or --start new"
             )),
-            (None, Some(example)) if !is_subscribed => Failure::Plain(format!(
+            (None, Some(example)) if !is_subscribed => failure!(
                 "queue {queue:?} is read by consumer groups, such as {:?}; name one with --group, or only look with `combctl peek`",
                 text(&example["name"])
-            )),
+            ),
             (None, _) => return Ok("all"),
         };
         Err(failure.into())

@@ -7,6 +7,7 @@
 
 mod group;
 
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 
@@ -19,10 +20,10 @@ use serde_json::value::RawValue;
 
 use self::group::{Seen, Stop};
 use super::receipt::{Outcome, Receipt, Status, has_succeeded};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, bail, failure};
 use crate::live::input::{duration, name};
 use crate::live::{Client, Connection, Route, Session, connection, print};
-use crate::output::{Lines, warn};
+use crate::output::{buffered, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -96,9 +97,9 @@ type Popped = (Option<u8>, Box<RawValue>);
 impl Pop {
     pub(in crate::live) fn run(&self, session: &Session) -> Result<bool, Failure> {
         if self.ack && is_output_closed() {
-            return Err(Failure::Plain(
-                "standard output is closed, so the message would be lost; to discard it, redirect with > /dev/null".into(),
-            ));
+            bail!(
+                "standard output is closed, so the message would be lost; to discard it, redirect with > /dev/null"
+            );
         }
         let (began, mut seen, mut checks) = (Instant::now(), Seen::default(), session.client.clone());
         let left = || self.wait.unwrap_or_default().saturating_sub(began.elapsed());
@@ -222,7 +223,7 @@ impl Pop {
     ) -> Result<bool, Failure> {
         let Message { transaction_id, partition, partition_id, lease_id, offset, data } =
             serde_json::from_str(json)
-                .map_err(|error| Failure::Plain(format!("unexpected response to the pop: {error}")))?;
+                .map_err(|error| failure!("unexpected response to the pop: {error}"))?;
         let receipt =
             Receipt { shard, group: self.group().to_owned(), partition_id, lease_id, transaction_id };
         let line = match json.strip_prefix('{').filter(|_| output.is_json) {
@@ -232,17 +233,15 @@ impl Pop {
                 format!("{partition}:{offset}  {}  {}", receipt.transaction_id, print::one_line(data.get()))
             }
         };
-        let mut lines = Lines::new();
+        let mut lines = buffered();
         // Other commands succeed if nothing reads their output, but a pop has then delivered nothing.
-        if let Err(error) = lines.put(&escape::text(&line)).and_then(|()| lines.end()) {
+        if let Err(error) = writeln!(lines, "{}", escape::text(&line)).and_then(|()| lines.flush()) {
             // With a delay, the return does not count towards maxDeliveries.
             receipt.send(
                 &mut client,
                 &Outcome { status: Status::Retry, error: None, retry_after_ms: 1.into() },
             )?;
-            return Err(Failure::Plain(format!(
-                "cannot print the message: {error}; it will be delivered again"
-            )));
+            bail!("cannot print the message: {error}; it will be delivered again");
         }
         let unconfirmed = |failure: Failure| {
             failure.note(format!(
@@ -251,9 +250,7 @@ impl Pop {
             ))
         };
         if self.ack && !has_succeeded(&receipt.send(&mut client, &Outcome::COMPLETED).map_err(unconfirmed)?) {
-            return Err(Failure::Plain(
-                "the message was printed but not completed, so it will be delivered again".into(),
-            ));
+            bail!("the message was printed but not completed, so it will be delivered again");
         }
         if !self.ack && (self.raw || !output.is_json) {
             let is_usual = connection::base_urls(&Connection::default().live_url())
