@@ -99,6 +99,7 @@ fn next_valid(bytes: &[u8], log: LogId, partition: PartitionId, offsets: Range<O
 }
 
 #[cfg(test)]
+#[expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 mod tests {
     use super::*;
     use crate::format::run::Runs;

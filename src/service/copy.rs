@@ -26,6 +26,8 @@ use crate::format::timer::split_delayed_key;
 use crate::types::{MessageId, Offset};
 
 const PROGRESS_BYTES_MAX: usize = 2048;
+const ITEMS_MAX: usize = 1000;
+const GROUPS_MAX: usize = 1024;
 
 /// The memory of an item's terms, search, new batch and result, without its message and names.
 const ITEM_BYTES: usize = 1536;
@@ -46,7 +48,7 @@ envelope!(
         /// Only reports which messages the queue has. Not allowed with timers.
         "dryRun" is_dry_run: Option<bool>,
         /// Either only messages or only timers. Without this field, the response describes the queue.
-        "items" items: Option<Items<CopyItem<'a>>> => {"maxItems": 1000},
+        "items" items: Option<Items<CopyItem<'a>>> => {"maxItems": ITEMS_MAX},
     }
 );
 
@@ -68,7 +70,7 @@ envelope!(
         /// The only consumer group that receives the message.
         "onlyForGroup" only_for: Option<Text<'a>>,
         /// The consumer groups whose cursors pass the message.
-        "finishedBy" finished_by: Option<Items<Text<'a>>> => {"maxItems": 1024},
+        "finishedBy" finished_by: Option<Items<Text<'a>>> => {"maxItems": GROUPS_MAX},
         /// Makes the item a timer with this key.
         "timerKey" timer_key: Option<Text<'a>>,
         /// When the timer fires.
@@ -140,10 +142,17 @@ fn is_set(flag: Option<Option<bool>>) -> bool {
     flag == Some(Some(true))
 }
 
+fn optional_uuid(name: &str, text: Option<&Text<'_>>) -> Result<Option<u128>, Error> {
+    let read =
+        |text: &Text<'_>| uuid(text.as_str()).ok_or_else(|| invalid(&format!("{name} must be a UUID")));
+    text.map(read).transpose()
+}
+
 impl CopyRequest<'_> {
     fn advance(&self) -> Result<Option<Advance>, Error> {
-        let Some(id) = given(&self.copy_id) else { return Ok(None) };
-        let id = uuid(id).ok_or_else(|| invalid("copyId must be a UUID"))?;
+        let Some(id) = optional_uuid("copyId", self.copy_id.iter().flatten().next())? else {
+            return Ok(None);
+        };
         let previous = given(&self.previous);
         let is_valid = |text: &&str| {
             Some(*text) != previous && text.len().max(previous.map_or(0, str::len)) <= PROGRESS_BYTES_MAX
@@ -200,10 +209,13 @@ impl Service {
         let queue = given(&request.queue).ok_or_else(|| invalid("queue is required"))?;
         self.check_queue(queue)?;
         check_names(queue, "", "", self.config.limits.name_bytes)?;
+        let (advance, is_dry_run) = (request.advance()?, is_set(request.is_dry_run));
         let Some(Some(Items(items))) = &request.items else {
             return Ok(CopyResponse { target: Some(self.copy_target(queue).await?), results: None });
         };
-        let (advance, is_dry_run) = (request.advance()?, is_set(request.is_dry_run));
+        if items.len() > ITEMS_MAX || items.iter().any(|item| item.groups().count() > GROUPS_MAX) {
+            return Err(invalid(&format!("it can have {ITEMS_MAX} items, each with {GROUPS_MAX} groups")));
+        }
         let messages = self.copied_messages(queue, items)?;
         let copied = if items.iter().any(|item| given(&item.timer_key).or(given(&item.deliver_at)).is_some())
         {
@@ -225,13 +237,11 @@ impl Service {
         let (handle, limits) = (self.handle()?, &self.config.limits);
         let mut messages = Vec::with_capacity(items.len());
         for (index, sent) in items.iter().enumerate() {
-            let id =
-                given(&sent.message_id).map(|id| uuid(id).ok_or_else(|| invalid("messageId must be a UUID")));
             let item = Item {
                 queue,
                 partition: given(&sent.partition).unwrap_or_default(),
                 transaction_id: given(&sent.transaction_id).unwrap_or_default(),
-                id: id.transpose()?.map(MessageId),
+                id: optional_uuid("messageId", sent.message_id.iter().flatten().next())?.map(MessageId),
                 trace: None,
                 payload: sent.payload.ok_or_else(|| invalid("every item needs a payload"))?.get(),
                 headers: headers::sent(sent.headers),

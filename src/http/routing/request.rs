@@ -91,7 +91,7 @@ impl Request {
     /// Like `param`, for a handler that serves paths with and without the parameter.
     pub(crate) fn optional_param(&self, name: &str) -> Result<Option<String>, ApiError> {
         let raw = self.route.and_then(|route| raw_param(route.path, self.parts.uri.path(), name));
-        raw.map(|raw| decode_name(raw)).transpose()
+        raw.map(decode_name).transpose()
     }
 
     /// Reads a body that must be JSON.

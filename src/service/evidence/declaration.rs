@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::contract;
 use crate::format::contract::{Attempts, Boundary, Contract, Order};
 use crate::service::Error;
+use crate::service::error::clip;
 use crate::service::ignored::warn;
 use crate::service::inflight::account::charge;
 use crate::service::json::{Text, envelope, given};
@@ -188,7 +189,7 @@ impl Declaration {
         let is_set = |flag: Option<Option<bool>>| flag == Some(Some(true));
         let missing = |name| Error::bad_request(format!("worker.effect.{name} is required"));
         let name = given(&options.name).ok_or_else(|| missing("name"))?;
-        let name = crate::service::error::clip(name, contract::PROSE_BYTES).to_owned();
+        let name = clip(name, contract::PROSE_BYTES).to_owned();
         let (confirmed, failed) = (is_set(options.confirmed), is_set(options.failed));
         if is_set(options.handoff) && (confirmed || failed) {
             let fault =
@@ -203,7 +204,7 @@ impl Declaration {
                 .ok_or_else(|| missing("timeoutMs"))?,
             grace_ms: milliseconds("graceMs", options.grace_ms.flatten(), 0.0)?,
             lease_ms: milliseconds("leaseSeconds", lease_ms, 0.0)?,
-            source: given(&options.source).filter(|source| !source.is_empty()).map(str::to_owned),
+            source: given(&options.source).map(|source| clip(source, contract::PROSE_BYTES).to_owned()),
             repeatable: is_set(options.repeatable),
             lookup: is_set(options.lookup),
             confirmed,
