@@ -3,6 +3,8 @@
 //! An existing contract takes precedence. Only the fields that the effect states are compared or updated, so an
 //! administrator can set the others. Values are compared after [`contract::read`], in the form in which they are stored.
 
+use std::fmt::Display;
+
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -13,7 +15,7 @@ use crate::service::Error;
 use crate::service::error::clip;
 use crate::service::ignored::warn;
 use crate::service::inflight::account::charge;
-use crate::service::json::{Text, envelope, given};
+use crate::service::json::{Text, envelope, given, parse};
 
 const DEFAULT_GRACE_MS: u64 = 120_000;
 
@@ -146,17 +148,24 @@ pub(crate) fn complete(contract: &Contract) -> Value {
 }
 
 /// The fields that the options imply, together with those of the `contract` option.
-fn stated_fields(options: &EffectOptions<'_>) -> Result<Value, Error> {
+fn stated_fields(options: &EffectOptions<'_>, depth: u32) -> Result<Value, Error> {
     let text = options.fields.flatten().map_or("{}", RawValue::get);
     if text.len() > FIELDS_BYTES_MAX {
         return Err(mismatch(format!("the contract option takes more than {FIELDS_BYTES_MAX} bytes")));
     }
     charge(COPY_FACTOR * text.len())?;
-    let fields = serde_json::from_str(text).ok().filter(Value::is_object);
-    let fields = fields.ok_or_else(|| Error::bad_body("worker.effect.contract must be an object"))?;
-    if fields.get("start").is_some() {
+    if !text.starts_with('{') {
+        return Err(Error::bad_body("worker.effect.contract must be an object"));
+    }
+    let fields = serde_json::from_str::<Value>(text);
+    if fields.as_ref().is_ok_and(|fields| fields.get("start").is_some()) {
         return Err(mismatch("start is not stored in the contract; pass it as the effect's start option"));
     }
+    // Unlike a `Value`, this rejects a repeated field, and names a field of the wrong type.
+    let invalid = |cause: &dyn Display| mismatch(format!("the effect's contract option is invalid: {cause}"));
+    parse::<contract::ContractDocument<'_>>(text.as_bytes(), depth, "contract")
+        .map_err(|error| if error.retry_after().is_some() { error } else { invalid(&error) })?;
+    let fields = fields.map_err(|error| invalid(&error))?;
     let mut implied = json!({});
     if let Some(ordered) = options.ordered.flatten() {
         merge(&mut implied, &json!({"indeterminate": {"order": if ordered { "block" } else { "park" }}}));
@@ -210,7 +219,7 @@ impl Declaration {
             confirmed,
             failed,
             update: is_set(options.update),
-            stated: stated_fields(options)?,
+            stated: stated_fields(options, depth)?,
             depth,
         })
     }

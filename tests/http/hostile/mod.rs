@@ -128,6 +128,15 @@ impl Bench {
                 .await;
             assert_eq!(self.beside.answer().await.unwrap().status, 200);
         }
+        if answer.status == 200
+            && case.bytes.starts_with(b"POST /api/v1/consumer-groups/17/queues/17/register")
+        {
+            // The example of a rename would succeed only once, and reserve the name that later examples use.
+            self.beside
+                .write(&Case::new("", "DELETE", "/api/v1/consumer-groups/17/queues/17", "").bytes)
+                .await;
+            assert_eq!(self.beside.answer().await.unwrap().status, 200);
+        }
         if answer.status == 200 && case.bytes.starts_with(b"POST /api/v1/compaction") {
             // Its commits follow in the background.
             testkit::wait::until(async || {

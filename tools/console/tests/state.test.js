@@ -135,7 +135,7 @@ test("a schedule shows its exact payload, description and warnings, and is delet
     description: "at <b>02:30</b>",
     warnings: ["it is <i>odd</i>"],
   };
-  await page.route(`**/${path}`, (route) => route.fulfill({ json: described }));
+  await page.route("**/schedules/*/nightly", (route) => route.fulfill({ json: described }));
   await page.route("**/api/v1/schedules?*", (route) => route.fulfill({ json: { schedules: [described] } }));
   await page.reload();
   await dialog().getByText("at <b>02:30</b>").waitFor();

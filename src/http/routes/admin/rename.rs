@@ -32,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
                  or the token has a scope. Each queue is renamed atomically; after a timeout, repeat \
                  the request. It gets 409 `group_exists` if a queue has both groups, and \
                  `too_many_replays` if the messages replayed to this group cannot be readdressed in one \
-                 commit. Acks under the old name fail, so running messages are delivered again. The old \
+                 commit. An ack under the old name works only with its lease. The old \
                  name is reserved everywhere, or with a queue or a scoped token only in the renamed \
                  queues, which a pop by namespace or task then skips. There can be 100,000 \
                  reservations, and the renamed group can take its old name back. Even after the name is \

@@ -165,13 +165,17 @@ impl<'a> Sender<'a> {
         if let Some(letter) = letter {
             match letter_replays::repeat((self.destination, shard), letter, (line, &item), lost_since)? {
                 Repeated::Harmless => {}
-                Repeated::Done(verdict) => return Ok(self.count(&key, verdict, &name)),
+                Repeated::Done(verdict) => {
+                    self.count(&key, verdict, &name);
+                    return Ok(());
+                }
                 Repeated::Differently(what) => {
-                    return Ok(self.conflict(
+                    self.conflict(
                         &key,
                         &name,
                         &format!("it replays a dead letter that the target has {what}"),
-                    ));
+                    );
+                    return Ok(());
                 }
             }
         }
