@@ -251,6 +251,12 @@ async fn released_operations_contracts_and_queues_respond_as_in_their_release() 
         let api = Api::of(Arc::clone(&daemon));
         for (number, exchange) in exchanges.iter().enumerate() {
             let path = exchange["path"].as_str().unwrap();
+            let released = &exchange["response"]["operation"];
+            if exchange["status"] == 409 && released["inLane"] == true {
+                // The move to the review queue follows an earlier step in the background.
+                let record = format!("/api/v1/operations/{}", released["id"].as_str().unwrap());
+                testkit::wait::until(async || api.get(&record).await.json()["inLane"] == true).await;
+            }
             let response = match exchange["method"].as_str().unwrap() {
                 "GET" => api.get(path).await,
                 "DELETE" => api.delete(path).await,
