@@ -479,6 +479,7 @@ pub(crate) fn checkpoint_info<F: Fs>(
 }
 
 /// A checkpoint whose records can be read.
+#[expect(clippy::type_complexity, reason = "a type alias cannot contain `impl Trait`")]
 pub(crate) fn open_checkpoint<F: Fs>(
     fs: &F,
     layout: &Layout,
