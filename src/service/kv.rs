@@ -111,7 +111,11 @@ fn check_distinct_writes(ops: &[Op]) -> Result<(), Error> {
     let mut writes = ops.iter().filter(|op| {
         matches!(
             op.action,
-            Action::Put { .. } | Action::PutIfAbsent { .. } | Action::Delete { .. } | Action::Incr(_)
+            Action::Put { .. }
+                | Action::PutIfAbsent { .. }
+                | Action::Replace { .. }
+                | Action::Delete { .. }
+                | Action::Incr(_)
         )
     });
     let Some(op) = writes.find(|op| !written.insert(&op.key)) else { return Ok(()) };
@@ -149,6 +153,8 @@ envelope!(
         "ttlSeconds" ttl_seconds: Option<&'a RawValue> as Option<Count> => {"minimum": 1},
         /// The key never expires.
         "forever" forever: Option<bool>,
+        /// For a `put` whose `expect` is a version: keeps the expiry, in place of `ttlSeconds` and `forever`.
+        "keepExpiry" keep_expiry: Option<bool>,
         /// The version that the key must have; 0 if it must not exist.
         "expect" expect: &'a RawValue as Count,
         /// If this operation is not applied, nothing in the request is.
@@ -206,6 +212,15 @@ impl<'a> KvOperation<'a> {
         self.check_foreign_fields()?;
         let bad_expect = |text| invalid("kv_bad_expect", text);
         let action = match (given(&self.op).unwrap_or_default(), self.expected_version()?) {
+            (op, expect) if self.keep_expiry == Some(Some(true)) => {
+                let has_expiry = self.ttl_seconds.flatten().is_some() || self.forever == Some(Some(true));
+                let Some(expect @ 1..) = expect.filter(|_| op == "put" && !has_expiry) else {
+                    let text =
+                        "keepExpiry needs a put whose expect is a version, without ttlSeconds and forever";
+                    return Err(invalid("kv_bad_ttl", text));
+                };
+                Action::Replace { value: self.json()?, expect }
+            }
             ("getMany", _) => return self.get_many(namespace),
             ("getPrefix", _) => return self.get_prefix(namespace, origin),
             ("get", _) => Action::Get,

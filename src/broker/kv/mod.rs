@@ -121,6 +121,11 @@ pub(crate) enum Action {
         value: Vec<u8>,
         ttl_seconds: Option<u64>,
     },
+    /// Replaces the value of this version, and keeps its expiry.
+    Replace {
+        value: Vec<u8>,
+        expect: u64,
+    },
     Delete {
         expect: Option<u64>,
     },
@@ -318,6 +323,11 @@ pub(crate) fn plan(cx: &Staging<'_>, ops: &[Op]) -> Result<Plan, Rejection> {
             Action::Check { expect } => {
                 let current = reader.get(key);
                 decided(Verb::Check, current, compare(current, Some(*expect)).map(|()| None))
+            }
+            Action::Replace { value, expect } => {
+                let row =
+                    |()| Some(Row::new(key.as_bytes(), value, version, current.and_then(Row::deadline)));
+                decided(Verb::Put, current, compare(current, Some(*expect)).map(row))
             }
             Action::Put { value, ttl_seconds, expect } => put(Verb::Put, value, *ttl_seconds, *expect),
             Action::PutIfAbsent { value, ttl_seconds } => {

@@ -116,6 +116,8 @@ envelope!(
         "ttlSeconds" ttl_seconds: Option<&'a RawValue> as Option<Count> => {"minimum": 1},
         /// Keeps the key until it is deleted.
         "forever" forever: Option<bool>,
+        /// With a version in `expect`: keeps the expiry, in place of `ttlSeconds` and `forever`.
+        "keepExpiry" keep_expiry: Option<bool>,
         /// Writes only if the key has this version, or with 0, if it does not exist.
         "expect" expect: &'a RawValue as Count,
         /// Reports a write that is not applied as `kv_precondition`.
@@ -234,12 +236,12 @@ async fn put(request: &mut Request) -> Reply {
     // First, because options in the query are the likely cause of a missing body.
     reject_query(request)?;
     let received = request.json_body().await?;
-    let KvPutRequest { value, ttl_seconds, forever, expect, required } =
+    let KvPutRequest { value, ttl_seconds, forever, keep_expiry, expect, required } =
         parse(&received.bytes, request.app.config.limits.json_depth, "kv").map_err(kv_error)?;
     let ops = on_path(
         request,
         "put",
-        KvOperation { value, ttl_seconds, forever, expect, required, ..KvOperation::default() },
+        KvOperation { value, ttl_seconds, forever, keep_expiry, expect, required, ..KvOperation::default() },
     )?;
     run(&request.app, ops, Form::Single, received).await
 }
