@@ -20,6 +20,8 @@ use crate::types::{QueueId, QueueOptions};
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Expiring {
     messages: u64,
+    /// Those among them that a consumer group has not finished; all, in a queue without a group.
+    unread: u64,
     /// False if the count took too long or could not read an index, so that there may be more.
     complete: bool,
 }
@@ -58,6 +60,7 @@ impl QueueEffect {
             own_changes: configured.own_changes(),
             expiring: forecast.map(|forecast| Expiring {
                 messages: forecast.messages.get(&change.queue).copied().unwrap_or(0),
+                unread: forecast.unread.get(&change.queue).copied().unwrap_or(0),
                 complete: forecast.is_complete,
             }),
             warnings: warnings.clone(),
@@ -112,8 +115,11 @@ impl Effect {
             examples: examples
                 .map(|(queue, [old, new])| (queue.to_string(), changes(&shown(old), &shown(new))))
                 .collect(),
-            expiring: forecast
-                .map(|it| Expiring { messages: it.messages.values().sum(), complete: it.is_complete }),
+            expiring: forecast.map(|it| Expiring {
+                messages: it.messages.values().sum(),
+                unread: it.unread.values().sum(),
+                complete: it.is_complete,
+            }),
             warnings: kept.collect(),
         }
     }

@@ -22,6 +22,8 @@ const SECONDS_MAX: u64 = 5;
 pub(crate) struct Forecast {
     /// The queues that lose messages.
     pub(crate) messages: SortedMap<QueueId, u64>,
+    /// Those among their messages that some group has not finished.
+    pub(crate) unread: SortedMap<QueueId, u64>,
     pub(crate) is_complete: bool,
 }
 
@@ -69,13 +71,15 @@ impl CountExpiring {
             let limits = [(old.all, false), (old.completed, true), (new.all, false), (new.completed, true)];
             for (index, (cutoff, only_consumed)) in limits.into_iter().enumerate().skip(self.position.0) {
                 let Some(cutoff) = cutoff else { continue };
-                let bound =
-                    if only_consumed { state.first_needed(queue, partition)? } else { partition.next };
+                let needed = state.first_needed(queue, partition)?;
+                let bound = if only_consumed { needed } else { partition.next };
                 let from = self.position.1.max(partition.start);
                 let (end, stop) = walk(state, partition, from, cutoff, bound, &mut runs);
                 self.position = (index, end);
                 if index >= 2 && end.min(unheld) > from {
                     *self.found.messages.entry(queue.id).or_default() += end.min(unheld).0 - from.0;
+                    *self.found.unread.entry(queue.id).or_default() +=
+                        end.min(unheld).0.saturating_sub(from.max(needed).0);
                 }
                 match stop {
                     Stop::Ask(lookup) => return Err(lookup.into()),

@@ -147,9 +147,13 @@ fn assign(target: &mut Map<String, Value>, current: &Value, key: &str, value: &V
 /// The end of a plan's sentence, from a preview's count of expiring messages.
 pub(super) fn expiry(expiring: &Value) -> String {
     let messages = print::count(print::number(&expiring["messages"]), "message");
+    let unread = match print::number(&expiring["unread"]) {
+        0 => String::new(),
+        unread => format!(", {unread} of them unread"),
+    };
     match expiring["complete"].as_bool() {
-        Some(true) => format!(", which expires {messages} now"),
-        Some(false) => format!(", which expires at least {messages} now (the count is incomplete)"),
+        Some(true) => format!(", which expires {messages} now{unread}"),
+        Some(false) => format!(", which expires at least {messages} now{unread} (the count is incomplete)"),
         None => ", which can expire messages".into(),
     }
 }

@@ -71,6 +71,7 @@ impl Planned {
             Some(effect) => effect["expiring"].clone(),
             None => json!({
                 "messages": counted().map(|change| number(&change.expiring["messages"])).sum::<u64>(),
+                "unread": counted().map(|change| number(&change.expiring["unread"])).sum::<u64>(),
                 "complete": counted().all(|change| change.expiring["complete"] == true),
             }),
         }

@@ -12,7 +12,7 @@ const SUMS: &str = "bytes completed concurrency consumedBytes deadLetter deadLet
     messages openOperations partitionCursors partitions partitionsUpdated partitionsWithLag pending processedPerSecond \
     processing queuesChanged ratePerSecond rejections releasedOperations retainedBytes retentionChanged scanned segments \
     storedBytes stuckPartitions subscriptions subscriptionsLimit timerBytes timers total totalLag traces \
-    undeliveredInDoubt unprovenMessages unreadable waitingWorkers withoutMessage";
+    undeliveredInDoubt unprovenMessages unread unreadable waitingWorkers withoutMessage";
 
 /// Numbers and times of which the largest counts, and flags that are set if any shard sets them.
 const MAXIMA: &str = "changed contracts deleted ended lastPopAt lastUsedAt max maxTimeLag measuring ok paused queues registered \
