@@ -32,6 +32,12 @@ pub(crate) use crate::broker::query::dead_letters::list::DeadLetterRow;
 pub(crate) use crate::broker::queue::dead_letters::bulk::{ReplayScope, SelectLetters};
 pub(crate) use crate::broker::queue::dead_letters::removal::Replayed;
 
+/// Parses the `errorHash` of a filter.
+pub(crate) fn error_hash(text: &str) -> Result<u128, Error> {
+    u128::from_str_radix(text, 16)
+        .map_err(|_| Error::bad_request("errorHash must be a value from GET /api/v1/console/dead-letters"))
+}
+
 impl Service {
     pub(crate) async fn dead_letters(
         &self,

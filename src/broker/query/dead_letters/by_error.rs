@@ -42,7 +42,7 @@ pub(crate) struct CountByError {
 
 impl CountByError {
     pub(crate) fn new(filter: LetterFilter) -> CountByError {
-        CountByError { walk: Walk::new(filter).reading_errors(true), counts: ErrorCounts::default() }
+        CountByError { walk: Walk::new(filter).reading_errors(), counts: ErrorCounts::default() }
     }
 }
 

@@ -55,6 +55,8 @@ pub struct LetterFilter {
     pub to: Option<WallTime>,
     /// With this text in their error text.
     pub error: Option<String>,
+    /// Whose whole error text has this hash.
+    pub error_hash: Option<u128>,
     /// Of messages with this transaction id.
     pub transaction: Option<IdHash>,
     /// Of messages that were in this partition.
@@ -84,12 +86,12 @@ pub struct Walk {
 
 impl Walk {
     pub(in crate::broker) fn new(filter: LetterFilter) -> Walk {
-        Walk { filter, below_row: END, ..Walk::default() }
+        Walk { reads_errors: filter.error_hash.is_some(), filter, below_row: END, ..Walk::default() }
     }
 
     /// Makes `error_of` available.
-    pub(in crate::broker) fn reading_errors(self, reads_errors: bool) -> Walk {
-        Walk { reads_errors, ..self }
+    pub(in crate::broker) fn reading_errors(self) -> Walk {
+        Walk { reads_errors: true, ..self }
     }
 
     /// The hash and at least the prefix of the plaintext reason of a letter that the last step has returned.
@@ -159,6 +161,8 @@ pub(in crate::broker) fn walk_letters(cx: &Staging<'_>, walk: &mut Walk) -> Resu
             },
             (letter, _) => (letter.is_some(), 0),
         };
+        let has_hash = |hash| letter.is_some_and(|letter| walk.error_of(cx, letter).0 == hash);
+        let is_match = is_match && walk.filter.error_hash.is_none_or(has_hash);
         walk.below = Some(*key);
         walk.below_row = cx.state.store.letters.row_of(key.1).unwrap_or(walk.below_row);
         matching.extend(is_match.then_some(*key));
@@ -244,8 +248,11 @@ pub(in crate::broker) fn origin<'a>(
 
 /// How many letters match, where that is counted already.
 fn letters_counted(state: &State, filter: &LetterFilter) -> Option<u64> {
-    let LetterFilter { id, queue, group, partition, from, to, error, transaction, place } = filter;
-    if (id, from, to, error, transaction, place) != (&None, &None, &None, &None, &None, &None) {
+    let LetterFilter { id, queue, group, partition, from, to, error, error_hash, transaction, place } =
+        filter;
+    if error_hash.is_some()
+        || (id, from, to, error, transaction, place) != (&None, &None, &None, &None, &None, &None)
+    {
         return None;
     }
     let known = queue.as_deref().map(|name| state.queue_named(name));

@@ -34,17 +34,14 @@ pub enum ReplayScope {
 /// Finds the oldest dead letters that match a filter, and counts all matches.
 pub(crate) struct SelectLetters {
     walk: Walk,
-    error_hash: Option<u128>,
     limit: usize,
     oldest: VecDeque<LetterKey>,
     matched: u64,
 }
 
 impl SelectLetters {
-    /// With `error_hash`, it selects only dead letters whose whole error text has that hash.
-    pub(crate) fn new(filter: LetterFilter, error_hash: Option<u128>, limit: usize) -> SelectLetters {
-        let walk = Walk::new(filter).reading_errors(error_hash.is_some());
-        SelectLetters { walk, error_hash, limit, oldest: VecDeque::new(), matched: 0 }
+    pub(crate) fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
+        SelectLetters { walk: Walk::new(filter), limit, oldest: VecDeque::new(), matched: 0 }
     }
 }
 
@@ -55,11 +52,6 @@ impl Task for SelectLetters {
 
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
         for key in walk_letters(cx, &mut self.walk)? {
-            if let Some(hash) = self.error_hash
-                && cx.state.letter(&key).is_none_or(|letter| self.walk.error_of(cx, letter).0 != hash)
-            {
-                continue;
-            }
             self.matched += 1;
             self.oldest.push_front(key);
         }

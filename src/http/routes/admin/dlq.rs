@@ -8,7 +8,7 @@ use crate::format::entry::Entry;
 use crate::http::App;
 use crate::http::codec::page;
 use crate::http::codec::page::PageQuery;
-use crate::http::codec::parameters::{Time, parameters};
+use crate::http::codec::parameters::{Time, Verbatim, parameters};
 use crate::http::codec::query::Query;
 use crate::http::codec::response::{Reply, json_status, json_value};
 use crate::http::model::dead_letters::{
@@ -23,8 +23,8 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope,
 use crate::http::wire::body::{ReceivedBody, ResponseBody};
 use crate::service::Error;
 use crate::service::dead_letters::{
-    DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, prepare, replay_one,
-    warn_of_absent_group, warn_of_conflation,
+    DeadLetterRow, Destination, LetterFilter, Prepared, ReplayScope, Replayed, error_hash, prepare,
+    replay_one, warn_of_absent_group, warn_of_conflation,
 };
 use crate::service::error::clip;
 use crate::service::json::schema::Timestamp;
@@ -122,13 +122,16 @@ pub(super) fn routes() -> Vec<Route> {
 const MOVE_EXAMPLE: &str = r#"{"queue":"orders","partition":"eu","scope":"group"}"#;
 
 const LIST_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
-    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=100&offset=0";
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=100&offset=0\
+    &id=0193aaaa-0000-7000-8000-000000000001&errorHash=99aa06d3014798d86001c324468d497f";
 
 const PURGE_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
-    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z";
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z\
+    &id=0193aaaa-0000-7000-8000-000000000001&errorHash=99aa06d3014798d86001c324468d497f";
 
 const REPLAY_MATCHING_EXAMPLE: &str = "queue=orders&partition=eu&consumerGroup=billing&transactionId=order-4711&error=customer\
-    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false&errorHash=99aa06d3014798d86001c324468d497f";
+    &from=2026-11-30T12:00:00Z&to=2026-11-30T13:00:00Z&limit=10000&dryRun=false\
+    &id=0193aaaa-0000-7000-8000-000000000001&errorHash=99aa06d3014798d86001c324468d497f";
 
 /// Rows of a page that does not say.
 const LIMIT_DEFAULT: u64 = 100;
@@ -139,7 +142,9 @@ const ID_CHARACTERS: usize = 36;
 /// The error of whatever names a dead letter that is not there.
 const NOT_FOUND: &str = "Message not found";
 
-parameters!(FilterQuery {
+parameters!(FilterQuery<'a> {
+    /// Only the dead letter with this id.
+    "id" id: Verbatim<'a> => {"format": "uuid"},
     /// Only this queue.
     "queue" queue: Option<String>,
     /// Only this consumer group.
@@ -152,6 +157,8 @@ parameters!(FilterQuery {
     "to" to: Time,
     /// Only errors that contain this text.
     "error" error: Option<String>,
+    /// Only errors with exactly the text that has this hash in `GET /api/v1/console/dead-letters`.
+    "errorHash" error_hash: Verbatim<'a> => {"pattern": "^[0-9a-fA-F]{1,32}$"},
     /// Only this transaction id.
     "transactionId" transaction_id: Option<String>,
 });
@@ -160,7 +167,12 @@ parameters!(FilterQuery {
 fn filter(app: &App, query: &Query<'_>) -> Result<LetterFilter, ApiError> {
     app.check_ready()?;
     let query = FilterQuery::read(query)?;
+    let id = |id| {
+        uuid(id).map(DeadLetterId).ok_or_else(|| ApiError::bad_request("id must be that of a dead letter"))
+    };
     Ok(LetterFilter {
+        id: query.id.0.map(id).transpose()?,
+        error_hash: query.error_hash.0.map(error_hash).transpose()?,
         queue: query.queue,
         group: query.consumer_group,
         partition: query.partition,

@@ -10,7 +10,7 @@ use crate::format::reason::PREFIX_CHARACTERS;
 use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::routing::Request;
-use crate::service::dead_letters::LetterFilter;
+use crate::service::dead_letters::{self, LetterFilter};
 use crate::service::json::wire_time;
 
 const MAX_ROWS: usize = 200;
@@ -35,7 +35,7 @@ struct ErrorGroup<'a> {
     group: &'a str,
     /// The first 200 characters of the error text.
     error: String,
-    /// Selects exactly this error text in a bulk replay.
+    /// Selects exactly this error text in the list, purge and bulk replay of dead letters.
     error_hash: String,
     count: u64,
     last_failed_at: String,
@@ -48,15 +48,19 @@ parameters!(ErrorsQuery {
     "consumerGroup" consumer_group: Option<String>,
     /// Only errors that contain this text.
     "error" error: Option<String>,
+    /// Only errors with exactly the text that has this hash.
+    "errorHash" error_hash: Option<String> => {"pattern": "^[0-9a-fA-F]{1,32}$"},
     /// Only failures at or after this time, or within an age such as `2h`.
     "from" from: Time,
 });
 
 pub(super) async fn by_error(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, request.query()?);
-    let ErrorsQuery { queue, consumer_group: group, error, from: Time(from) } = ErrorsQuery::read(&query)?;
-    let counts =
-        app.count_by_error(LetterFilter { queue, group, error, from, ..LetterFilter::default() }).await?;
+    let ErrorsQuery { queue, consumer_group: group, error, error_hash, from: Time(from) } =
+        ErrorsQuery::read(&query)?;
+    let error_hash = error_hash.as_deref().map(dead_letters::error_hash).transpose()?;
+    let filter = LetterFilter { queue, group, error, error_hash, from, ..LetterFilter::default() };
+    let counts = app.count_by_error(filter).await?;
     let mut groups: Vec<_> = counts.groups.iter().filter(|(key, _)| is_visible(app, &key.queue)).collect();
     let truncated = counts.truncated || groups.len() > MAX_ROWS;
     keep_first(&mut groups, MAX_ROWS, |(key, error)| (Reverse((error.count, error.last_failed)), *key));

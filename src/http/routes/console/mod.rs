@@ -50,7 +50,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Dead letters counted by error")
             .query::<dead_letters::ErrorsQuery>()
             .returns::<dead_letters::ErrorGroups>()
-            .example_query("queue=orders&consumerGroup=billing&error=customer&from=2026-11-30T12:00:00Z"),
+            .example_query("queue=orders&consumerGroup=billing&error=customer&errorHash=99aa06d3014798d8&from=2026-11-30T12:00:00Z"),
         Route::get("/api/v1/console/activity", activity::activity)
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getConsoleActivity")

@@ -40,6 +40,7 @@ const PLAIN: &[&str] = &[
     "dryRun",
     "limit",
     "errorHash",
+    "id",
     "retryScope",
     "policy",
     "retentionSinkHold",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{filter, joined, target};
-use crate::http::codec::parameters::{Verbatim, parameters};
+use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
@@ -19,13 +19,11 @@ const MAX_LETTERS: u64 = 10_000;
 /// No batch starts after this time, so that the response arrives before clients time out and resend.
 const TIME_BUDGET: Duration = Duration::from_secs(10);
 
-parameters!(ReplayQuery<'a> {
+parameters!(ReplayQuery {
     /// Maximum number of dead letters, up to 10000.
     "limit" limit: Option<u64>,
     /// Only count the matches.
     "dryRun" dry_run: bool,
-    /// Only the error with this hash, from `GET /api/v1/console/dead-letters`.
-    "errorHash" error_hash: Verbatim<'a> => {"pattern": "^[0-9a-fA-F]{1,32}$"},
 });
 
 pub(super) async fn replay_matching(request: &mut Request) -> Reply {
@@ -38,15 +36,11 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             "queue is required in the query: the query selects dead letters as in GET /api/v1/dlq, and the body says where they go",
         ));
     };
-    let ReplayQuery { limit, dry_run, error_hash } = ReplayQuery::read(query)?;
+    let ReplayQuery { limit, dry_run } = ReplayQuery::read(query)?;
     let limit = limit.unwrap_or(MAX_LETTERS).min(MAX_LETTERS);
     let scope = destination.scope(&queue);
     let named_group = filter.group.clone().filter(|_| dry_run && scope != ReplayScope::Queue);
-    let error_hash = error_hash.0.map(|hash| u128::from_str_radix(hash, 16)).transpose();
-    let error_hash = error_hash.map_err(|_| {
-        ApiError::bad_request("errorHash must be a value from GET /api/v1/console/dead-letters")
-    })?;
-    let select = SelectLetters::new(filter, error_hash, if dry_run { 0 } else { limit as usize });
+    let select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
     let (mut keys, matched) = app.select_letters(select).await?;
     let (mut progress, mut stopped) = (Progress::default(), None);
     while !keys.is_empty() && stopped.is_none() {
