@@ -22,6 +22,7 @@ pub mod protocol;
 pub mod query;
 pub mod queue;
 pub(crate) mod reclaim;
+pub(crate) mod revisions;
 pub(crate) mod riders;
 pub(crate) mod rules;
 pub mod runtime;

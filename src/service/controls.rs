@@ -258,7 +258,7 @@ impl Service {
         check_names(queue, "", group, self.config.limits.name_bytes)?;
         let status = match change {
             Some(change) => {
-                self.run(ChangeControls { queue: queue.into(), group: group.into(), change }).await?
+                self.change(ChangeControls { queue: queue.into(), group: group.into(), change }).await?
             }
             None => self.run(ReadStatuses::new(vec![(queue.into(), group.into())])).await?.pop().flatten(),
         };
@@ -266,7 +266,7 @@ impl Service {
     }
 
     pub(crate) async fn control_partition(&self, control: ControlPartition) -> Result<ActionOutcome, Error> {
-        Ok(self.run(control).await??)
+        Ok(self.change(control).await??)
     }
 
     /// One status for each pair of a queue and a group.

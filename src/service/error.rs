@@ -9,6 +9,7 @@ use crate::encryption::EncryptionError;
 use crate::io::Unavailable;
 
 pub(crate) const WRONG_SHARD: &str = "wrong_shard";
+pub(crate) const PRECONDITION_FAILED: &str = "precondition_failed";
 pub(crate) const CROSS_SHARD: &str = "cross_shard";
 
 /// The category of an [`Error`].
@@ -267,6 +268,7 @@ impl From<BrokerError> for Error {
             BrokerError::TimerConflict(_) => (ErrorKind::Conflict, "timer_conflict", None),
             BrokerError::StaleRegistration { cause, .. } => (ErrorKind::Conflict, cause.code(), None),
             BrokerError::CopyConflict(_) => (ErrorKind::Conflict, "copy_conflict", None),
+            BrokerError::Changed(_) => (ErrorKind::Conflict, PRECONDITION_FAILED, None),
             BrokerError::GroupRenamed(_) => (ErrorKind::Conflict, "group_renamed", None),
         };
         Error::new(kind, code, error.to_string()).retry_in(retry_seconds)

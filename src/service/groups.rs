@@ -1,5 +1,6 @@
 //! Changes consumer groups and their subscriptions.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::ignored::{hint, warn};
@@ -8,6 +9,8 @@ use crate::broker::delivery::former_names::{FreeName, ListFormerNames};
 use crate::broker::delivery::groups::GroupWork;
 use crate::broker::delivery::rename::RenameGroup;
 pub(crate) use crate::broker::delivery::rename::{RenameRejection, Renamed};
+use crate::broker::delivery::seek_preview::{InvalidSeek, PreviewSeek, SeekEffect};
+pub(crate) use crate::broker::delivery::seek_preview::{Seek, SeekPosition};
 use crate::broker::delivery::subscriptions::TableUsage;
 pub(crate) use crate::broker::delivery::subscriptions::admin::Selection;
 use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions};
@@ -18,7 +21,7 @@ pub(crate) use crate::broker::protocol::{GroupChange, SeekTo};
 use crate::broker::query::catalog::{FindGroup, FoundGroup};
 pub(crate) use crate::format::attribute::former_name::FormerName;
 use crate::sorted::SortedMap;
-use crate::types::WallTime;
+use crate::types::{Offset, WallTime};
 
 /// What a request has done to a group, if that may be intended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,9 +101,16 @@ pub(crate) fn warn_of_new_group(field: &str, name: &str, others: &[Arc<str>]) {
     }
 }
 
+fn offset_outside(offset: Offset, valid: &RangeInclusive<Offset>) -> Error {
+    let (first, end) = (valid.start(), valid.end());
+    Error::bad_request(format!(
+        "offset is {offset}; it must be from {first} (the oldest retained message) to {end} (the end)"
+    ))
+}
+
 impl Service {
     pub(crate) async fn change_group(&self, change: GroupChange) -> Result<GroupReply, Error> {
-        self.run(GroupWork::new(change)).await
+        self.change(GroupWork::new(change)).await
     }
 
     pub(crate) async fn find_group(&self, queue: &str, name: &str) -> Result<FoundGroup, Error> {
@@ -109,11 +119,17 @@ impl Service {
 
     pub(crate) async fn seek_offset(&self, seek: SeekOffset) -> Result<GroupReply, Error> {
         let offset = seek.offset;
-        self.run(seek).await?.map_err(|valid| {
-            let (first, end) = valid.into_inner();
-            Error::bad_request(format!(
-                "offset is {offset}; it must be from {first} (the oldest retained message) to {end} (the end)"
-            ))
+        self.change(seek).await?.map_err(|valid| offset_outside(offset, &valid))
+    }
+
+    pub(crate) async fn preview_seek(&self, seek: Seek) -> Result<SeekEffect, Error> {
+        let offset = if let SeekPosition::Offset(offset) = seek.position { offset } else { Offset(0) };
+        self.run(PreviewSeek::new(seek)).await?.map_err(|invalid| match invalid {
+            InvalidSeek::NoQueue => Error::not_found("there is no such queue; see `combctl queues list`"),
+            InvalidSeek::NoPartition => {
+                Error::not_found("the queue has no partition of this name; see `combctl queues show`")
+            }
+            InvalidSeek::Offset(valid) => offset_outside(offset, &valid),
         })
     }
 

@@ -37,6 +37,7 @@ pub(crate) mod push;
 pub(crate) mod queues;
 pub(crate) mod read;
 pub(crate) mod replay_trail;
+pub(crate) mod revisions;
 pub(crate) mod schedules;
 pub(crate) mod scrapes;
 pub(crate) mod shards;
@@ -62,6 +63,7 @@ use self::inflight::{Charge, Pool, Priority};
 use crate::auth::Identity;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::evidence::ContractQuery;
+use crate::broker::revisions::Precondition;
 use crate::broker::runtime::handle::Handle;
 pub(crate) use crate::broker::runtime::status::{Phase, Status};
 use crate::broker::staging::task::{AnyOutput, Prepared, Task, typed};
@@ -77,6 +79,8 @@ use crate::types::{IdHash, MessageId};
 pub struct Service {
     pub(crate) config: Arc<Config>,
     caller: Option<Arc<Identity>>,
+    /// What `change` requires, in the copy that serves one conditional request.
+    precondition: Option<Arc<Precondition>>,
     pub(crate) status: Arc<Status>,
     /// The memory of requests and responses.
     pub(crate) inflight: Arc<Pool>,
@@ -92,6 +96,7 @@ impl Service {
         Service {
             config: Arc::new(config),
             caller: None,
+            precondition: None,
             status,
             inflight,
             handle: OnceLock::new(),

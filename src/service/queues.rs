@@ -63,7 +63,7 @@ impl Service {
 
     /// Returns whether the queue existed.
     pub(crate) async fn delete_queue(&self, queue: String, force: bool) -> Result<bool, Error> {
-        self.run(DeleteQueue { queue, force }).await
+        self.change(DeleteQueue { queue, force }).await
     }
 
     pub(crate) async fn delete_partition(
@@ -76,7 +76,7 @@ impl Service {
         if mode == Mode::Force {
             self.check_override(Some(queue), None).await?;
         }
-        self.run(DeletePartition::new(queue.to_owned(), name.to_owned(), mode)).await?.map_err(|found| {
+        self.change(DeletePartition::new(queue.to_owned(), name.to_owned(), mode)).await?.map_err(|found| {
             let (code, cause) = match found.open_operations {
                 0 => ("skips_messages", format!("messages without evidence ({})", found.unproven_messages)),
                 open => ("operations_open", format!("operations that are open or await review ({open})")),

@@ -250,7 +250,7 @@ impl Service {
                  `combctl schedules run`",
             );
         }
-        let (status, stored) = self.run(task).await??;
+        let (status, stored) = self.change(task).await??;
         let schedule = self.describe_schedule(&stored)?;
         if !is_dry_run && status != "unchanged" {
             for warning in &schedule.warnings {
@@ -285,7 +285,7 @@ impl Service {
                 "gives up the runs that were due and waiting; if they are needed, start them with `combctl schedules run`",
             );
         }
-        match self.run(ControlSchedule { queue, name, action }).await? {
+        match self.change(ControlSchedule { queue, name, action }).await? {
             Some(Ok(stored)) => self.describe_schedule(&stored),
             Some(Err(cause)) => {
                 Err(Error::conflict("schedule_blocked", format!("no message was stored: {cause}")))

@@ -30,7 +30,7 @@ impl Service {
 
     /// Returns whether the query existed.
     pub(crate) async fn delete_stream(&self, name: String) -> Result<bool, Error> {
-        self.run(DeleteStream(name)).await
+        self.change(DeleteStream(name)).await
     }
 
     pub(crate) async fn stream_state(&self, selection: Selection) -> Result<Vec<Row>, Error> {

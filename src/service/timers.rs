@@ -463,7 +463,7 @@ impl Service {
     /// Applies the operations atomically.
     pub(crate) async fn change_timers(&self, ops: Vec<TimerOp>) -> Result<Vec<TimerOutcome>, Error> {
         self.compare_delayed(&ops).await?;
-        Ok(self.run(ChangeTimers(ops)).await??)
+        Ok(self.change(ChangeTimers(ops)).await??)
     }
 
     pub(crate) async fn timers(&self, page: ListTimers) -> Result<Vec<Pending>, Error> {

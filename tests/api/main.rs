@@ -23,6 +23,7 @@ mod observability;
 mod openapi;
 mod reads;
 mod reference;
+mod revisions;
 mod sealed;
 mod search;
 mod security;

@@ -56,6 +56,7 @@ pub(super) mod ready;
 pub(crate) mod registration;
 mod remote;
 pub(crate) mod rename;
+pub(crate) mod seek_preview;
 mod starts;
 pub(crate) mod subscriptions;
 pub mod tasks;

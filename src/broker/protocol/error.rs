@@ -117,6 +117,9 @@ pub enum BrokerError {
     /// A request of a copy does not fit the progress or the cursors of its queue.
     #[error("{0}")]
     CopyConflict(String),
+    /// The object of a request with a precondition is no longer the one that its sender has seen.
+    #[error("the {0} has changed since it was read; nothing was changed, so review it again")]
+    Changed(&'static str),
     /// The request needs offloaded messages, and the archive does not deliver them.
     #[error(
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"

@@ -168,6 +168,8 @@ pub struct Staging<'a> {
     loaded: &'a HashMap<(PartitionId, Offset), Result<Bytes, String>>,
     pub(super) stamps: &'a mut Stamps,
     pub(super) memory: &'a Admission,
+    /// Whether this step has staged anything.
+    pub(super) has_staged: bool,
     /// Which share of the memory this step may use.
     priority: Priority,
     signals: &'a mut Vec<Signal>,
@@ -189,6 +191,7 @@ impl<'a> Staging<'a> {
             journal,
             settings,
             now,
+            has_staged: false,
             priority: Priority::default(),
             caller: shared.caller,
             identity: shared.identity.as_deref(),

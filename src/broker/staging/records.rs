@@ -30,6 +30,7 @@ impl Staging<'_> {
     #[inline]
     pub(in crate::broker) fn writer(&mut self) -> &mut dyn Journal {
         self.state.assert_loads();
+        self.has_staged = true;
         &mut *self.journal
     }
 

@@ -22,7 +22,7 @@ impl Stream {
         cx.sees(Query::decode(row.value()).ok()?.source).then(|| Stream(row.clone()))
     }
 
-    fn named(cx: &Staging<'_>, name: &[u8]) -> Option<Stream> {
+    pub(in crate::broker) fn named(cx: &Staging<'_>, name: &[u8]) -> Option<Stream> {
         Stream::of(cx, cx.state.rows(Space::Streams).get(&query_key(name))?)
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod queue;
 mod schedules;
 mod shards;
 mod streams;
+mod targets;
 mod timers;
 
 use std::sync::LazyLock;

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::json::parse;
 use crate::service::schedules::{Action, ListSchedules, Schedule, ScheduleRequest};
@@ -22,6 +23,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query("queue=orders&after=billing/daily&limit=100"),
         Route::put("/api/v1/schedules/{queue}/{name}", declare)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.set"), Limit::Normal)
+            .revises(targets::schedule)
             .id("setSchedule")
             .summary("Create or change a recurring schedule")
             .details(
@@ -38,26 +40,31 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(EXAMPLE),
         Route::get("/api/v1/schedules/{queue}/{name}", show)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .revises(targets::schedule)
             .id("getSchedule")
             .summary("Read a schedule")
             .returns::<Schedule>(),
         Route::delete("/api/v1/schedules/{queue}/{name}", delete)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.delete"), Limit::Drain)
+            .revises(targets::schedule)
             .id("deleteSchedule")
             .summary("Delete a schedule")
             .returns::<Schedule>(),
         Route::post("/api/v1/schedules/{queue}/{name}/pause", pause)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.pause"), Limit::Drain)
+            .revises(targets::schedule)
             .id("pauseSchedule")
             .summary("Stop a schedule until it is resumed")
             .returns::<Schedule>(),
         Route::post("/api/v1/schedules/{queue}/{name}/resume", resume)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.resume"), Limit::Drain)
+            .revises(targets::schedule)
             .id("resumeSchedule")
             .summary("Continue a schedule with its next occurrence")
             .returns::<Schedule>(),
         Route::post("/api/v1/schedules/{queue}/{name}/run", run)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("schedule.run"), Limit::Normal)
+            .revises(targets::schedule)
             .id("runSchedule")
             .summary("Store a schedule's message now")
             .details(

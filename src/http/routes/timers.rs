@@ -7,6 +7,7 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::timers::{
     TimerList, TimerPeek, TimerQueue, TimerQueues, TimerResult, TimerResults, TimerRow,
 };
+use crate::http::routes::targets;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 use crate::service::json::{Items, Text, envelope, parse, parse_list};
@@ -52,12 +53,14 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query("mode=list&prefix=order-&after=order-1&limit=100"),
         Route::get("/api/v1/timers/{queue}/{*timerKey}", peek)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .revises(targets::timer)
             .id("getTimer")
             .summary("Read a pending timer")
             .details("A restart resets `attempts` and `lastError`.")
             .returns::<TimerPeek>(),
         Route::delete("/api/v1/timers/{queue}/{*timerKey}", cancel)
             .rules(Level::ReadWrite, Scope::Named, Audit::Exempt, Limit::Drain)
+            .revises(targets::timer)
             .id("cancelTimer")
             .summary("Cancel a timer")
             .query::<TimerCancelQuery>()

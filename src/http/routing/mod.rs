@@ -7,6 +7,7 @@ pub(crate) mod mistakes;
 pub(crate) mod openapi;
 mod position;
 mod request;
+mod revision;
 mod route;
 pub(crate) mod router;
 mod rules;

@@ -161,6 +161,12 @@ impl Request {
         Ok(&self.peeked.insert(received).bytes)
     }
 
+    /// Like `peek_body`, without borrowing the request.
+    pub(super) async fn peeked_body(&mut self) -> Result<Bytes, ApiError> {
+        let received = self.receive().await?;
+        Ok(self.peeked.insert(received).bytes.clone())
+    }
+
     /// The request's body, without a UTF-8 byte order mark. On an error the rest of it stays here and is discarded later.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 
+use super::revision::TargetOf;
 use super::{Audit, Level, Limit, Request, Scope, Strictness};
 use crate::http::codec::response::Reply;
 use crate::http::wire::conn::HalfClosePolicy;
@@ -56,6 +57,8 @@ pub(crate) struct Route {
     pub(super) strictness: Strictness,
     pub(crate) when_closed: HalfClosePolicy,
     pub(crate) placement: Placement,
+    /// Set if it takes the header `Comb-Revision`.
+    pub(super) target: Option<TargetOf>,
 }
 
 /// A handler with its method and path. Only [`Endpoint::rules`] makes it a route.
@@ -94,6 +97,7 @@ impl Endpoint {
                 Limit::Claim => HalfClosePolicy::Cancel,
             },
             placement: Placement::Leader,
+            target: None,
         }
     }
 }
@@ -149,6 +153,11 @@ impl Route {
     /// Overrides the default, under which the leader runs the route.
     pub(crate) fn placement(self, placement: Placement) -> Route {
         Route { placement, ..self }
+    }
+
+    /// The route reads or changes one object, and takes `Comb-Revision` for it. A change must use `Service::change`.
+    pub(crate) fn revises(self, target: TargetOf) -> Route {
+        Route { target: Some(target), ..self }
     }
 
     pub(super) fn priority(&self) -> Priority {

@@ -8,6 +8,7 @@ use hashbrown::HashMap;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
 
+use super::revision::{self, REVISION, TargetOf};
 use super::{ApiError, Limit, Request, Route, Strictness, access, lists, mistakes, position, strict};
 use crate::http::codec::query::decode;
 use crate::http::codec::response::{Reply, no_content};
@@ -144,11 +145,23 @@ async fn call(request: &mut Request, route: &'static Route, reply: &mut Option<R
         *reply = Some(Err(error));
     } else if let Err(error) = mistakes::check(request, route) {
         *reply = Some(Err(error.into()));
+    } else if let Some(target) = route.target.filter(|_| request.parts.headers.contains_key(REVISION)) {
+        *reply = Some(Box::pin(call_with_revision(request, route, target)).await);
     } else if route.limit == Limit::Listing {
         *reply = Some(Box::pin(lists::run(request, route)).await);
     } else {
         *reply = Some((route.handler)(request).await);
     }
+}
+
+async fn call_with_revision(request: &mut Request, route: &'static Route, target: TargetOf) -> Reply {
+    let revision = revision::check(request, target).await?;
+    let mut response = match route.limit {
+        Limit::Listing => lists::run(request, route).await?,
+        _ => (route.handler)(request).await?,
+    };
+    response.headers_mut().extend(revision.map(|value| (REVISION, value)));
+    Ok(response)
 }
 
 /// The route that `dispatch` will call.

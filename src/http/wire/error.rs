@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::auth::Rejection;
 use crate::http::model::error::ErrorResponse;
 use crate::http::wire::body::ResponseBody;
-use crate::service::error::{WRONG_SHARD, clip};
+use crate::service::error::{PRECONDITION_FAILED, WRONG_SHARD, clip};
 use crate::service::json::schema::to_value;
 use crate::service::{Error, ErrorKind};
 
@@ -298,6 +298,7 @@ impl<E: Into<Error>> From<E> for ApiError {
             ErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
             ErrorKind::Conflict if error.code() == WRONG_SHARD => StatusCode::MISDIRECTED_REQUEST,
+            ErrorKind::Conflict if error.code() == PRECONDITION_FAILED => StatusCode::PRECONDITION_FAILED,
             ErrorKind::Conflict => StatusCode::CONFLICT,
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,

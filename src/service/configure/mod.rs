@@ -28,6 +28,7 @@ use crate::broker::policies::partition_quotas::CheckPartitionQuotas;
 use crate::broker::protocol::{Configure, OptionsPatch, Patch};
 use crate::broker::queue::queues::{OwnChange, QueueChange};
 use crate::broker::queue::tasks::{ChangeQueue, PreviewChange};
+use crate::broker::revisions::Object as Revised;
 use crate::broker::rules::option_checks::{check_delay, check_retention};
 use crate::broker::staging::task::Task;
 use crate::broker::streams::queries::{GATE_WARNING, LimitsStream};
@@ -103,13 +104,19 @@ impl Service {
         let queue = configure.queue.clone();
         self.check_queue(&queue)?;
         self.check_key(&configure)?;
-        let change = self.run(task(configure)).await?;
+        let change = self.change(task(configure)).await?;
         let mut configured = self.with_warnings(queue, change).await?;
         if let count @ 1.. = configured.change.after.options.auto_partitions {
             let check = CheckPartitionQuotas::new([].into(), [(configured.queue.clone(), count)].into());
             configured.warnings.extend(self.run(check).await?);
         }
         Ok(configured)
+    }
+
+    /// The options that a configure request names.
+    pub(crate) fn configured_object(&self, document: &[u8]) -> Result<Revised, Error> {
+        let queue = read(document, &self.config.limits)?.queue;
+        self.check_queue(&queue).map(|()| Revised::Options(queue))
     }
 
     /// Whether new messages of this queue are encrypted. The queue need not exist.

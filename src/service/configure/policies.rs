@@ -269,7 +269,7 @@ impl Service {
         queues: SortedMap<String, Configure>,
         is_dry_run: bool,
     ) -> Result<BatchConfigured, Error> {
-        let mut done = self.run(ChangePolicies::new(policies.clone(), queues, is_dry_run)).await?;
+        let mut done = self.change(ChangePolicies::new(policies.clone(), queues, is_dry_run)).await?;
         let forecast =
             if is_dry_run { Some(self.forecast(std::mem::take(&mut done.limited)).await) } else { None };
         let mut effect = Effect::new(&done, forecast.as_ref());

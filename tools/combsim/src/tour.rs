@@ -121,6 +121,7 @@ impl Tour {
         let (method, path) = route
             .trim_start_matches("SCOPED ")
             .trim_start_matches("WORKER ")
+            .trim_start_matches("REVISION ")
             .split_once(' ')
             .unwrap_or_default();
         if (method, path) == ("INTERNAL", "SHARD") {
@@ -137,10 +138,14 @@ impl Tour {
         let token =
             Signer::from_secret(SECRET).and_then(|signer| signer.sign(&claims)).map_err(unexpected)?;
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
-        let position = if route.starts_with("WORKER ") { "comb-position: none\r\n" } else { "" };
+        let header = match route.split(' ').next() {
+            Some("WORKER") => "comb-position: none\r\n",
+            Some("REVISION") => "comb-revision: ?\r\n",
+            _ => "",
+        };
         Ok(self.server.send_text(
             &format!("{method} {prefix}{path}"),
-            &format!("authorization: Bearer {token}\r\n{position}"),
+            &format!("authorization: Bearer {token}\r\n{header}"),
             body,
         ))
     }

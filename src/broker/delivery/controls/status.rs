@@ -63,7 +63,7 @@ pub(crate) struct GroupStatus {
 }
 
 /// The controls that are in effect now.
-pub(super) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
+pub(in crate::broker) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
     let stored = cx.state.attributes().get::<GroupControls>(GroupControls::key(queue, group));
     stored.map(|controls| controls.clone().at(cx.wall_of(cx.now))).unwrap_or_default()
 }
@@ -121,7 +121,7 @@ fn history_of<'a>(
 }
 
 /// The first unconsumed message. For a conflating group it is the one that was delivered last, or else the newest.
-pub(super) fn head_of(
+pub(in crate::broker) fn head_of(
     state: &State,
     partition: &Partition,
     group: &Group,

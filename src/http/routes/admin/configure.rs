@@ -9,18 +9,21 @@ use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::resources::{QueueConfigured, QueueDeleted, RecreatedBy, Recreation};
 use crate::http::routes::evidence::ended::EndingContracts;
-use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routes::targets;
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 use crate::service::configure::effect::QueueEffect;
 use crate::service::configure::{ConfigureRequest, Configured, QueueSettings};
 use crate::service::names::check_names;
 use crate::service::queues::QueueUsers;
+use crate::service::revisions::Target;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::post("/api/v1/configure", configure)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("queue.configure"), Limit::Drain)
-            .id("configureQueue")
+            .revises(options)
+.id("configureQueue")
             .summary("Create or change a queue")
             .body::<ConfigureRequest>()
             .returns::<QueueConfigured>()
@@ -28,7 +31,8 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::DryRun),
         Route::post("/api/v1/configure/preview", preview)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Drain)
-            .id("previewConfigure")
+            .revises(options)
+.id("previewConfigure")
             .summary("Validate a change of a queue, and show its effect")
             .body::<ConfigureRequest>()
             .returns::<QueuePreview>()
@@ -36,7 +40,8 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::Query),
         Route::delete("/api/v1/resources/queues/{queue}", delete)
             .rules(Level::Admin, Scope::Named, Audit::As("queue.delete"), Limit::Drain)
-            .id("deleteQueue")
+            .revises(targets::queue)
+.id("deleteQueue")
             .summary("Delete a queue")
             .details(
                 "It also deletes the timers, delayed pushes and schedules with this queue name, even if the queue \
@@ -57,6 +62,10 @@ const CONFIGURE_EXAMPLE: &str = r#"{"queue":"orders","namespace":"shop","task":"
     "retryBackoff":{"initialMs":1000,"maxMs":60000,"multiplier":2,"jitter":0.2},"maxDeliveries":10,
     "maxBacklog":{"messages":1000000,"bytes":"1GiB"},"partitionIdleSeconds":3600,"autoPartitions":0,
     "windowBufferMax":0,"retryDelayEnforced":false}}"#;
+
+fn options(request: &Request, body: &[u8]) -> Result<Target, ApiError> {
+    Ok(Target::Stored(request.app.configured_object(body)?))
+}
 
 /// Creates or changes a queue.
 async fn configure(request: &mut Request) -> Reply {

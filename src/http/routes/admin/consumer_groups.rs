@@ -1,32 +1,28 @@
-//! Consumer groups: lists, lag, moved, deleted.
+//! Consumer groups: lists, lag, subscriptions and deletion.
 
-use hyper::StatusCode;
 use serde_json::Value;
 
 use super::resources::{age, rendered};
 use crate::format::delta::StartPolicy;
 use crate::http::codec::parameters::{Seconds, non_negative, parameters};
-use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::groups::{
-    ConsumerGroup, GroupCursor, GroupCursors, GroupDeleted, GroupState, LaggingPartition, SeekFailure,
-    SeekOutcome, SeekResponse, SubscriptionChanged,
+    ConsumerGroup, GroupCursor, GroupCursors, GroupDeleted, GroupState, LaggingPartition, SubscriptionChanged,
 };
 use crate::http::routes::evidence::ended::EndingContracts;
+use crate::http::routes::targets;
 use crate::http::routing::lists::Rows;
-use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Service;
 use crate::service::controls::GroupStatus;
-use crate::service::error::clip;
-use crate::service::groups::{GroupChange, SeekOffset, SeekTo};
-#[cfg(test)]
-use crate::service::json::Count;
+use crate::service::groups::GroupChange;
 use crate::service::json::schema::Timestamp;
 use crate::service::json::{Object, parse};
 use crate::service::names::check_names;
 use crate::service::queues::{GroupRow, SurveyQuery};
 use crate::service::time::{bad_time, instant};
 use crate::sorted::SortedMap;
-use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+use crate::types::{QUEUE_MODE_GROUP, WallTime};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -73,33 +69,14 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(r#"{"subscriptionTimestamp":"2026-11-30T12:00:00Z"}"#),
         Route::delete("/api/v1/consumer-groups/{group}/queues/{queue}", delete)
             .rules(Level::Admin, Scope::Named, Audit::As("group.delete"), Limit::Drain)
+            .revises(targets::group)
             .id("deleteConsumerGroupFromQueue")
             .summary("Delete a consumer group from a queue")
             .query::<DeleteQuery>()
             .returns::<GroupDeleted>()
             .example_query("deleteMetadata=true&force=false"),
-        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/seek", seek)
-            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.seek"), Limit::Normal)
-            .id("seekQueue")
-            .summary("Move a consumer group's cursors in a queue")
-            .body::<SeekRequest>()
-            .returns::<SeekResponse>()
-            .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
-            .example_body(SEEK_EXAMPLE)
-            .strictness(Strictness::Query),
-        Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek", seek)
-            .rules(Level::ReadWrite, Scope::Named, Audit::As("group.seek"), Limit::Normal)
-            .id("seekPartition")
-            .summary("Move a consumer group's cursor in a partition")
-            .optional_body::<SeekRequest>()
-            .returns::<SeekResponse>()
-            .responds::<SeekFailure>(StatusCode::NOT_FOUND, "There is no such queue or partition.")
-            .example_body(r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false,"offset":null,"skip":false}"#)
-            .strictness(Strictness::Query),
     ]
 }
-
-const SEEK_EXAMPLE: &str = r#"{"timestamp":"2026-11-30T12:00:00Z","toEnd":false}"#;
 
 /// Seconds behind from which a partition is listed where the request does not say.
 const LAG_DEFAULT: u64 = 3600;
@@ -265,146 +242,6 @@ async fn subscription(request: &mut Request) -> Reply {
         consumer_group: group,
         new_timestamp: text,
         rows_updated: reply.changed,
-    }))
-}
-
-/// The new position: exactly one of `toEnd`, `timestamp` and `offset`. For one partition, an empty body means the
-/// end. A seek wakes long polls, ends a retry delay, and registers an unknown group, which starts at the first
-/// message in the other partitions. Under a contract, a seek over unfinished messages gets 409 `skips_messages`, and
-/// with `skip` it terminates their operations. After a seek back, messages carry their evidence, and the latest
-/// delivery is listed under `anomalies` as `redelivered_after_ack`.
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[cfg_attr(test, serde(rename_all = "camelCase"))]
-#[cfg_attr(test, serde(deny_unknown_fields))]
-pub(crate) struct SeekRequest<'a> {
-    /// Move past the newest message.
-    #[cfg_attr(test, schemars(with = "Option<bool>"))]
-    to_end: bool,
-    /// Move to the first message stored at or after this time.
-    #[cfg_attr(test, schemars(with = "Option<Timestamp>"))]
-    timestamp: Option<String>,
-    /// Move to this offset. Only for a single partition.
-    #[cfg_attr(test, schemars(with = "Option<Count>"))]
-    offset: Option<&'a Value>,
-    /// Under a contract: allow skipping messages that have no evidence.
-    #[cfg_attr(test, schemars(with = "Option<bool>"))]
-    skip: bool,
-}
-
-impl<'a> SeekRequest<'a> {
-    fn read(body: &'a Object) -> Result<Self, ApiError> {
-        if let Some((key, _)) = body.0.iter().find(|(key, value)| {
-            !["toEnd", "timestamp", "offset", "skip"].contains(&key.as_str()) && !value.is_null()
-        }) {
-            let key = clip(key, 100);
-            return Err(ApiError::bad_request(format!(
-                "{key} is unknown. Must specify toEnd=true or a timestamp"
-            )));
-        }
-        let skip = match body.get("skip") {
-            None | Some(Value::Null | Value::Bool(false)) => false,
-            Some(Value::Bool(true)) => true,
-            Some(_) => return Err(ApiError::bad_request("skip must be true or false")),
-        };
-        let timestamp = match body.get("timestamp") {
-            None | Some(Value::Null) => None,
-            Some(Value::String(text)) => Some(text.clone()),
-            Some(_) => return Err(no_target()),
-        };
-        let offset = body.get("offset").filter(|offset| !offset.is_null());
-        let to_end = match body.get("toEnd") {
-            None | Some(Value::Null) => false,
-            Some(value) => value.as_bool().ok_or_else(no_target)?,
-        };
-        Ok(SeekRequest { to_end, timestamp, offset, skip })
-    }
-}
-
-fn no_target() -> ApiError {
-    ApiError::bad_request("Must specify toEnd=true or a timestamp")
-}
-
-/// `POST …/queues/{queue}/seek` and `POST …/queues/{queue}/partitions/{partition}/seek`; without a body the second
-/// seeks to the end.
-async fn seek(request: &mut Request) -> Reply {
-    let received = request.receive().await?;
-    let app = &*request.app;
-    let (group, queue) = (request.param("group")?, request.param("queue")?);
-    let partition = request.optional_param("partition")?;
-    let limits = &app.config.limits;
-    check_names(&queue, partition.as_deref().unwrap_or_default(), &group, limits.name_bytes)?;
-    let body: Object = match (received.bytes.trim_ascii(), &partition) {
-        (b"", Some(_)) => Object(vec![("toEnd".to_owned(), Value::Bool(true))]),
-        (b"", None) => Object::default(),
-        _ => parse(&received.bytes, limits.json_depth, "seek")?,
-    };
-    let SeekRequest { to_end, timestamp, offset, skip } = SeekRequest::read(&body)?;
-    let to = match (to_end, &timestamp) {
-        (true, None) => Some(SeekTo::End),
-        (false, None) => None,
-        (false, Some(text)) => Some(SeekTo::Time(instant(text).ok_or_else(|| bad_time("timestamp", text))?)),
-        (true, Some(_)) => return Err(no_target()),
-    };
-    if let Some(SeekTo::Time(time)) = to {
-        crate::http::routes::queue::subscription::check_future(app, "timestamp", time);
-    }
-    if skip {
-        app.check_override(Some(&queue), Some(&group)).await?;
-    }
-    let before = app.find_group(&queue, &group).await?;
-    let reply = {
-        let (group, queue) = (group.clone(), queue.clone());
-        match (to, offset, partition.clone()) {
-            (Some(to), None, partition) => {
-                app.change_group(GroupChange::Seek { group, queue, partition, to, skip }).await?
-            }
-            (None, Some(offset), Some(partition)) => {
-                let offset = offset.as_u64().or_else(|| offset.as_str()?.parse().ok()).map(Offset);
-                let offset =
-                    offset.ok_or_else(|| ApiError::bad_request("offset must be a non-negative integer"))?;
-                app.seek_offset(SeekOffset { group, queue, partition, offset, skip }).await?
-            }
-            (None, None, _) => return Err(no_target()),
-            (_, Some(_), _) => {
-                let text =
-                    "offset requires the route .../partitions/{partition}/seek, without toEnd or timestamp";
-                return Err(ApiError::bad_request(text));
-            }
-        }
-    };
-    let (success, is_partition) = (reply.changed > 0, partition.is_some());
-    let outcome = SeekOutcome {
-        success,
-        consumer_group: group,
-        queue_name: queue,
-        partition_name: partition,
-        updated: is_partition.then_some(success),
-        partitions_updated: (!is_partition).then_some(reply.changed),
-    };
-    if !success {
-        let error = match (reply.queue_known, is_partition) {
-            (false, _) => "Queue not found",
-            (true, true) => "Partition not found",
-            (true, false) if before.starts_in_future => {
-                "the queue has no partitions, so only the group's start has moved"
-            }
-            (true, false) => "the queue has no partitions",
-        };
-        return Ok(json_status(StatusCode::NOT_FOUND, &SeekFailure { outcome, error }));
-    }
-    if !before.exists {
-        crate::service::groups::warn_of_new_group("group", &outcome.consumer_group, &before.others);
-    } else if before.starts_in_future && is_partition {
-        crate::service::ignored::hint(
-            "group",
-            "starts in the future, so it still skips the messages of other partitions until then; to end that, seek the whole queue",
-        );
-    }
-    Ok(json_value(&SeekResponse {
-        outcome,
-        seek_to_end: to_end,
-        target_timestamp: timestamp,
-        target_offset: offset.cloned(),
     }))
 }
 

@@ -5,6 +5,7 @@ use serde_json::value::RawValue;
 
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::controls::{
@@ -29,6 +30,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query("queue=orders"),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/pause", pause)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("group.pause"), Limit::Drain)
+            .revises(targets::group)
             .id("pauseConsumerGroup")
             .summary("Stop delivering a queue to a consumer group")
             .optional_body::<PauseRequest>()
@@ -36,16 +38,19 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(r#"{"until":"30m","reason":"provider outage"}"#),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/resume", resume)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("group.resume"), Limit::Drain)
+            .revises(targets::group)
             .id("resumeConsumerGroup")
             .summary("End the pause of a consumer group")
             .returns::<GroupControlled>(),
         Route::get("/api/v1/consumer-groups/{group}/queues/{queue}/limits", show)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .revises(targets::group)
             .id("getGroupLimits")
             .summary("The limits and pause of a consumer group")
             .returns::<GroupControlled>(),
         Route::put("/api/v1/consumer-groups/{group}/queues/{queue}/limits", limit)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("group.limits"), Limit::Drain)
+            .revises(targets::group)
             .id("setGroupLimits")
             .summary("Replace the rate and concurrency limits of a consumer group")
             .body::<LimitsRequest>()
@@ -53,11 +58,13 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(r#"{"ratePerSecond":100,"concurrency":20}"#),
         Route::get("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}", diagnose)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .revises(targets::head)
             .id("diagnosePartition")
             .summary("What a consumer group is waiting for in a partition")
             .returns::<Diagnosis>(),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/retry", retry)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.retry"), Limit::Drain)
+            .revises(targets::head)
             .id("retryPartition")
             .summary("End the backoff of a partition")
             .details(
@@ -67,6 +74,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PartitionControlled>(),
         Route::post("/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/release", release)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.release"), Limit::Drain)
+            .revises(targets::head)
             .id("releasePartition")
             .summary("End the lease of a partition")
             .optional_body::<ReleasePartitionRequest>()
@@ -77,6 +85,7 @@ pub(super) fn routes() -> Vec<Route> {
             dead_letter,
         )
         .rules(Level::ReadWrite, Scope::Named, Audit::As("partition.dead_letter"), Limit::Drain)
+        .revises(targets::head)
         .id("deadLetterFirstMessage")
         .summary("Dead-letter the first unconsumed message of a partition")
         .details(

@@ -11,6 +11,7 @@ mod policies;
 mod rename;
 pub(crate) mod resources;
 mod search;
+mod seek;
 mod subscriptions;
 
 use crate::http::routing::Route;
@@ -24,6 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
         compaction::routes(),
         policies::routes(),
         consumer_groups::routes(),
+        seek::routes(),
         controls::routes(),
         rename::routes(),
         subscriptions::routes(),

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::queues::Mode;
 
@@ -12,11 +13,13 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::get(PATH, preview)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Normal)
+            .revises(targets::partition)
             .id("getPartition")
             .summary("What deleting a partition would remove")
             .returns::<PartitionContents>(),
         Route::delete(PATH, delete)
             .rules(Level::Admin, Scope::Named, Audit::As("partition.delete"), Limit::Drain)
+            .revises(targets::partition)
             .id("deletePartition")
             .summary("Delete a partition's messages, dead letters, timers and traces")
             .details(

@@ -4,6 +4,7 @@ use serde::Serialize;
 
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::configure::effect::{Effect, ValueChange};
@@ -20,11 +21,13 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<PolicyList>(),
         Route::get("/api/v1/policies/{name}", get)
             .rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
+            .revises(targets::policy)
             .id("getPolicy")
             .summary("A policy with its usage")
             .returns::<PolicyStatus>(),
         Route::put("/api/v1/policies/{name}", put)
             .rules(Level::Admin, Scope::Denied, Audit::As("policy.put"), Limit::Drain)
+            .revises(targets::policy)
             .id("putPolicy")
             .summary("Create or replace a policy")
             .details(
@@ -41,6 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_body(POLICY_EXAMPLE),
         Route::delete("/api/v1/policies/{name}", delete)
             .rules(Level::Admin, Scope::Denied, Audit::As("policy.delete"), Limit::Drain)
+            .revises(targets::policy)
             .id("deletePolicy")
             .summary("Delete a policy")
             .query::<ChangeQuery>()

@@ -22,6 +22,7 @@ use crate::http::model::resources::{
 };
 use crate::http::routes::observe::analytics::rate;
 use crate::http::routes::observe::metrics::lately;
+use crate::http::routes::targets;
 use crate::http::routing::lists::Rows;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::http::wire::body::ResponseBody;
@@ -51,6 +52,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<QueueList<Vec<ListedQueue>>>(),
         Route::get("/api/v1/resources/queues/{queue}", queue)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
+            .revises(targets::queue)
             .id("getQueue")
             .summary("A queue with its partitions")
             .returns::<QueueDetail>(),

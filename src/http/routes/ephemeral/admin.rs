@@ -7,11 +7,13 @@ use serde_json::value::RawValue;
 use super::{checked_queue, invalid, parse_body};
 use crate::ephemeral::Options;
 use crate::http::codec::response::{Reply, json_status, json_value};
-use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope, Strictness};
+use crate::http::routes::targets;
+use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope, Strictness};
 use crate::service::Error;
 #[cfg(test)]
 use crate::service::json::Count;
 use crate::service::json::{Text, envelope, given};
+use crate::service::revisions::Target;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -37,6 +39,7 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::Query),
         Route::post("/api/v1/ephemeral/reset", reset)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.reset"), Limit::Normal)
+            .revises(reset_target)
             .id("resetEphemeralQueue")
             .summary("Drop the messages of an ephemeral queue")
             .body::<EphemeralResetRequest>()
@@ -45,6 +48,7 @@ pub(super) fn routes() -> Vec<Route> {
             .strictness(Strictness::Query),
         Route::delete("/api/v1/ephemeral/queue/{queue}", delete)
             .rules(Level::ReadWrite, Scope::Named, Audit::As("ephemeral.delete"), Limit::Drain)
+            .revises(targets::ephemeral_queue)
             .id("deleteEphemeralQueue")
             .summary("Delete an ephemeral queue")
             .returns::<EphemeralDeleteResponse>(),
@@ -222,11 +226,18 @@ struct EphemeralResetResponse<'a> {
     dropped: u64,
 }
 
+fn queue_to_reset(request: &Request, body: &[u8]) -> Result<String, ApiError> {
+    let body: EphemeralResetRequest<'_> = parse_body(&request.app, body, "reset")?;
+    Ok(checked_queue(&request.app, given(&body.queue), None, None)?.to_owned())
+}
+
+fn reset_target(request: &Request, body: &[u8]) -> Result<Target, ApiError> {
+    queue_to_reset(request, body).map(Target::Ephemeral)
+}
+
 async fn reset(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
-    let app = &*request.app;
-    let body: EphemeralResetRequest<'_> = parse_body(app, &received.bytes, "reset")?;
-    let queue = checked_queue(app, given(&body.queue), None, None)?;
+    let (app, queue) = (&*request.app, &queue_to_reset(request, &received.bytes)?);
     let dropped = app.ephemeral.get(app)?.reset(queue).await;
     Ok(json_value(&EphemeralResetResponse { queue, dropped }))
 }

@@ -9,6 +9,7 @@ use super::invalid;
 use crate::ephemeral::{Counters, Depth, Queue};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 
@@ -26,6 +27,7 @@ pub(super) fn routes() -> Vec<Route> {
             .example_query("prefix=ord&after=a&limit=100"),
         Route::get("/api/v1/ephemeral/queues/{queue}/depth", depth)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
+            .revises(targets::ephemeral_queue)
             .id("getEphemeralDepth")
             .summary("Count the messages of an ephemeral queue")
             .query::<EphemeralDepthQuery>()

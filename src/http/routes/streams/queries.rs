@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::{check_length, id_text, required};
 use crate::http::codec::parameters::parameters;
 use crate::http::codec::response::{Reply, json_status, json_value};
+use crate::http::routes::targets;
 use crate::http::routing::{Audit, Level, Limit, Request, Route, Scope};
 use crate::service::Error;
 use crate::service::json::schema::ExactTimestamp;
@@ -43,11 +44,13 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<StreamList>()
             .example_query("prefix=t&after=t&limit=100"),
         Route::get("/api/v1/streams/{name}", inspect).rules(Level::ReadOnly, Scope::ById, Audit::Exempt, Limit::Normal)
-            .id("getStream")
+            .revises(targets::stream)
+.id("getStream")
             .summary("Show a stream query and the size of its state")
             .returns::<StreamDetail>(),
         Route::delete("/api/v1/streams/{name}", delete).rules(Level::Admin, Scope::ById, Audit::As("stream.delete"), Limit::Drain)
-            .id("deleteStream")
+            .revises(targets::stream)
+.id("deleteStream")
             .summary("Delete a stream query and its state")
             .details(
                 "Its consumer group stays.",

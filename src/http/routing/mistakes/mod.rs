@@ -100,7 +100,7 @@ pub(super) fn check(request: &Request, route: &Route) -> Result<(), Error> {
                 "a GET request has no body; send its parameters in the query string",
             ));
         }
-    } else if route.limit == Limit::Normal || route.method == "DELETE" {
+    } else if route.limit == Limit::Normal || route.method == "DELETE" || route.audit != Audit::Exempt {
         check_headers(request, route)?;
     }
     if !route.checks_own_query
@@ -121,6 +121,8 @@ fn check_headers(request: &Request, route: &Route) -> Result<(), Error> {
                 "give each message a \"transactionId\", and a write of a key \"expect\""
             }
             "x-delay" | "delay" | "upstash-delay" | "upstash-not-before" if is_traffic() => DELAY_ADVICE,
+            "comb-revision" if route.target.is_none() => "this route has no revision",
+            "if-match" | "if-none-match" if route.target.is_some() => "send \"Comb-Revision\" instead",
             "if-match" | "if-none-match" => {
                 "to write a key conditionally, set \"expect\" to its version, or to 0 if it must be absent"
             }

@@ -38,6 +38,12 @@ const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, tra
     parameters and unknown fields of messages and acks are ignored, because clients rely on that. A \
     list gets 400 if it exceeds its count limit, or has more than 65,536 objects with under 20 bytes of \
     body for each.\n\n\
+    A route that lists the header `Comb-Revision` reads or changes one object. Send `Comb-Revision: ?` \
+    with a read or a dry run, and the response has the object's revision in that header. Send the revision \
+    with a change, and it gets 412 if the object has been changed, replaced or deleted since. The same \
+    holds if a deletion would remove, or a seek would skip, more than it would have then; those counts are \
+    compared just before the change begins. The progress of workers changes only the revision of a \
+    partition's first message. Other changes reject the header.\n\n\
     In a cluster, a follower forwards every request to the leader, except `/health`, `/metrics`, \
     `/auth`, `/openapi.json`, the console's files and `GET /api/v1/raft/status`. The follower applies \
     its own browser rules, and the leader checks the token. A node never resends a request whose leader \
@@ -164,6 +170,14 @@ const BODY_ERRORS: [(u16, &str, &str); 3] = [
     ),
 ];
 
+/// The further error of a route that takes `Comb-Revision`.
+const REVISION_ERRORS: [(u16, &str, &str); 1] = [(
+    412,
+    "PreconditionFailed",
+    "The object has changed since the `Comb-Revision` of the request. Nothing was changed.\n\n\
+     The code is `precondition_failed`. Read the object again, and decide again.",
+)];
+
 /// Requests and responses need separate generators: an `Option` may be omitted in one and is null in the other.
 pub(super) struct Schemas {
     pub(super) requests: SchemaGenerator,
@@ -225,6 +239,7 @@ impl Schemas {
 
     fn responses(&mut self, route: &Route) -> Map<String, Value> {
         let errors = ERRORS.iter().chain(BODY_ERRORS.iter().filter(|_| route.method != "GET"));
+        let errors = errors.chain(REVISION_ERRORS.iter().filter(|_| route.target.is_some()));
         let mut responses: Map<_, _> = errors
             .map(|(status, name, _)| {
                 (status.to_string(), json!({"$ref": format!("#/components/responses/{name}")}))
@@ -262,10 +277,11 @@ impl Schemas {
             json!({"application/json": {"schema": self.responses.subschema_for::<ErrorResponse>()}});
         let retry =
             json!({"Retry-After": {"description": "Seconds to wait.", "schema": {"type": "integer"}}});
-        let errors = ERRORS.iter().chain(&BODY_ERRORS).map(|(status, name, description)| {
-            let headers = if matches!(status, 429 | 503) { retry.clone() } else { json!({}) };
-            (name, json!({"description": description, "headers": headers, "content": content}))
-        });
+        let errors =
+            ERRORS.iter().chain(&BODY_ERRORS).chain(&REVISION_ERRORS).map(|(status, name, description)| {
+                let headers = if matches!(status, 429 | 503) { retry.clone() } else { json!({}) };
+                (name, json!({"description": description, "headers": headers, "content": content}))
+            });
         let mut schemas = self.requests.take_definitions(true);
         schemas.append(&mut self.responses.take_definitions(true));
         hide_resets(&mut schemas);

@@ -41,7 +41,18 @@ pub(super) fn of(route: &Route, generator: &mut SchemaGenerator) -> Vec<Value> {
             example: None,
         })
     });
-    in_path.chain(in_query).chain(ignored).collect()
+    let revision = route.target.map(|_| {
+        to_value(&Parameter {
+            name: "Comb-Revision",
+            location: "header",
+            required: false,
+            description: "`?` asks for the revision of the object. A revision makes the request conditional."
+                .into(),
+            schema: json_schema!({"type": "string", "pattern": "^(\\?|[0-9]+(-[0-9]+)*)$"}),
+            example: Some("?".into()),
+        })
+    });
+    in_path.chain(in_query).chain(ignored).chain(revision).collect()
 }
 
 /// A path parameter's meaning follows from its name and the segment before it.
