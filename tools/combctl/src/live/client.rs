@@ -27,6 +27,7 @@ use super::connection::{Connection, base_urls};
 use super::deployment::{self, Patience, Scope};
 use super::print::text;
 use super::release::Releases;
+use super::revisions::{self, Revisions};
 use crate::failure::{Code, Failure, failure};
 use crate::output::warn;
 
@@ -159,6 +160,7 @@ pub(crate) struct Client {
     pub(super) timeout: Duration,
     pub(super) patience: Patience,
     pub(super) releases: Arc<Releases>,
+    pub(super) revisions: Arc<Revisions>,
     runtime: Arc<Runtime>,
 }
 
@@ -190,6 +192,7 @@ impl Client {
             timeout: connection.timeout(),
             patience: Patience::Wait,
             releases: Arc::clone(&connection.releases),
+            revisions: Arc::default(),
             // The worker thread notices if the daemon closes the connection while a prompt is waiting.
             runtime: tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(1)
@@ -227,6 +230,10 @@ impl Client {
         if let Some(shard) = shard {
             request = request.header("comb-shard", shard);
         }
+        let revision = self.revisions.header(shard, method).filter(|_| route.is_api());
+        if let Some(revision) = &revision {
+            request = request.header(revisions::HEADER, revision);
+        }
         let request = request
             .body(Full::new(body))
             .map_err(|error| NoResponse { failure: Failure::Plain(error.to_string()), is_sent: false })?;
@@ -247,6 +254,9 @@ impl Client {
             );
             Err(NoResponse { failure: Failure::Unavailable { code: Code::NoResponse, text }, is_sent: true })
         });
+        if let (Some(_), Ok(response)) = (revision, &result) {
+            self.revisions.note(shard, response);
+        }
         result.inspect_err(|_| self.releases.forget(url))
     }
 
@@ -425,6 +435,9 @@ impl Client {
             (403, _) => Failure::Denied(message).note("use a token that permits this command and queue"),
             (_, "no_such_route") => rejected(message).note(format!("check the URL {}", self.url)),
             (_, "skips_messages") => rejected(message).note("to terminate their operations, add --skip"),
+            (_, "precondition_failed") => {
+                rejected(message).note("repeat the command, or add --yes to skip the preview")
+            }
             (_, "operations_open") => rejected(message).note("see `combctl operations list`"),
             (404, _) if body["error"].is_string() => Failure::NotFound(message),
             (413, _) => Failure::TooLarge(message),

@@ -6,7 +6,7 @@ use clap::Args;
 use comb::telemetry::escape;
 use serde_json::{Value, json};
 
-use super::{Route, Session, print};
+use super::{Client, Route, Session, print};
 use crate::failure::{Failure, bail};
 use crate::output::{Output, warn};
 
@@ -48,6 +48,28 @@ impl Confirm {
         self.dry_run || !self.yes
     }
 
+    /// Whether the user may be asked.
+    pub(super) fn may_ask(self) -> bool {
+        !self.dry_run && !self.yes && io::stdin().is_terminal()
+    }
+
+    /// Makes a confirmation hold only for the revision of the object that `read` gets.
+    pub(super) fn watching<T>(self, client: &Client, read: impl FnOnce() -> T) -> T {
+        if self.may_ask() { client.revisions.read(read) } else { read() }
+    }
+
+    /// Like `watching`, with a request of its own. Call it before the reads for the plan, which report any error.
+    pub(super) fn watch(self, client: &Client, read: impl FnOnce() -> Result<Value, Failure>) {
+        if self.may_ask() {
+            drop(client.revisions.read(read));
+        }
+    }
+
+    /// Like `watch`, for an object that has a GET.
+    pub(super) fn watch_route(self, client: &Client, route: &Route) {
+        self.watch(client, || client.get(route));
+    }
+
     /// Calls `apply` unless this is a dry run or the user declines.
     pub(super) fn run(
         self,
@@ -56,7 +78,12 @@ impl Confirm {
         apply: impl FnOnce() -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let prefix = if session.client.map().is_some() { "the sharded deployment of " } else { "" };
-        self.run_on(&format!("{prefix}{}", session.client.url), session.output, plan, apply)
+        self.run_on(&format!("{prefix}{}", session.client.url), session.output, plan, || {
+            if !self.yes {
+                session.client.revisions.confirm();
+            }
+            apply()
+        })
     }
 
     /// Like `run`, for a change that is one DELETE request. `done` describes its success.

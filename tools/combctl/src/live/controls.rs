@@ -174,7 +174,9 @@ impl Group {
 impl Partition {
     /// Its row of `groups lag`.
     fn state(&self, client: &Client) -> Result<Value, Failure> {
-        let mut state: Value = client.get(&self.of.route(&["partitions", &self.partition]))?;
+        let route = self.of.route(&["partitions", &self.partition]);
+        self.confirm.watch_route(client, &route);
+        let mut state: Value = client.get(&route)?;
         state["partition"] = self.partition.as_str().into();
         Ok(state)
     }

@@ -147,7 +147,7 @@ impl Command {
                 session.report(&response, format!("Pushed 1 message to ephemeral queue {name:?}."))
             }
             Command::Reset(Removal { queue, confirm }) => {
-                confirm.run(session, queue.plan(session, "reset")?, || {
+                confirm.run(session, queue.plan(session, "reset", *confirm)?, || {
                     let response =
                         client.post(&Route::api(&["ephemeral", "reset"]), json!({"queue": queue.name}))?;
                     session.report(
@@ -159,7 +159,7 @@ impl Command {
             Command::Unsubscribe { queue, group, confirm } => queue.unsubscribe(session, group, *confirm),
             Command::Delete(Removal { queue, confirm }) => confirm.delete(
                 session,
-                queue.plan(session, "delete")?,
+                queue.plan(session, "delete", *confirm)?,
                 &Route::api(&["ephemeral", "queue", &queue.name]),
                 format!("Deleted ephemeral queue {:?}.", queue.name),
             ),
@@ -180,7 +180,8 @@ impl Queue {
         })
     }
 
-    fn plan(&self, session: &Session, verb: &str) -> Result<Plan, Failure> {
+    fn plan(&self, session: &Session, verb: &str, confirm: Confirm) -> Result<Plan, Failure> {
+        confirm.watch_route(&session.client, &Route::api(&["ephemeral", "queues", &self.name, "depth"]));
         let queue = self.get(session)?;
         Ok(Plan {
             action: format!(

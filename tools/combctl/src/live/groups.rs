@@ -3,16 +3,14 @@
 use std::collections::HashMap;
 
 use clap::{ArgGroup, Args, Subcommand};
-use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::client::found;
-use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
-use super::input::{name, time};
-use super::partitions::{Partitions, Position};
+use super::confirm::{Confirm, Plan, preview};
+use super::input::name;
 use super::print::{self, Column, count, number, plain, rows, seconds, text};
+use super::seek::Seek;
 use super::subscriptions::Selection;
-use super::{Client, Route, Session, contracts, controls, deployment, queues};
+use super::{Client, Route, Session, contracts, controls, queues};
 use crate::failure::{Failure, bail};
 use crate::output::{Output, warn};
 
@@ -84,9 +82,6 @@ const FORMER: &[Column] = &[
     ("RENAMED TO", "/renamedTo", plain),
     ("QUEUE", "/queue", |queue| if queue.is_null() { "(all)".into() } else { plain(queue) }),
 ];
-
-const MOVES: &[Column] =
-    &[("PARTITION", "/partition", plain), (">FROM", "/from", plain), (">TO", "/to", plain)];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -178,40 +173,6 @@ Example:
         #[command(flatten)]
         confirm: Confirm,
     },
-}
-
-#[derive(Debug, Args)]
-#[command(group(ArgGroup::new("target").required(true)))]
-pub(crate) struct Seek {
-    /// Consumer group, or `__QUEUE_MODE__` for pops without a group.
-    #[arg(value_parser = name)]
-    group: String,
-    /// Queue name.
-    #[arg(short, long, value_parser = name)]
-    queue: String,
-    /// Move only the cursor in this partition.
-    #[arg(short, long, value_parser = name)]
-    partition: Option<String>,
-    /// Seek to the oldest retained message.
-    #[arg(long, group = "target")]
-    to_start: bool,
-    /// Skip all stored messages.
-    #[arg(long, group = "target")]
-    to_end: bool,
-    /// Seek to the first message at or after a time, or an age such as 2h.
-    #[arg(long, group = "target", value_name = "TIME", value_parser = time, allow_hyphen_values = true)]
-    to_time: Option<Timestamp>,
-    /// Deliver this offset of --partition next.
-    #[arg(long, group = "target", value_name = "OFFSET", requires = "partition")]
-    to_offset: Option<u64>,
-    /// Under a contract, allow skipping unfinished messages; terminates their operations.
-    #[arg(long)]
-    skip: bool,
-    /// Register the group if it does not read this queue yet.
-    #[arg(long)]
-    create: bool,
-    #[command(flatten)]
-    confirm: Confirm,
 }
 
 #[derive(Debug, Args)]
@@ -314,118 +275,6 @@ fn lag(client: &Client, queue: Option<&str>, group: &str) -> Result<Vec<Value>, 
 pub(super) fn cursors(client: &Client, queue: &str, group: &str) -> Result<HashMap<String, u64>, Failure> {
     let cursor = |row: &Value| (text(&row["partition"]).to_owned(), number(&row["nextOffset"]));
     Ok(lag(client, Some(queue), group)?.iter().map(cursor).collect())
-}
-
-impl Seek {
-    fn run(&self, session: &Session) -> Result<bool, Failure> {
-        let Seek { group, queue, skip, .. } = self;
-        let (position, body) = match (self.to_offset, self.to_time) {
-            (Some(offset), _) => (Position::Offset(offset), json!({"offset": offset, "skip": skip})),
-            (_, Some(time)) => (Position::Time(time), json!({"timestamp": time.to_string(), "skip": skip})),
-            _ if self.to_end => (Position::BeforeEnd(0), json!({"toEnd": true, "skip": skip})),
-            _ => (Position::Start, json!({"timestamp": Timestamp::UNIX_EPOCH.to_string(), "skip": skip})),
-        };
-        let route = match &self.partition {
-            Some(partition) => {
-                Route::api(&["consumer-groups", group, "queues", queue, "partitions", partition, "seek"])
-            }
-            None => Route::api(&["consumer-groups", group, "queues", queue, "seek"]),
-        };
-        self.confirm.run(session, self.plan(&session.client, &position)?, || {
-            let response = session.client.post(&route, body)?;
-            let moved = count(response["partitionsUpdated"].as_u64().unwrap_or(1), "partition");
-            session.report(&response, format!("Moved group {group:?} in {moved} of queue {queue:?}."))
-        })
-    }
-
-    /// The cursors of the queue's other groups. With many groups there are none, because that is fan-out.
-    fn other_cursors(&self, shard: &Client) -> Result<Vec<HashMap<String, u64>>, Failure> {
-        const OTHERS_MAX: usize = 16;
-        let groups = found(matching(shard, Some(&self.queue), None))?.unwrap_or_default();
-        let names = groups.iter().map(|it| text(&it["name"])).filter(|name| *name != self.group);
-        let names = names.filter(|_| groups.len() <= OTHERS_MAX);
-        names.filter_map(|name| found(cursors(shard, &self.queue, name)).transpose()).collect()
-    }
-
-    fn plan(&self, client: &Client, position: &Position) -> Result<Plan, Failure> {
-        let Seek { group, queue, .. } = self;
-        let mut cursors = found(cursors(client, queue, group))?;
-        if cursors.is_none() && !self.create {
-            queues::require(client, queue)?;
-            return Err(missing(Some(queue), group).note("to register it, add --create"));
-        }
-        let (mut moves, mut total, mut unknown, mut skipped, mut repeated) = (Vec::new(), 0, 0, 0, 0);
-        let (only, mut unfinished) = (self.partition.as_deref(), 0);
-        let shards = Partitions { client, queue, only }.shards()?;
-        if only.is_some() && client.shards(Some(queue), only)?.len() > 1 {
-            return Err(deployment::needs_one_shard("each shard has an automatic partition with this name"));
-        }
-        for shard in &shards {
-            let partitions = Partitions { client: shard, queue, only };
-            // The names of automatic partitions repeat on each shard.
-            if client.map().is_some() {
-                cursors = found(self::cursors(shard, queue, group))?;
-            }
-            let others = self.other_cursors(shard)?;
-            partitions.pages(None, |mut page| {
-                let starts: Vec<_> = page.iter().map(|partition| partition.next).collect();
-                partitions.locate(&mut page, position)?;
-                for (partition, start) in page.iter().zip(starts) {
-                    let from = cursors
-                        .as_ref()
-                        .map_or(Some(start), |cursors| Some(start.max(*cursors.get(&partition.name)?)));
-                    unknown += u64::from(from.is_none());
-                    skipped += from.map_or(0, |from| partition.next.saturating_sub(from));
-                    let furthest = others.iter().try_fold(from, |furthest, other| {
-                        Some(furthest.max(Some(*other.get(&partition.name)?)))
-                    });
-                    if let Some(furthest) =
-                        furthest.flatten().filter(|_| !others.is_empty() && from.is_some())
-                    {
-                        unfinished += partition.next.saturating_sub(furthest);
-                    }
-                    repeated += from.map_or(0, |from| from.saturating_sub(partition.next));
-                    if from != Some(partition.next) {
-                        total += 1;
-                        moves.push(json!({"partition": partition.name, "from": from, "to": partition.next}));
-                    }
-                }
-                moves.truncate(PREVIEW_ROWS);
-                Ok(true)
-            })?;
-        }
-        let mut action = format!(
-            "move group {group:?} in queue {queue:?}, skipping {} and redelivering {repeated}",
-            count(skipped, "message")
-        );
-        if unknown > 0 {
-            action += &format!(" (not counting {} with an unlisted cursor)", count(unknown, "partition"));
-        }
-        if unfinished > 0 {
-            warn(&format!(
-                "this skips at least {} that no other group has finished either. If the group {group:?} takes over from \
-                 another one, let that finish them first, or they are never handled",
-                count(unfinished, "message")
-            ));
-        }
-        if skipped > 0 && !contracts::matching(client, Some(queue), Some(group))?.is_empty() {
-            action += ", and terminate the operations of the skipped messages";
-            if !self.skip {
-                bail!("the group has a contract; add --skip to {action}");
-            }
-        }
-        Ok(Plan {
-            action,
-            details: preview(MOVES, &moves, total),
-            affected: json!({
-                "partitions": total,
-                "uncountedPartitions": unknown,
-                "skipped": skipped,
-                "redelivered": repeated,
-                "sample": moves,
-            }),
-        })
-    }
 }
 
 /// A group in one queue or in all, as a change to it finds it.
@@ -533,6 +382,9 @@ fn delete(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let client = &session.client;
+    if let Some(queue) = queue {
+        confirm.watch_route(client, &Route::api(&["consumer-groups", group, "queues", queue, "limits"]));
+    }
     let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
     if groups.iter().any(|row| number(&row["waitingWorkers"]) > 0) {
         crate::output::warn(&format!(

@@ -180,6 +180,7 @@ impl Command {
             }
             Command::Set { policy, queues, edits, confirm } => set(session, policy, queues, edits, *confirm),
             Command::Delete { policy, confirm } => {
+                confirm.watch_route(client, &route(policy));
                 get(client, policy)?;
                 let preview = client.delete(&route(policy).with("dryRun", true))?;
                 confirm.run(session, plan("delete", policy, preview, *confirm), || {
@@ -203,6 +204,8 @@ fn set(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let client = &session.client;
+    // Unlike a GET, this has a revision for a policy that does not exist yet.
+    confirm.watch(client, || client.delete(&route(policy).with("dryRun", true)));
     let base = match edits.file("policy")? {
         Some(file) => file.into(),
         None => found(get(client, policy))?.unwrap_or_default(),

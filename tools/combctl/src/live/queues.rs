@@ -239,6 +239,7 @@ fn configure(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let file = edits.file("options")?.unwrap_or_default();
+    confirm.watch(&session.client, || session.client.query(&preview_route(), &json!({"queue": queue})));
     let current = found(get(&session.client, queue))?.unwrap_or_default();
     let (old, is_new) = (&current["options"], current.is_null());
     let mut options = edits.apply(file, if replace { &Value::Null } else { old });
@@ -291,6 +292,7 @@ fn configure(
 
 fn delete(session: &Session, queue: &str, force: bool, confirm: Confirm) -> Result<bool, Failure> {
     let client = &session.client;
+    confirm.watch_route(client, &route(queue));
     let contracts = contracts::matching(client, Some(queue), None);
     let timers: Option<Value> = client.get(&Route::api(&["timers", queue]).with("limit", 1)).ok();
     let has_timers = timers.is_some_and(|page| !rows(&page["rows"]).is_empty());
@@ -347,6 +349,7 @@ fn delete_partition(
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let route = Route::api(&["resources", "queues", queue, "partitions", name]);
+    confirm.watch_route(&session.client, &route);
     let current: Value = session.client.get(&route)?;
     if current["existed"] == false {
         return Err(Failure::NotFound(format!(

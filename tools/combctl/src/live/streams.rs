@@ -112,6 +112,7 @@ impl Command {
                 })
             }
             Command::Delete { stream, confirm } => {
+                confirm.watch(client, || stream.get(session));
                 let plan = stream.plan(session, "delete")?;
                 let client = client.of(&plan.affected);
                 confirm.run(session, plan, || {

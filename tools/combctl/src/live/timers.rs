@@ -175,6 +175,7 @@ impl Command {
             }
             Command::Cancel { queue, key, confirm, .. } => {
                 let timer = Timer { queue: queue.clone(), key: key.clone().unwrap_or_default() };
+                confirm.watch_route(&session.client, &timer.route());
                 confirm.run(session, timer.plan("cancel", Some(timer.get(&session.client)?)), || {
                     let response = session.client.delete(&timer.route())?;
                     if response["ok"] != true {

@@ -193,6 +193,7 @@ impl Command {
             }
             Command::Set(set) => set.run(session),
             Command::Delete { schedule, confirm } => {
+                confirm.watch_route(client, &schedule.route());
                 let current = schedule.get(client)?.fields;
                 let plan = Plan {
                     action: format!("delete {schedule}"),
@@ -251,6 +252,7 @@ impl Set {
             "skipIfUnfinished": self.skip_if_unfinished,
             definition::PAYLOAD_JSON: payload,
         })));
+        self.confirm.watch_route(client, &schedule.route());
         let checked = definition::check(client, &schedule.route(), &body)?;
         let old = found(schedule.get(client))?.map(|current| definition::of_stored(&current.fields));
         let changes = edits::differences(&json!(old), &definition::of_stored(&checked).into());

@@ -247,28 +247,90 @@ async fn a_prompt_defaults_to_no_and_purges_only_what_it_showed() {
     dead_letter(&lane, "first").await;
     let cli = Cli::of(&lane);
     for (reply, status, remaining) in [("", 1, 2), ("y", 0, 1)] {
-        // util-linux's `script` provides the terminal.
-        let mut child = Command::new("script")
-            .args(["-qec", r#""$COMBCTL" dlq purge "$QUEUE""#, "/dev/null"])
-            .envs([
-                ("COMBCTL", env!("CARGO_BIN_EXE_combctl")),
-                ("COMB_URL", &cli.url),
-                ("QUEUE", &cli.queue),
-                ("SHELL", "/bin/sh"),
-            ])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut prompt = Vec::new();
-        BufReader::new(child.stdout.as_mut().unwrap()).read_until(b'?', &mut prompt).unwrap();
-        assert!(String::from_utf8(prompt).unwrap().contains("first"));
-        dead_letter(&lane, &format!("during-{status}")).await;
-        let mut keyboard = child.stdin.take().unwrap();
-        writeln!(keyboard, "{reply}").unwrap();
-        assert_eq!(child.wait().unwrap().code(), Some(status));
+        let meanwhile = dead_letter(&lane, if status == 0 { "during-yes" } else { "during-no" });
+        let (prompt, code, _) = confirm(&cli, "dlq purge $QUEUE", meanwhile, reply).await;
+        assert!(prompt.contains("first"));
+        assert_eq!(code, status);
         assert_eq!(lane.dead_letters().await.len(), remaining);
     }
+}
+
+#[tokio::test]
+#[ignore = "needs script from util-linux"]
+async fn a_prompt_confirms_nothing_that_has_changed_behind_it() {
+    for (prepare, command, interference) in [
+        ("queues show Q", "queues delete $QUEUE", "push Q 1"),
+        ("push Q 1 --partition eu", "queues delete-partition $QUEUE eu", "push Q 2 --partition eu"),
+        ("queues show Q", "queues configure $QUEUE maxWaitTimeSeconds=1d", "queues configure Q leaseTime=9"),
+        ("policies set Q --queues Q", "policies delete $QUEUE", "policies set Q priority=2"),
+        ("schedules set Q s --every 1h", "schedules delete $QUEUE s", "schedules set Q s --every 2h --yes"),
+        (
+            "timers schedule Q k 1 --delay 1h",
+            "timers cancel $QUEUE k",
+            "timers schedule Q k 2 --delay 1h --yes",
+        ),
+        (
+            "groups seek g --queue Q --to-end --create --yes",
+            "groups delete g --queue $QUEUE",
+            "groups pause g --queue Q",
+        ),
+        (
+            "groups seek g --queue Q --to-end --create --yes",
+            "groups seek g --queue $QUEUE --to-end",
+            "groups seek g --queue Q --to-start --yes",
+        ),
+    ] {
+        let cli = Cli::of(&Lane::with("prompt", &["a"]).await);
+        cli.text(prepare);
+        let (_, code, output) = confirm(&cli, command, async { drop(cli.text(interference)) }, "y").await;
+        assert!(code == 2 && output.contains("precondition_failed"), "{command}: {code} {output}");
+        let (_, code, output) = confirm(&cli, command, async {}, "y").await;
+        assert_eq!(code, 0, "{command}: {output}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs script from util-linux"]
+async fn a_prompt_to_skip_the_backlog_spares_later_messages() {
+    let lane = Lane::with("prompt", &["a", "b"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    let command = format!("groups seek {} --queue $QUEUE --to-end", lane.group);
+    let (prompt, code, _) =
+        confirm(&Cli::of(&lane), &command, async { drop(lane.push(&["c"]).await) }, "y").await;
+    assert!(code == 0 && prompt.contains("skipping 1 message"), "{prompt}");
+    assert_eq!(lane.ids().await, ["c"]);
+}
+
+/// Runs a command in a terminal, and replies to its prompt after `meanwhile`. Returns the prompt, the exit status and
+/// the further output.
+async fn confirm(
+    cli: &Cli,
+    command: &str,
+    meanwhile: impl Future<Output = ()>,
+    reply: &str,
+) -> (String, i32, String) {
+    // util-linux's `script` provides the terminal.
+    let mut child = Command::new("script")
+        .args(["-qec", &format!(r#""$COMBCTL" {command}"#), "/dev/null"])
+        .envs([
+            ("COMBCTL", env!("CARGO_BIN_EXE_combctl")),
+            ("COMB_URL", &cli.url),
+            ("QUEUE", &cli.queue),
+            ("SHELL", "/bin/sh"),
+        ])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut output, mut prompt) = (BufReader::new(child.stdout.take().unwrap()), Vec::new());
+    while !prompt.ends_with(b"[y/N]") {
+        assert!(output.read_until(b']', &mut prompt).unwrap() > 0, "{}", String::from_utf8_lossy(&prompt));
+    }
+    meanwhile.await;
+    let mut keyboard = child.stdin.take().unwrap();
+    writeln!(keyboard, "{reply}").unwrap();
+    let rest = std::io::read_to_string(output).unwrap();
+    (String::from_utf8(prompt).unwrap(), child.wait().unwrap().code().unwrap(), rest)
 }
 
 #[tokio::test]
