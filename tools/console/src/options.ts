@@ -90,7 +90,14 @@ export function inputValue(text = "", kind?: Kind): unknown {
   if (!trimmed) return null;
   if (kind === "text") return text;
   if (FLAG.includes(trimmed)) return trimmed === "true";
-  return /^\d*\.?\d+$/.test(trimmed) ? Number(trimmed) : trimmed;
+  return /^-?\d*\.?\d+$/.test(trimmed) ? Number(trimmed) : trimmed;
+}
+
+/** Like `inputValue`, for a field that has no units. `label` names it in the error. */
+export function inputNumber(label: string, text = "", { whole = true } = {}): number | null {
+  const value = inputValue(text);
+  if (value === null || (typeof value === "number" && (!whole || Number.isSafeInteger(value)))) return value;
+  throw new Error(`${label} must be ${whole ? "a whole number, such as 10" : "a number, such as 10 or 0.5"}.`);
 }
 
 /** The form fields of an option, with their initial text. */

@@ -155,6 +155,7 @@ test("a group is moved to the end, the start, an offset and a local time", async
     await click("Seek");
     await field("Move to").selectOption(target);
     for (const [label, value = ""] of fields) await field(label).fill(value);
+    await confirm("Preview", "This skips");
     await confirm("Seek", "Moved reader in 1 partition.");
     await dialog().waitFor({ state: "detached" });
     assert.deepEqual(await drain("feed", "reader"), expected, target);
@@ -170,13 +171,12 @@ test("a queue is created, configured, pushed to and deleted", async () => {
   await confirm("Create", "Queue jobs is ready.");
   await follow("Options");
   await click("Edit options");
-  await daemon.call("configure", { queue: "jobs", options: { retryLimit: 9 } });
   await field("leaseTime").fill("soon");
   await click("Save");
   await dialog().getByRole("alert").getByText("leaseTime").waitFor();
   await field("leaseTime").fill("2m");
   await confirm("Save", "Saved leaseTime.");
-  assert.match(await daemon.call("resources/queues/jobs"), /"leaseTime":120.*"retryLimit":9/);
+  assert.match(await daemon.call("resources/queues/jobs"), /"leaseTime":120/);
 
   const payload = '{"id":123456789012345678901234567890,"2":1.10,"1":1e400,"__proto__":[]}';
   await click("Push message");

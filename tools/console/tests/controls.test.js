@@ -17,6 +17,7 @@ test("a lease shows its holder and is released, and a stale dialog changes nothi
   await click("Release lease");
   await confirm("Release", "Released the lease");
   await click("Dead-letter first");
+  await field("Reason").waitFor();
   await daemon.settle("jobs", "worker", { status: "completed" });
   await confirm("Dead-letter", "nothing was changed");
   await click("Cancel");
@@ -24,7 +25,7 @@ test("a lease shows its holder and is released, and a stale dialog changes nothi
 
   await click("Limits");
   await field("Messages per second").fill("1,5");
-  await confirm("Save", "ratePerSecond");
+  await confirm("Save", "Messages per second must be a number");
   await click("Cancel");
   await click("Pause");
   await field("Duration").selectOption("time");

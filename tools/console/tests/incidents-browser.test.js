@@ -86,7 +86,8 @@ test("browser: a full disk", async (context) => {
     .command()
     .matchAll(/(\w+)=(\w+)/g))
     await (value === "true" ? field(name).selectOption(value) : field(name).fill(value));
-  await confirm("Save", "Saved retentionEnabled, completedRetentionSeconds.");
+  await confirm("Save", "This changes the retention");
+  await confirm("Change retention", "Saved retentionEnabled, completedRetentionSeconds.");
   await verify();
   await allClear();
 });

@@ -17,6 +17,7 @@ test("a key is created, edited and deleted without overwriting a concurrent writ
   await click("Create key");
   await field("Namespace").fill("carts");
   await field("Key").fill("cart/1");
+  await field("Expires").selectOption("ttl");
   await field("Expires in (seconds)").fill("3600");
   await dialog().locator("textarea").fill('1,"key":"other"');
   await confirm("Save", "not valid JSON");
@@ -82,8 +83,9 @@ test("a timer is cancelled, and one that is already gone is not reported as canc
 
   await follow("order/2");
   await click("Cancel timer");
+  await see("will not be pushed");
   await batch("timers", { op: "cancel", queue: "reminders", timerKey: "order/2" });
-  await confirm("Delete timer", "no longer pending");
+  await confirm("Delete timer", "nothing was changed");
 });
 
 test("a schedule is run, paused and resumed, within the token's role and scope", async () => {
@@ -180,7 +182,7 @@ test("a lock is released after a renewal, but not after it has changed hands", a
   await click("Release");
   await batch("locks", { op: "release", name: "cron", token: first });
   const second = tokenOf(await batch("locks", acquire("cron", "host-b")));
-  await confirm("Release", "Nothing was released");
+  await confirm("Release", "nothing was changed");
   await click("Cancel");
   await see("host-b");
   await click("Release");
@@ -198,7 +200,7 @@ test("a stream's state is browsed, and the stream is deleted", async () => {
   assert.equal(await shownJson(), '"window\\u001f1"');
   await click("Close");
   await click("Delete stream");
-  await see("with 1 state key.");
+  await see("has 1 state key now");
   await dialog().getByRole("textbox").fill("totals");
   await confirm("Delete", "Deleted stream totals.");
   assert.doesNotMatch(await daemon.call("streams"), /totals/);

@@ -6,6 +6,8 @@ const TIMEOUT_MS = 30_000;
 
 export type Params = Record<string, string | number | boolean | null | undefined>;
 
+type Init = Omit<RequestInit, "headers"> & { headers?: Record<string, string> };
+
 /** A failed request. The status is 0 if there was no response. */
 export class ApiError extends Error {
   constructor(
@@ -68,13 +70,13 @@ function rejection(status: number, text: string): ApiError {
   }
 }
 
-async function request(url: string, init: RequestInit, isChange = false) {
+async function request(url: string, init: Init, isChange = false) {
   const bearer = token.get();
   const headers = { "content-type": "application/json", ...(bearer && { authorization: `Bearer ${bearer}` }) };
   const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(init.signal ? [init.signal] : [])]);
   let response, text;
   try {
-    response = await fetch(url, { ...init, headers, signal, cache: "no-store" });
+    response = await fetch(url, { ...init, headers: { ...headers, ...init.headers }, signal, cache: "no-store" });
     text = await response.text();
   } catch {
     const advice = isChange
@@ -98,10 +100,35 @@ export const getText = async (url: string, signal?: AbortSignal) => (await reque
 export const query = async <T>(url: string, body: object, signal: AbortSignal) =>
   JSON.parse((await request(url, { method: "POST", body: JSON.stringify(body), signal })).text) as T;
 
-/** Sends a change. A string body is sent as it is. */
-export async function send<T>(method: "POST" | "PUT" | "DELETE", url: string, body?: object | string): Promise<T> {
-  const { text } = await request(url, { method, body: typeof body === "string" ? body : JSON.stringify(body) }, true);
-  return JSON.parse(text) as T;
+type Method = "POST" | "PUT" | "DELETE";
+
+/** Sends a change. A string body is sent as it is. With a revision, it fails with 412 if its object has changed. */
+export async function send<T>(method: Method, url: string, body?: object | string, revision?: string): Promise<T> {
+  const headers = revision === undefined ? undefined : { "comb-revision": revision };
+  const json = typeof body === "string" ? body : JSON.stringify(body);
+  return JSON.parse((await request(url, { method, body: json, headers }, true)).text) as T;
+}
+
+/** An object, or the preview of a change to it, with the object's revision. */
+export interface Seen<T> {
+  value: T;
+  revision: string;
+}
+
+/** Reads an object, or with a method, sends a dry run. */
+export async function see<T>(url: string, method?: Method, body?: object): Promise<Seen<T>> {
+  const { text, headers } = await request(url, {
+    method,
+    body: JSON.stringify(body),
+    headers: { "comb-revision": "?" },
+  });
+  const revision = headers.get("comb-revision");
+  if (!revision)
+    throw new ApiError(
+      "The response has no header Comb-Revision. Let any proxy forward it, and finish any upgrade.",
+      400,
+    );
+  return { value: JSON.parse(text) as T, revision };
 }
 
 /** Returns a function that finds the text of a value in a JSON document. Parsing the value would round large numbers. */

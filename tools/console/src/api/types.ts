@@ -107,6 +107,13 @@ export interface Policy {
   rejections: number;
 }
 
+/** The stored messages that a change of retention expires at once. */
+export interface Expiring {
+  messages: number;
+  unread: number;
+  complete: boolean;
+}
+
 export interface Disk {
   freeBytes: number;
   totalBytes: number;
@@ -295,6 +302,7 @@ export interface Schedule {
   /** When it runs, in words. */
   description: string | null;
   warnings: string[];
+  payload: unknown;
   headers: Record<string, string> | null;
   partition: string | null;
   catchUp: string;

@@ -9,6 +9,9 @@ import { Text } from "./text";
 
 const TOAST_MS = 10_000;
 
+export const focusFirstField = (parent: HTMLElement | null) =>
+  parent?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
+
 export function Modal({
   title,
   drawer,
@@ -26,7 +29,7 @@ export function Modal({
   useLayoutEffect(() => {
     const dialog = ref.current;
     dialog?.showModal();
-    dialog?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
+    focusFirstField(dialog);
     return () => dialog?.close();
   }, []);
   const cancel = (event: Event) => {
@@ -93,44 +96,53 @@ export function Action({
   );
 }
 
-interface ConfirmProps {
+/** A change whose effect the user must see first. Editing the form discards it. */
+export interface Plan {
+  /** Stays in view above the buttons. */
+  summary: ComponentChildren;
+  verb: string;
+  /** Makes the change and describes the result. */
+  apply: () => Promise<string>;
+}
+
+export interface ConfirmProps {
   title: string;
   verb: string;
   danger?: boolean;
   disabled?: boolean;
-  /** Stays in view above the buttons. */
-  summary?: ComponentChildren;
-  onEdit?: () => void;
-  /** Makes the change and describes the result. An error or null keeps the dialog open. */
-  run: (values: Values) => Promise<string | null>;
+  /** Makes the change and describes the result, or returns a plan. An error keeps the dialog open. */
+  run: (values: Values) => Promise<string | Plan>;
   children: ComponentChildren;
 }
 
-export function Confirm({ title, verb, danger, disabled, summary, onEdit, run, children }: ConfirmProps) {
+export function Confirm({ title, verb, danger, disabled, run, children }: ConfirmProps) {
   const { open, toast } = useContext(Overlay);
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState("");
+  const [plan, setPlan] = useState<Plan & { values: string }>();
   const submit = async (values: Values) => {
     setBusy(true);
     setError("");
     try {
-      const result = await run(values);
-      if (result !== null) {
+      // The form can be edited while a preview is loading.
+      const result = await (plan?.values === JSON.stringify(values) ? plan.apply() : run(values));
+      if (typeof result === "string") {
         toast(result);
         open(null);
-      }
+      } else setPlan({ ...result, values: JSON.stringify(values) });
     } catch (cause) {
       setError(asError(cause).message);
+      setPlan(undefined);
     }
     setBusy(false);
     refresh();
   };
   return (
     <Modal title={title} locked={busy} onClose={() => open(null)}>
-      <form onInput={onEdit} onSubmit={(event) => void submit(submitted(event))}>
+      <form onInput={() => setPlan(undefined)} onSubmit={(event) => void submit(submitted(event))}>
         <div class="stack">{children}</div>
         <footer>
-          {summary}
+          {plan?.summary}
           {error && (
             <Notice tone="bad">
               <Text value={error} />
@@ -143,9 +155,9 @@ export function Confirm({ title, verb, danger, disabled, summary, onEdit, run, c
             class={danger ? "primary danger" : "primary"}
             disabled={busy || disabled}
             // A double click must not confirm the summary that its first click brought up.
-            onClick={(event) => summary && event.detail > 1 && event.preventDefault()}
+            onClick={(event) => plan && event.detail > 1 && event.preventDefault()}
           >
-            {busy ? "Working…" : verb}
+            {busy ? "Working…" : (plan?.verb ?? verb)}
           </button>
         </footer>
       </form>

@@ -76,8 +76,16 @@ function useSelection(filter: Params) {
   return useResource(JSON.stringify(filter), { load, poll: false });
 }
 
-function Selection({ filter, error }: { filter: Values; error?: string }) {
-  const code = (value?: string) => value && <Code value={value} />;
+interface SelectionProps {
+  filter: Values;
+  /** The text that `errorHash` stands for. */
+  error?: string;
+  /** That of the dead letter that `id` stands for. */
+  transactionId?: string | null;
+}
+
+function Selection({ filter, error, transactionId = filter.transactionId }: SelectionProps) {
+  const code = (value?: string | null) => value && <Code value={value} />;
   return (
     <Facts
       of={{
@@ -86,7 +94,7 @@ function Selection({ filter, error }: { filter: Values; error?: string }) {
         Error: code(error),
         "Error contains": code(filter.error),
         "Failed in the last": code(filter.from),
-        "Transaction id": code(filter.transactionId),
+        "Transaction id": code(transactionId),
       }}
     />
   );
@@ -117,8 +125,8 @@ export function ReplayMany({ filter, error }: { filter: Values; error?: string }
   );
 }
 
-export function Purge({ filter }: { filter: Values }) {
-  const selection = useSelection(filter);
+export function Purge(selected: SelectionProps) {
+  const selection = useSelection(selected.filter);
   const run = async () => {
     const { deleted } = await send<{ deleted: number }>("DELETE", api(["dlq"], selection.data?.query));
     navigate(here({ letter: null, message: null, offset: null }));
@@ -134,7 +142,7 @@ export function Purge({ filter }: { filter: Values }) {
           </Notice>
         )}
       </Loaded>
-      <Selection filter={filter} />
+      <Selection {...selected} />
     </Confirm>
   );
 }

@@ -1,8 +1,10 @@
 // Changes to key-value entries. Each names the version that the user saw, so it cannot overwrite a newer write.
+import { useState } from "preact/hooks";
 import { api, send } from "../api/client";
 import { Confirm } from "../components/dialog";
-import { Field, type Values } from "../components/forms";
+import { Field, Select, type Values } from "../components/forms";
 import { Code } from "../components/text";
+import { parseTyped } from "../json";
 import { here, links, navigate } from "../router";
 
 export interface Entry {
@@ -14,7 +16,8 @@ export interface Entry {
   expiresAt: string | null;
 }
 
-const CHANGED = "The key has changed or expired since you opened it. Cancel, and check its current value.";
+const CHANGED =
+  "The key has changed or expired since you opened it, so nothing was changed. Cancel, and check its current value.";
 
 async function write(operation: string, conflict: string) {
   const { results } = await send<{ results: { applied: boolean }[] }>(
@@ -25,17 +28,12 @@ async function write(operation: string, conflict: string) {
   if (!results[0]?.applied) throw new Error(conflict);
 }
 
-const secondsUntil = (time: string) => String(Math.max(1, Math.ceil((Date.parse(time) - Date.now()) / 1000)));
-
 /** Edits `entry`, or creates a key. */
 export function PutEntry({ namespace, entry }: { namespace?: string; entry?: Entry }) {
+  const [lifetime, setLifetime] = useState(entry?.expiresAt ? "keep" : "forever");
   const run = async ({ ns = namespace, key = entry?.key, value = "", ttl }: Values) => {
-    try {
-      JSON.parse(value);
-    } catch {
-      throw new Error("The value is not valid JSON. A string needs double quotes.");
-    }
-    const expiry = ttl ? { ttlSeconds: Number(ttl) } : { forever: true };
+    parseTyped("value", value);
+    const expiry = { keep: { keepExpiry: true }, forever: { forever: true } }[lifetime] ?? { ttlSeconds: Number(ttl) };
     const fields = JSON.stringify({ op: "put", ns, key, expect: entry?.version ?? 0, ...expiry });
     await write(
       `{"value":${value},${fields.slice(1)}`,
@@ -58,13 +56,17 @@ export function PutEntry({ namespace, entry }: { namespace?: string; entry?: Ent
         Value (JSON)
         <textarea name="value" rows={8} required spellcheck={false} defaultValue={entry?.source} />
       </label>
-      <Field
-        label="Expires in (seconds)"
-        name="ttl"
-        pattern="[1-9][0-9]*"
-        placeholder="Never"
-        defaultValue={entry?.expiresAt ? secondsUntil(entry.expiresAt) : ""}
+      <Select
+        label="Expires"
+        name="lifetime"
+        options={{
+          ...(entry?.expiresAt && { keep: "At the same time as before" }),
+          forever: "Never",
+          ttl: "After a time",
+        }}
+        onChange={setLifetime}
       />
+      {lifetime === "ttl" && <Field label="Expires in (seconds)" name="ttl" pattern="[1-9][0-9]{0,14}" required />}
     </Confirm>
   );
 }

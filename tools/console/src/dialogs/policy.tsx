@@ -1,23 +1,25 @@
 // Changes to a policy. Saving shows the effect on existing queues first.
-import { useState } from "preact/hooks";
-import { api, get, send } from "../api/client";
-import { useResource } from "../api/resource";
-import type { Policy } from "../api/types";
+import { api, see, send, type Seen } from "../api/client";
+import type { Expiring, Policy } from "../api/types";
 import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
 import { Notice } from "../components/layout";
 import { OptionFields } from "../components/options";
 import { Code, Text } from "../components/text";
 import { count, plural } from "../format";
-import { changedOptions, inputText, inputValue, QUOTAS } from "../options";
+import { changedOptions, inputNumber, inputText, inputValue, QUOTAS } from "../options";
+import { ConfirmSeen } from "./seen";
 
 interface Effect {
   created: boolean;
   queuesChanged: number;
   retentionChanged: number;
-  expiring: { messages: number; complete: boolean };
+  expiring: Expiring;
   warnings: string[];
 }
+
+export const expiry = ({ messages, unread, complete }: Expiring) =>
+  `It permanently deletes ${complete ? "" : "at least "}${plural(messages, "message")} now${messages ? `, ${count(unread)} of them unread` : ""}.`;
 
 function EffectNotice({ action, effect }: { action: string; effect: Effect }) {
   const { queuesChanged, retentionChanged, expiring, warnings } = effect;
@@ -25,10 +27,7 @@ function EffectNotice({ action, effect }: { action: string; effect: Effect }) {
     <Notice tone={retentionChanged || warnings.length ? "warn" : "info"}>
       <p>
         {action} changes the options of {plural(queuesChanged, "existing queue")}.
-        {retentionChanged > 0 &&
-          ` Retention changes in ${count(retentionChanged)} of them, which can permanently delete messages.`}
-        {retentionChanged > 0 &&
-          ` It expires ${expiring.complete ? "" : "at least "}${plural(expiring.messages, "message")} now.`}
+        {retentionChanged > 0 && ` Retention changes in ${count(retentionChanged)} of them. ${expiry(expiring)}`}
       </p>
       {warnings.map((warning) => (
         <p>
@@ -49,38 +48,46 @@ function requestBody(values: Values, policy?: Policy) {
       ?.split("\n")
       .map((line) => line.trim())
       .filter(Boolean),
-    priority: inputValue(values.priority) ?? 0,
+    priority: inputNumber("Priority", values.priority) ?? 0,
     options: Object.fromEntries(Object.entries(options).filter(([, value]) => value !== null)),
     quotas: Object.fromEntries(QUOTAS.map(({ key }) => [key, inputValue(values[`quota.${key}`])])),
   };
 }
 
-export function EditPolicy({ policy }: { policy?: Policy }) {
-  const [effect, setEffect] = useState<Effect & { values: string }>();
-  const run = async (values: Values) => {
-    const name = policy?.name ?? values.name?.trim() ?? "";
-    const put = (dryRun: boolean) =>
-      send<Effect>("PUT", api(["policies", name], { dryRun }), requestBody(values, policy));
-    const preview = await put(true);
-    if (!policy && !preview.created)
-      throw new Error(`The policy ${name} already exists. Edit it, or choose another name.`);
-    if (policy && definition(await get<Policy>(api(["policies", name]))) !== definition(policy))
-      throw new Error("The policy was changed after this dialog opened. Cancel, and edit it again.");
-    if (effect?.values !== JSON.stringify(values)) {
-      setEffect({ ...preview, values: JSON.stringify(values) });
-      return null;
-    }
-    await put(false);
+/** An edit has the revision from when its dialog opened, and a new policy that of its review. */
+async function review(values: Values, seen?: Seen<Policy>) {
+  const name = seen?.value.name ?? values.name?.trim() ?? "";
+  if (!name) throw new Error("The policy needs a name.");
+  const body = requestBody(values, seen?.value);
+  const preview = await see<Effect>(api(["policies", name], { dryRun: true }), "PUT", body);
+  if (!seen && !preview.value.created)
+    throw new Error(`The policy ${name} already exists. Edit it, or choose another name.`);
+  const apply = async () => {
+    await send("PUT", api(["policies", name]), body, (seen ?? preview).revision);
     return `Saved policy ${name}.`;
   };
-  return (
-    <Confirm
-      title={policy ? "Edit policy" : "Create policy"}
-      verb={effect ? "Save" : "Review"}
-      summary={effect && <EffectNotice action="Saving" effect={effect} />}
-      onEdit={() => setEffect(undefined)}
-      run={run}
+  return { summary: <EffectNotice action="Saving" effect={preview.value} />, verb: "Save", apply };
+}
+
+export const EditPolicy = ({ policy }: { policy?: Policy }) =>
+  policy ? (
+    <ConfirmSeen
+      title="Edit policy"
+      verb="Review"
+      read={() => see<Policy>(api(["policies", policy.name]))}
+      run={review}
     >
+      {(current) => <PolicyFields policy={current} />}
+    </ConfirmSeen>
+  ) : (
+    <Confirm title="Create policy" verb="Review" run={review}>
+      <PolicyFields />
+    </Confirm>
+  );
+
+function PolicyFields({ policy }: { policy?: Policy }) {
+  return (
+    <>
       <div class="field-grid">
         <Field label="Name" name="name" required={!policy} disabled={!!policy} defaultValue={policy?.name} />
         <Field
@@ -117,31 +124,39 @@ export function EditPolicy({ policy }: { policy?: Policy }) {
         ))}
       </fieldset>
       <OptionFields values={policy?.options ?? {}} unset="Not forced" sections={["Storage", "Delivery", "Failures"]} />
-    </Confirm>
+    </>
   );
 }
 
-export function DeletePolicy({ name }: { name: string }) {
-  const preview = useResource(api(["policies", name], { dryRun: true }), {
-    load: (path) => send<Effect>("DELETE", path),
-    poll: false,
-  });
-  const run = async () => {
-    await send("DELETE", api(["policies", name]));
+export function DeletePolicy({ policy }: { policy: Policy }) {
+  const { name } = policy;
+  const read = async () => {
+    const { value: current, revision } = await see<Policy>(api(["policies", name]));
+    const { value: effect } = await see<Effect>(api(["policies", name], { dryRun: true }), "DELETE");
+    return { value: { current, effect }, revision };
+  };
+  const run = async (_: Values, { revision }: Seen<unknown>) => {
+    await send("DELETE", api(["policies", name]), undefined, revision);
     return `Deleted policy ${name}.`;
   };
   return (
-    <Confirm title="Delete policy" verb="Delete" danger disabled={!preview.data} run={run}>
-      <Notice tone="warn">
-        The quotas of <Code value={name} /> end. Its queues get their own options back, unless another policy forces
-        them.
-      </Notice>
-      {preview.data && <EffectNotice action="Deleting" effect={preview.data} />}
-      {preview.error && (
-        <Notice tone="warn">
-          <Text value={preview.error.message} />
-        </Notice>
+    <ConfirmSeen
+      title="Delete policy"
+      verb="Delete"
+      danger
+      read={read}
+      isShown={({ current }) => definition(current) === definition(policy)}
+      run={run}
+    >
+      {({ effect }) => (
+        <>
+          <Notice tone="warn">
+            The quotas of <Code value={name} /> end. Its queues get their own options back, unless another policy forces
+            them.
+          </Notice>
+          <EffectNotice action="Deleting" effect={effect} />
+        </>
       )}
-    </Confirm>
+    </ConfirmSeen>
   );
 }

@@ -4,7 +4,7 @@ import { useConsole, useResource } from "../api/resource";
 import type { DeadLetter, ErrorGroup } from "../api/types";
 import { Action, Modal } from "../components/dialog";
 import { AgeField, Field, Filters, QueueField, type Values } from "../components/forms";
-import { Bar, Card, Empty, Facts, Loaded, Page } from "../components/layout";
+import { Bar, Card, Empty, Facts, Loaded, Notice, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import { PAGE_ROWS, PagedTable, pageOffset, Pager, Table, type Column } from "../components/table";
 import { Code, Excerpt, GroupLink, Link, QueueLink, Text, Time } from "../components/text";
@@ -47,7 +47,7 @@ function ByError({ filter }: { filter: Values }) {
             href={links.deadLetters({
               queue: row.queue,
               consumerGroup: row.group,
-              error: row.error,
+              errorHash: row.errorHash,
               from: filter.from,
             })}
             text={row.error || NO_ERROR}
@@ -134,7 +134,7 @@ function Details({ letter }: { letter: DeadLetter }) {
             </Action>
             {can.admin && (
               <Action label="Purge" kind="danger">
-                <Purge filter={{ queue, consumerGroup, partition, transactionId }} />
+                <Purge filter={{ queue, consumerGroup, id: letter.id }} transactionId={transactionId} />
               </Action>
             )}
           </div>
@@ -167,23 +167,25 @@ function Linked() {
 
 export function DeadLetters() {
   const can = usePermissions();
-  const { queue, consumerGroup, error, transactionId, from, letter } = params();
-  const filter = { queue, consumerGroup, error, transactionId, from };
+  const { queue, consumerGroup, error, errorHash, transactionId, from, letter } = params();
+  const filter = { queue, consumerGroup, error, errorHash, transactionId, from };
   const page = useResource<Letters>(api(["dlq"], { ...filter, offset: pageOffset(), limit: PAGE_ROWS }), {
     load: getMessages,
-    poll: !error && !transactionId,
+    poll: !error && !errorHash && !transactionId,
   });
   const selected = page.data?.messages.find((row) => row.id === letter);
+  const exactError =
+    errorHash && page.data?.messages[0] && (page.data.messages[0].errorMessage.slice(0, 200) || NO_ERROR);
   const actions =
     can.admin &&
     !!page.data?.total &&
     (queue ? (
       <>
         <Action label="Replay all matching">
-          <ReplayMany filter={filter} />
+          <ReplayMany filter={filter} error={exactError} />
         </Action>
         <Action label="Purge all matching" kind="danger">
-          <Purge filter={filter} />
+          <Purge filter={filter} error={exactError} />
         </Action>
       </>
     ) : (
@@ -198,13 +200,26 @@ export function DeadLetters() {
   );
   return (
     <Page title="Dead letters" note="Messages that a consumer group failed to process.">
-      <Filters>
+      <Filters keep={{ errorHash }}>
         <Field label="Error contains" name="error" />
         <QueueField />
         <Field label="Group" name="consumerGroup" placeholder="All groups" />
         <Field label="Transaction id" name="transactionId" />
         <AgeField label="Failed in the last" />
       </Filters>
+      {errorHash && (
+        <Notice tone="info">
+          Only dead letters with exactly{" "}
+          {exactError ? (
+            <>
+              the error <Code value={exactError} />
+            </>
+          ) : (
+            "one error"
+          )}{" "}
+          are shown. <a href={here({ errorHash: null, offset: null })}>Show all errors</a>
+        </Notice>
+      )}
       {!transactionId && <ByError filter={filter} />}
       <Card title="Newest first" actions={actions}>
         <Loaded from={page}>

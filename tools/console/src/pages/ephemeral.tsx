@@ -1,12 +1,13 @@
 // Ephemeral queues, whose messages exist only in memory.
-import { api, get, send, withQuery } from "../api/client";
+import { api, get, see, send, withQuery, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
-import { Action, Confirm } from "../components/dialog";
+import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList, KeyPager, useRows } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Page, Stat } from "../components/layout";
 import { PAGE_ROWS, PagedTable, Table, type Column } from "../components/table";
 import { Code, Link, State, Text } from "../components/text";
+import { ConfirmSeen } from "../dialogs/seen";
 import { bytes, count, groupName, plural } from "../format";
 import { navigate, params } from "../router";
 import { usePermissions } from "../session";
@@ -54,30 +55,36 @@ const PARTITIONS: Column<Depth["partitions"][number]>[] = [
 ];
 
 function Actions({ queue }: { queue: string }) {
-  const reset = async () => {
-    const { dropped } = await send<{ dropped: number }>("POST", api(["ephemeral", "reset"]), { queue });
+  const read = () => see<{ pending: number }>(api(["ephemeral", "queues", queue, "depth"], { limit: 1 }));
+  const reset = async (_: unknown, { revision }: Seen<unknown>) => {
+    const { dropped } = await send<{ dropped: number }>("POST", api(["ephemeral", "reset"]), { queue }, revision);
     return `Dropped ${plural(dropped, "message")}.`;
   };
-  const remove = async () => {
-    await send("DELETE", api(["ephemeral", "queue", queue]));
+  const remove = async (_: unknown, { revision }: Seen<unknown>) => {
+    await send("DELETE", api(["ephemeral", "queue", queue]), undefined, revision);
     navigate("/ephemeral");
     return `Deleted ephemeral queue ${queue}.`;
   };
   return (
     <>
       <Action label="Reset queue">
-        <Confirm title="Reset ephemeral queue" verb="Reset" danger run={reset}>
-          <p>
-            This drops all messages and leases of <Code value={queue} />, and keeps its options.
-          </p>
-        </Confirm>
+        <ConfirmSeen title="Reset ephemeral queue" verb="Reset" danger read={read} run={reset}>
+          {({ pending }) => (
+            <p>
+              This drops the {plural(pending, "message")} and the leases of <Code value={queue} />, and keeps its
+              options.
+            </p>
+          )}
+        </ConfirmSeen>
       </Action>
       <Action label="Delete queue" kind="danger">
-        <Confirm title="Delete ephemeral queue" verb="Delete" danger run={remove}>
-          <p>
-            This deletes <Code value={queue} /> with its messages and options.
-          </p>
-        </Confirm>
+        <ConfirmSeen title="Delete ephemeral queue" verb="Delete" danger read={read} run={remove}>
+          {({ pending }) => (
+            <p>
+              This deletes <Code value={queue} /> with its options and {plural(pending, "message")}.
+            </p>
+          )}
+        </ConfirmSeen>
       </Action>
     </>
   );

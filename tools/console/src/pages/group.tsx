@@ -134,7 +134,7 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
         <>
           {status.paused ? (
             <Action label="Resume" kind="primary">
-              <Resume group={group} status={status} />
+              <Resume group={group} />
             </Action>
           ) : (
             <Action label="Pause">
@@ -142,7 +142,7 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
             </Action>
           )}
           <Action label="Limits">
-            <EditLimits group={group} status={status} />
+            <EditLimits group={group} />
           </Action>
         </>
       )}

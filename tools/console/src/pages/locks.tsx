@@ -27,7 +27,7 @@ function Release({ permit: { name, slot, owner, since } }: { permit: Permit }) {
     // A renewal changes the token but not `since`, which therefore identifies the holder that the user saw.
     const { holders } = await call<{ holders: Omit<Permit, "name">[] }>({ op: "get", name });
     const token = holders.find((now) => now.slot === slot && now.owner === owner && now.since === since)?.token;
-    if (!token) throw new Error("This holder no longer has the lock. Nothing was released.");
+    if (!token) throw new Error("This holder no longer has the lock, so nothing was changed.");
     const { released } = await call<{ released: boolean }>({ op: "release", name, slot, token });
     if (!released) throw new Error("The lock changed during the request. Try again.");
     return `Released ${name}.`;

@@ -41,7 +41,7 @@ function PolicyCard({ policy }: { policy: Policy }) {
         <EditPolicy policy={policy} />
       </Action>
       <Action label="Delete" kind="danger">
-        <DeletePolicy name={name} />
+        <DeletePolicy policy={policy} />
       </Action>
     </>
   );

@@ -91,7 +91,7 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
         can.write &&
         forced && (
           <Action label="Edit options">
-            <EditOptions queue={queue.name} options={options} forced={forced} />
+            <EditOptions queue={queue.name} />
           </Action>
         )
       }

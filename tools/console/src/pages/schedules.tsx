@@ -1,14 +1,15 @@
 // Recurring schedules, with their runs and their payload.
-import { api, getText, send, sourcesOf } from "../api/client";
+import { api, getText, see, send, sourcesOf, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
 import type { Schedule } from "../api/types";
-import { Action, Confirm, Modal } from "../components/dialog";
+import { Action, Modal } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList } from "../components/keyed";
 import { Empty, Facts, Loaded, Notice, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import type { Column } from "../components/table";
 import { Badge, Code, Excerpt, Link, QueueLink, Text, Time } from "../components/text";
+import { ConfirmSeen } from "../dialogs/seen";
 import { plural, sentence } from "../format";
 import { inputText } from "../options";
 import { here, links, navigate, params } from "../router";
@@ -28,19 +29,33 @@ const CONTROLS = {
   resume: { verb: "Resume", done: "Resumed", effect: "continues with its next run, and does not catch up." },
 };
 
-function Control({ schedule: { queue, name }, action }: { schedule: Schedule; action: keyof typeof CONTROLS }) {
+/** The properties of a dialog that changes this schedule. */
+function onSchedule(schedule: Schedule, change: (revision: string) => Promise<string>) {
+  const definition = ({ createdAt, cron, timezone, everySeconds, partition, payload, headers }: Schedule) =>
+    JSON.stringify([createdAt, cron, timezone, everySeconds, partition, payload, headers]);
+  return {
+    read: () => see<Schedule>(api(["schedules", schedule.queue, schedule.name])),
+    isShown: (current: Schedule) => definition(current) === definition(schedule),
+    run: (_: unknown, { revision }: Seen<Schedule>) => change(revision),
+  };
+}
+
+function Control({ schedule, action }: { schedule: Schedule; action: keyof typeof CONTROLS }) {
+  const { queue, name } = schedule;
   const { verb, done, effect } = CONTROLS[action];
-  const run = async () => {
-    await send("POST", api(["schedules", queue, name, action]));
+  const change = async (revision: string) => {
+    await send("POST", api(["schedules", queue, name, action]), undefined, revision);
     return `${done} ${name}.`;
   };
   return (
     <Action label={verb}>
-      <Confirm title={verb} verb={verb} run={run}>
-        <p>
-          The schedule <Code value={name} /> of <Code value={queue} /> {effect}
-        </p>
-      </Confirm>
+      <ConfirmSeen title={verb} verb={verb} {...onSchedule(schedule, change)}>
+        {() => (
+          <p>
+            The schedule <Code value={name} /> of <Code value={queue} /> {effect}
+          </p>
+        )}
+      </ConfirmSeen>
     </Action>
   );
 }
@@ -52,23 +67,28 @@ const Controls = ({ schedule }: { schedule: Schedule }) => (
   </>
 );
 
-function DeleteSchedule({ schedule: { queue, name } }: { schedule: Schedule }) {
-  const run = async () => {
-    await send("DELETE", api(["schedules", queue, name]));
+function DeleteSchedule({ schedule }: { schedule: Schedule }) {
+  const { queue, name } = schedule;
+  const change = async (revision: string) => {
+    await send("DELETE", api(["schedules", queue, name]), undefined, revision);
     closeDrawer();
     return `Deleted schedule ${name}.`;
   };
   return (
-    <Confirm title="Delete schedule" verb="Delete" danger run={run}>
-      <p>
-        This permanently deletes the schedule <Code value={name} /> of <Code value={queue} />. The messages that it has
-        pushed stay in the queue.
-      </p>
-      <Notice tone="warn">
-        A worker that declares this schedule will create it again. Remove it from the worker's code, or pause it
-        instead.
-      </Notice>
-    </Confirm>
+    <ConfirmSeen title="Delete schedule" verb="Delete" danger {...onSchedule(schedule, change)}>
+      {() => (
+        <>
+          <p>
+            This permanently deletes the schedule <Code value={name} /> of <Code value={queue} />. The messages that it
+            has pushed stay in the queue.
+          </p>
+          <Notice tone="warn">
+            A worker that declares this schedule will create it again. Remove it from the worker's code, or pause it
+            instead.
+          </Notice>
+        </>
+      )}
+    </ConfirmSeen>
   );
 }
 

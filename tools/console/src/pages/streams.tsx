@@ -1,13 +1,14 @@
 // Registered stream queries, and their state by source partition.
-import { api, get, send, withQuery } from "../api/client";
+import { api, get, see, send, withQuery, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
-import { Action, Confirm, Modal } from "../components/dialog";
+import { Action, Modal } from "../components/dialog";
 import { Field, Filters, type Values } from "../components/forms";
 import { KeyedList, useRows } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Notice, Page, Stat } from "../components/layout";
 import { Payload, Preview } from "../components/payload";
 import type { Column } from "../components/table";
 import { Code, Link, QueueLink, Time } from "../components/text";
+import { ConfirmSeen } from "../dialogs/seen";
 import { bytes, count, DASH, plural, visible } from "../format";
 import { here, navigate, params } from "../router";
 import { usePermissions } from "../session";
@@ -141,21 +142,34 @@ function Summary({ stream }: { stream: Detail }) {
   );
 }
 
-function DeleteStream({ stream: { name, stateRows } }: { stream: Detail }) {
-  const run = async ({ typed }: Values) => {
+function DeleteStream({ stream: { name, updatedAt } }: { stream: Detail }) {
+  const path = api(["streams", name]);
+  const run = async ({ typed }: Values, { revision }: Seen<Detail>) => {
     if (typed !== visible(name)) throw new Error("The name does not match. Nothing was deleted.");
-    await send("DELETE", api(["streams", name]));
+    await send("DELETE", path, undefined, revision);
     navigate("/streams");
     return `Deleted stream ${name}.`;
   };
   return (
-    <Confirm title="Delete stream" verb="Delete" danger run={run}>
-      <Notice tone="warn">
-        This permanently deletes <Code value={name} /> with {plural(stateRows, "state key")}. Open windows are not
-        emitted. Its queues and its consumer group remain.
-      </Notice>
-      <Field label="Type the stream's name to confirm" name="typed" required />
-    </Confirm>
+    <ConfirmSeen
+      title="Delete stream"
+      verb="Delete"
+      danger
+      read={() => see<Detail>(path)}
+      isShown={(current) => current.updatedAt === updatedAt}
+      run={run}
+    >
+      {({ stateRows }) => (
+        <>
+          <Notice tone="warn">
+            This permanently deletes <Code value={name} /> with all its state, which has{" "}
+            {plural(stateRows, "state key")} now. Open windows are not emitted. Its queues and its consumer group
+            remain.
+          </Notice>
+          <Field label="Type the stream's name to confirm" name="typed" required />
+        </>
+      )}
+    </ConfirmSeen>
   );
 }
 

@@ -1,13 +1,14 @@
 // Pending timers, by destination queue.
-import { api, get, send, withQuery } from "../api/client";
+import { api, get, see, send, withQuery, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
-import { Action, Confirm, Modal } from "../components/dialog";
+import { Action, Modal } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList } from "../components/keyed";
 import { Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import type { Column } from "../components/table";
 import { Badge, Code, Link, Text, Time } from "../components/text";
+import { ConfirmSeen } from "../dialogs/seen";
 import { count } from "../format";
 import { here, navigate, params } from "../router";
 import { usePermissions } from "../session";
@@ -51,19 +52,28 @@ const TIMERS: Column<Timer>[] = [
 const decode = (base64: string) =>
   new TextDecoder().decode(Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)));
 
-function CancelTimer({ timer: { queue, timerKey } }: { timer: Timer }) {
-  const run = async () => {
-    const { ok } = await send<{ ok: boolean }>("DELETE", api(["timers", queue, timerKey]));
-    if (!ok) throw new Error(`The timer is no longer pending. ${GONE}`);
+function CancelTimer({ timer: { queue, timerKey, messageId } }: { timer: Timer }) {
+  const path = api(["timers", queue, timerKey]);
+  const run = async (_: unknown, { revision }: Seen<unknown>) => {
+    await send("DELETE", path, undefined, revision);
     navigate(here({ key: null }));
     return `Cancelled ${timerKey}.`;
   };
   return (
-    <Confirm title="Cancel timer" verb="Delete timer" danger run={run}>
-      <p>
-        The message of <Code value={timerKey} /> will not be pushed to <Code value={queue} />.
-      </p>
-    </Confirm>
+    <ConfirmSeen
+      title="Cancel timer"
+      verb="Delete timer"
+      danger
+      read={() => see<Partial<Timer>>(path)}
+      isShown={(current) => current.messageId === messageId}
+      run={run}
+    >
+      {() => (
+        <p>
+          The message of <Code value={timerKey} /> will not be pushed to <Code value={queue} />.
+        </p>
+      )}
+    </ConfirmSeen>
   );
 }
 
