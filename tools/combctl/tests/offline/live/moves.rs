@@ -428,7 +428,7 @@ async fn a_filtered_export_hides_no_line_of_the_whole_one() {
     let (source, (moved, cli)) = (half_consumed().await, fresh());
     cli.text("queues configure q dedupWindowSeconds=0");
     let lines = Cli::of(&source).text("export q");
-    let last: String = lines.split_inclusive('\n').filter(|line| line.contains("b0")).collect();
+    let last: String = lines.split_inclusive('\n').filter(|line| line.contains(r#""b0""#)).collect();
     assert!(cli.feed("import -", &last, 2).error.contains("first line"));
     for group in ["billing", "late"] {
         assert!(popped(&moved, group).await.is_empty());
