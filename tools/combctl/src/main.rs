@@ -358,10 +358,10 @@ Examples:
     /// daemon decrypts all but the timers, whose `encryptedPayload` needs the key in `import`. In partition order,
     /// offloaded messages are first copied to TMPDIR.
     ///
-    /// An export that has failed or was killed ends with an incomplete line or a mark of blanks, and FILE.unfinished
-    /// exists beside its --output. `import` rejects these, but a filter such as `jq` removes the signs. Resume with the
-    /// same selection; that omits later messages of finished partitions, with status 1, and fails if the last
-    /// partition was removed.
+    /// The first and the last line have marks of white space, so `import` rejects an export that has failed or was cut.
+    /// A filter such as `jq` removes both marks, so check the exit status of `export` then. Until an export to --output
+    /// has finished, FILE.unfinished exists. Resume with the same selection; that omits later messages of finished
+    /// partitions, with status 1, and fails if the last partition was removed.
     #[command(after_help = "\
 Exit status: 0 success, 1 unreadable messages skipped, 2 unknown queue or unreadable directory.
 With --url also: 3 not found, 4 access denied, 5 daemon unavailable.

@@ -2,6 +2,7 @@
 
 mod description;
 mod earlier;
+mod ends;
 mod order;
 mod pipeline;
 mod printer;
@@ -26,8 +27,9 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 pub(crate) use self::description::{Contract, Description, Group, Marks, StoredQueue, Whole};
+pub(crate) use self::ends::EndCheck;
 pub(crate) use self::pipeline::{Exported, Position, each_line};
-pub(crate) use self::printer::{INTERRUPTED, Printer};
+pub(crate) use self::printer::Printer;
 pub(crate) use self::resume::{OutputFile, unfinished_mark};
 pub(crate) use self::timers::{TimerHead, stored_timers};
 use crate::directory::Directory;

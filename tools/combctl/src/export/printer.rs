@@ -1,30 +1,23 @@
-//! Prints exported lines, so that an output that ends early does not look complete.
+//! Prints exported lines, with the marks of `ends`.
 //!
-//! Every write but the last ends within a line, so a killed export leaves an incomplete line. An export that fails ends its
-//! last line, because it may be resumed, and then writes [`INTERRUPTED`].
+//! The end of the latest line stays in the buffer until it is known whether that line is the last.
 
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 
 use comb::telemetry::escape;
 use comb::types::{Offset, WallTime};
 
 use super::After;
-
-/// A last line without a line break. Parsers of JSON ignore it, also if a resumed export is appended.
-pub(crate) const INTERRUPTED: &[u8] = b" \t \t";
+use super::ends::{BEGIN, END, TAIL};
 
 const BUFFER_BYTES: usize = 64 << 10;
-
-/// A kill cannot split a write to a pipe that is no larger than this.
-const PIPE_BUF: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Terminal,
-    Pipe,
     Redirected,
     /// The file of `--output`.
     File,
@@ -34,8 +27,10 @@ enum Kind {
 pub(crate) struct Printer {
     out: File,
     kind: Kind,
+    /// It ends with `TAIL`, unless the output has no line yet.
     buffer: Vec<u8>,
-    has_written: bool,
+    /// The length to which a resumed file is truncated before the first write.
+    kept_bytes: Option<u64>,
     /// Whether it has been ended, or a write has failed.
     is_closed: bool,
     /// The message of the last line.
@@ -46,20 +41,20 @@ impl Printer {
     pub(super) fn to_stdout() -> io::Result<Printer> {
         // The buffer of `Stdout` would end each write at a line break.
         let out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        let kind = match out.is_terminal() {
-            true => Kind::Terminal,
-            false if out.metadata()?.file_type().is_fifo() => Kind::Pipe,
-            false => Kind::Redirected,
-        };
+        let kind = if out.is_terminal() { Kind::Terminal } else { Kind::Redirected };
         Ok(Printer::new(out, kind))
     }
 
-    pub(super) fn to_file(file: File) -> Printer {
-        Printer::new(file, Kind::File)
+    /// If the file has lines, `kept_bytes` is its length without the `END` and `TAIL` of the last one.
+    pub(super) fn to_file(file: File, kept_bytes: Option<u64>) -> Printer {
+        let mut printer = Printer::new(file, Kind::File);
+        printer.buffer.extend(kept_bytes.map_or("", |_| TAIL).bytes());
+        printer.kept_bytes = kept_bytes;
+        printer
     }
 
     fn new(out: File, kind: Kind) -> Printer {
-        Printer { out, kind, buffer: Vec::new(), has_written: false, is_closed: false, place: None }
+        Printer { out, kind, buffer: Vec::new(), kept_bytes: None, is_closed: false, place: None }
     }
 
     /// Lets only its owner read the output, if that is a file. Call it before the first line.
@@ -80,17 +75,25 @@ impl Printer {
     }
 
     pub(crate) fn put(&mut self, line: &str) -> io::Result<()> {
-        let start = self.buffer.len();
+        let is_first = self.buffer.is_empty();
         match self.kind {
             Kind::Terminal => writeln!(self.buffer, "{}", escape::json(line))?,
             _ => writeln!(self.buffer, "{line}")?,
         }
-        // The first byte goes out at once, because an empty output is that of an empty queue.
-        if start >= BUFFER_BYTES || (!self.has_written && self.kind != Kind::Terminal) {
-            self.has_written = true;
-            self.write(start + 1).inspect_err(|_| self.is_closed = true)?;
+        if is_first {
+            self.mark(BEGIN);
+        }
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.write(self.buffer.len() - TAIL.len()).inspect_err(|_| self.is_closed = true)?;
         }
         Ok(())
+    }
+
+    /// Adds a mark to the latest line.
+    fn mark(&mut self, mark: &str) {
+        if let Some(at) = self.buffer.len().checked_sub(TAIL.len()).filter(|_| self.kind != Kind::Terminal) {
+            self.buffer.splice(at..at, mark.bytes());
+        }
     }
 
     /// Records the message of the last line, so that a failure can say where to resume. `seen` is as in [`After`].
@@ -102,55 +105,33 @@ impl Printer {
 
     /// Writes and removes the first `bytes` of the buffer.
     fn write(&mut self, bytes: usize) -> io::Result<()> {
-        let limit = if self.kind == Kind::Pipe { PIPE_BUF } else { bytes };
-        let mut done = 0;
-        while done < bytes {
-            let end = if done + limit < bytes { within_line(&self.buffer, done + limit) } else { bytes };
-            match self.out.write(self.buffer.get(done..end).unwrap_or_default()) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => done += written,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => {
-                    // A full disk can end a file anywhere. Only a regular file can be truncated.
-                    let excess = (done - within_line(&self.buffer, done)) as u64;
-                    let _ =
-                        self.out.metadata().and_then(|it| self.out.set_len(it.len().saturating_sub(excess)));
-                    return Err(error);
-                }
-            }
-        }
-        self.buffer.drain(..bytes);
-        Ok(())
+        self.kept_bytes.take().map_or(Ok(()), |kept| self.out.set_len(kept))?;
+        self.out.write_all(self.buffer.drain(..bytes).as_slice())
     }
 
+    /// Call it only if the export has reached its end.
     pub(crate) fn end(mut self) -> io::Result<()> {
         self.is_closed = true;
+        self.mark(END);
         self.write(self.buffer.len())?;
         if self.is_file() && self.out.metadata()?.is_file() { self.out.sync_data() } else { Ok(()) }
     }
 }
 
-/// The last position up to `end` that is not beside a line break, or 0.
-fn within_line(bytes: &[u8], end: usize) -> usize {
-    (1..=end).rfind(|at| ![bytes.get(at - 1), bytes.get(*at)].contains(&Some(&b'\n'))).unwrap_or(0)
-}
-
 impl Drop for Printer {
+    /// Completes the last line of a failed export, so that a resumed one can be appended.
     fn drop(&mut self) {
-        if !self.is_closed {
-            // An output without lines stays empty, because scripts test for that.
-            if self.has_written && self.kind != Kind::Terminal {
-                self.buffer.extend_from_slice(INTERRUPTED);
-            }
-            // The command is already failing.
-            if self.write(self.buffer.len()).is_ok()
-                && let Some(place) = self.place.as_ref().filter(|_| !self.is_file())
-            {
-                crate::output::warn(&format!(
-                    "the export is incomplete; resume with --after {:?}",
-                    place.to_string()
-                ));
-            }
+        let has_new_lines = self.kept_bytes.is_none() || self.buffer.len() > TAIL.len();
+        // The command is already failing.
+        if !self.is_closed
+            && has_new_lines
+            && self.write(self.buffer.len()).is_ok()
+            && let Some(place) = self.place.as_ref().filter(|_| !self.is_file())
+        {
+            crate::output::warn(&format!(
+                "the export is incomplete; resume with --after {:?}",
+                place.to_string()
+            ));
         }
     }
 }
@@ -160,24 +141,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_does_not_end_beside_a_line_break() {
-        assert_eq!([0, 2, 3, 4, 5].map(|end| within_line(b"{1}\n{2}\n", end)), [0, 2, 2, 2, 5]);
-    }
-
-    #[test]
-    fn an_output_that_is_not_ended_keeps_its_lines_and_gets_the_mark() -> io::Result<()> {
-        for (lines, is_ended, expected) in
-            [(2, true, "{}\n{}\n"), (2, false, "{}\n{}\n \t \t"), (0, false, "")]
-        {
+    fn only_an_output_that_is_ended_gets_the_mark_of_its_end() -> io::Result<()> {
+        for (lines, is_ended, expected) in [
+            (1, true, "{<>}\n"),
+            (3, true, "{<}\n{}\n{>}\n"),
+            (2, false, "{<}\n{}\n"),
+            (0, true, ""),
+            (0, false, ""),
+        ] {
             let file = tempfile::NamedTempFile::new()?;
-            let mut printer = Printer::to_file(file.reopen()?);
+            let mut printer = Printer::to_file(file.reopen()?, None);
             (0..lines).try_for_each(|_| printer.put("{}"))?;
             if is_ended {
                 printer.end()?
             } else {
                 drop(printer)
             }
-            assert_eq!(std::fs::read_to_string(file.path())?, expected);
+            assert_eq!(std::fs::read_to_string(file.path())?, expected.replace('<', BEGIN).replace('>', END));
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use comb::io::with_path;
 use comb::types::{Offset, WallTime};
 use serde::{Deserialize, Serialize};
 
+use super::ends::END;
 use super::scope::Scope;
 use super::{After, Printer, Selection};
 use crate::failure::{Failure, failure};
@@ -57,8 +58,12 @@ impl OutputFile {
         scope.filter(|_| end > 0).map_or(Ok(()), |scope| scope.resume(&mut selection))?;
         let foreign =
             || rejected(&format!("is not an export of queue {:?}; name another file", selection.queue));
+        let mut kept_bytes = None;
         if end > 0 {
             let line = read(&file, line_start(&file, end - 1)?, end)?;
+            let open = line.trim_ascii_end().strip_suffix(b"}").ok_or_else(foreign)?;
+            kept_bytes =
+                Some(end - (line.len() - open.strip_suffix(END.as_bytes()).unwrap_or(open).len()) as u64);
             let place =
                 serde_json::from_slice::<Place>(&line).ok().filter(|place| place.queue == selection.queue);
             let Place { partition, offset, created_at, .. } = place.ok_or_else(foreign)?;
@@ -83,7 +88,7 @@ impl OutputFile {
             let _ = File::options().append(true).create(true).open(&mark).and_then(|mark| mark.sync_all());
             let _ = replace(&mark, &Scope::of(&selection));
         }
-        Ok((Printer::to_file(file), selection))
+        Ok((Printer::to_file(file, kept_bytes), selection))
     }
 
     /// Call it when the export has reached its end.
@@ -105,7 +110,7 @@ fn replace(path: &Path, value: &impl Serialize) -> io::Result<()> {
     fs::rename(&temporary, path)
 }
 
-/// The file that exists until an export is complete, because its lines do not show that. It contains the export's [`Scope`].
+/// The file that exists until an export is complete. It contains the export's [`Scope`].
 pub(crate) fn unfinished_mark(export: &Path) -> PathBuf {
     let mut name = export.as_os_str().to_owned();
     name.push(".unfinished");

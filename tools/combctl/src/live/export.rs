@@ -121,13 +121,13 @@ pub(crate) fn export(
         exporter.queue.marks.add_to(&mut line, &[]);
         exporter.printer.put(&line)?;
     }
-    exporter.printer.end()?;
     if born.is_some_and(|born| birth().is_some_and(|now| now != born)) {
         bail!(
             "queue {:?} was deleted and created again while it was read, so the output is incomplete",
             selection.queue
         );
     }
+    exporter.printer.end()?;
     if exporter.removed > 0 {
         warn(&format!(
             "partitions that were removed from the queue before they were read: {}",

@@ -8,15 +8,14 @@ use std::path::Path;
 use comb::encryption::Keyring;
 use ring::digest::{Context, SHA256};
 
-use super::Target;
 use super::line::Line;
 use super::ndjson::Lines;
 use super::plan::Summary;
 use super::progress::identity;
 use super::spool::Spool;
-use crate::export::{parse_time, unfinished_mark};
+use super::{Part, Target};
+use crate::export::{EndCheck, parse_time, unfinished_mark};
 use crate::failure::{Failure, bail, failure};
-use crate::output::warn;
 use crate::progress::Progress;
 use crate::repeats::Repeats;
 
@@ -125,7 +124,12 @@ impl Input {
     ) -> Result<BTreeMap<String, Summary>, Failure> {
         let (skip, mut hash, mut summaries) =
             (self.skip, Context::new(&SHA256), BTreeMap::<_, Summary>::new());
+        let (mut ends, needs_end, mut is_empty) = (EndCheck::default(), target.wants(Part::End), true);
         let lines = self.read("reading", |number, text, mut line| {
+            is_empty = false;
+            if needs_end {
+                ends.add(number, text, &line.queue, line.source.is_some())?;
+            }
             if number <= skip {
                 return Ok(());
             }
@@ -145,11 +149,16 @@ impl Input {
             summary.finishers.extend(line.finished_by);
             Ok(())
         });
-        let lines = lines.map_err(|failure| failure.note("nothing was stored"))?;
+        let lines = lines
+            .and_then(|lines| ends.finish().map(|()| lines))
+            .map_err(|failure| failure.note("nothing was stored"))?;
         if skip > lines {
             bail!("--skip {skip} passes over the whole file, which has {lines} line(s)");
-        } else if lines == 0 {
-            warn("the input is empty; if its queue is not, the export has not finished");
+        } else if needs_end && is_empty && skip == 0 {
+            bail!(
+                "the input is empty, so the export has failed or has found no message; nothing was stored. To accept an \
+                 empty input, add --without end. To move a queue without messages, use `combctl replay` or `combctl config`"
+            );
         }
         let id = identity(hash.finish());
         for summary in summaries.values_mut() {

@@ -65,6 +65,8 @@ pub(crate) enum Part {
     Streams,
     /// Messages that have expired are delivered.
     Expiry,
+    /// The input may be empty, or lack the last line of its export.
+    End,
 }
 
 /// Where messages go, and how fast.
@@ -138,8 +140,11 @@ pub(crate) fn import(
 /// # Errors
 /// As `import`.
 pub(crate) fn import_into(file: &Path, data: &Path, keys: &KeySource) -> Result<(), Failure> {
-    let target =
-        Target { to_data: Some(data.to_owned()), without: vec![Part::Evidence], ..Target::default() };
+    let target = Target {
+        to_data: Some(data.to_owned()),
+        without: vec![Part::Evidence, Part::End],
+        ..Target::default()
+    };
     copy_file((file, 0), &target, (&Connection::default(), keys), true).map(drop)
 }
 

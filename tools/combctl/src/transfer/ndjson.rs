@@ -4,6 +4,9 @@ use std::io::{self, BufRead, BufReader, Read};
 
 use super::line::Line;
 
+/// The last line of an export of release 0.5.0 that has failed.
+const INTERRUPTED: &[u8] = b" \t \t";
+
 /// Yields each line without its line ending and byte order mark. The input is UTF-8, or UTF-16 with a byte order mark,
 /// which Windows PowerShell writes.
 pub(super) struct Lines<'a> {
@@ -58,7 +61,7 @@ impl<'a> Lines<'a> {
         };
         let line = line.filter(|line| !line.contains('\0'));
         let line = line.ok_or_else(|| invalid("invalid text encoding; save the file as UTF-8"))?;
-        if line.as_bytes().starts_with(crate::export::INTERRUPTED) {
+        if line.as_bytes().starts_with(INTERRUPTED) {
             let queue = |text: &str| Line::parse(text.trim()).ok().map(|line| line.queue);
             self.is_interrupted |= queue(&line).is_none_or(|next| Some(next) != queue(&self.previous));
         }

@@ -226,8 +226,9 @@ async fn the_import_of_a_failed_or_killed_export_to_standard_output_fails() {
         fs::write(&file, input).unwrap();
         ctl(home.path(), &["import", file.to_str().unwrap(), "--to-data", target().1.to_str().unwrap()])
     };
-    assert!(import(b"").error.contains("the input is empty"));
-    let failed = ctl(&daemon.data(), &["export", &lane.queue, "--offsets=0"]).out + " \t \t";
+    // Release 0.5.0 ends a failed export like this.
+    let line = json!({"queue": lane.queue, "transactionId": "a", "payload": 1});
+    let failed = format!("{line}\n \t \t");
     let said = import(failed.as_bytes());
     assert!(said.status == 2 && said.error.contains("has failed"), "{said:?}");
     let other = json!({"queue": "other", "transactionId": "a", "payload": 1});

@@ -9,7 +9,7 @@ use testkit::desk::Desk;
 use testkit::lane::Lane;
 use testkit::{Daemon, SHARED, SMALL_FILES};
 
-use crate::ctl::{Said, copy, ctl, ctl_still};
+use crate::ctl::{Said, copy, ctl, ctl_still, message_lines};
 use crate::setups::{
     FIRST_SEGMENT, SECOND_CURSORS, SECOND_PAYLOAD, SECOND_SEGMENT, consumed, fill_until, filled, hundred,
     lane_on, last_group_in, small, target, write,
@@ -43,7 +43,7 @@ async fn a_backup_of_a_busy_daemon_is_a_directory_that_a_daemon_starts_on() {
     assert_eq!(made.status, 0, "{made:?}");
     assert_eq!(ctl_still(&path, &["verify"]).status, 0);
     let exported = ctl_still(&path, &["export", &lane.queue]).out;
-    assert!(exported.starts_with(&before) && exported.len() >= before.len());
+    assert!(message_lines(&exported).starts_with(&message_lines(&before)));
     let refused = ctl(&daemon.data(), &["backup", path.to_str().unwrap()]);
     assert!(refused.status == 2 && refused.error.contains("not empty"), "{refused:?}");
 
@@ -96,14 +96,12 @@ async fn a_restore_passes_by_damage_that_came_later_and_goes_by_time() {
         tokio::time::sleep(Duration::from_millis(2)).await; // times are shown in milliseconds
     }
     daemon.terminate(Duration::from_secs(20));
-    let all = ctl_still(&daemon.data(), &["export", &lane.queue]).out;
-    let third: Value = serde_json::from_str(all.lines().nth(2).unwrap()).unwrap();
+    let all = ctl_still(&daemon.data(), &["export", &lane.queue]).lines();
     let (_home, path) = target();
-    let time = third["createdAt"].as_str().unwrap();
+    let time = all[2]["createdAt"].as_str().unwrap();
     let made = ctl_still(&daemon.data(), &["restore", path.to_str().unwrap(), "--to-time", time]);
     assert_eq!(made.status, 0, "{made:?}");
-    let restored = ctl_still(&path, &["export", &lane.queue]).out;
-    assert_eq!(restored.lines().collect::<Vec<_>>(), all.lines().take(2).collect::<Vec<_>>());
+    assert_eq!(ctl_still(&path, &["export", &lane.queue]).lines(), all[..2]);
 
     let dump = ctl(&daemon.data(), &["--json", "dump"]).out;
     let messages = dump.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -120,11 +118,10 @@ async fn a_restore_passes_by_damage_that_came_later_and_goes_by_time() {
     assert_eq!(ctl(path.as_ref(), &["export", &lane.queue]).out.lines().count(), 2);
     // The third message is restored from its copy in the cursor file.
     for line in [1, 3] {
-        let message: Value = serde_json::from_str(all.lines().nth(line).unwrap()).unwrap();
-        let (time, path) = (message["createdAt"].as_str().unwrap(), format!("{path}-to-{line}"));
+        let (time, path) = (all[line]["createdAt"].as_str().unwrap(), format!("{path}-to-{line}"));
         let made = ctl_still(damaged.path(), &["restore", &path, "--to-time", time]);
         assert_eq!(made.status, 0, "{made:?}");
-        assert!(ctl(path.as_ref(), &["export", &lane.queue]).out.lines().eq(all.lines().take(line)));
+        assert_eq!(ctl(path.as_ref(), &["export", &lane.queue]).lines(), all[..line]);
     }
     let beyond = ctl_still(&daemon.data(), &["restore", &format!("{path}-2"), "--to-seq", "1000000"]);
     assert!(beyond.status == 2 && beyond.error.contains("they end with seq"), "{beyond:?}");

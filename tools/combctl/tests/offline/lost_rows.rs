@@ -64,7 +64,9 @@ async fn copies_name_the_lost_rows_and_keep_the_rest() {
             }
             assert_eq!(ctl(Path::new(again), &["verify"]).status, 1);
             assert!(
-                ctl(&saved, &["import", "/dev/null", "--to-data", again]).error.contains("incomplete backup")
+                ctl(&saved, &["import", "/dev/null", "--without=end", "--to-data", again])
+                    .error
+                    .contains("incomplete backup")
             );
             fs::remove_file(Path::new(again).join("INCOMPLETE")).unwrap();
             fs::create_dir(Path::new(again).join("INCOMPLETE")).unwrap();

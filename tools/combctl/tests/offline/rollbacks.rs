@@ -120,7 +120,7 @@ async fn a_corrupt_last_commit_holds_work_and_a_torn_one_does_not() {
                 1
             );
             let init = ["cluster", "init", "--address", "127.0.0.1:1", "--yes"];
-            let import = ["import", "/dev/null", "--to-data", data.to_str().unwrap()];
+            let import = ["import", "/dev/null", "--without=end", "--to-data", data.to_str().unwrap()];
             for said in [ctl(&data, &init), ctl(&data, &import)] {
                 assert!(said.status == 2 && said.error.contains("may have been confirmed"), "{said:?}");
             }

@@ -5,6 +5,7 @@ mod configuration;
 mod connection;
 mod consume;
 mod controls;
+mod cut_exports;
 mod decisions;
 mod dispatch;
 mod memory;

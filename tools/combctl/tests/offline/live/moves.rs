@@ -350,11 +350,13 @@ async fn a_live_export_fails_if_its_queue_is_created_again() {
     source.api.push_items((0..1500).map(item).collect()).await;
     // The first page is larger than the pipe, so the export waits there.
     let mut child = cli.command("export q").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    lines.next().unwrap().unwrap();
+    let (mut output, mut lines) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+    output.read_line(&mut lines).unwrap();
     cli.text("queues delete q --yes");
     source.push(&["new"]).await;
-    assert!(lines.count() < 1499 && !child.wait().unwrap().success());
+    output.read_to_string(&mut lines).unwrap();
+    assert!(lines.lines().count() < 1500 && !child.wait().unwrap().success());
+    assert!(fresh().1.feed("import -", lines, 2).error.contains("lacks its last line"));
 }
 
 #[tokio::test]
