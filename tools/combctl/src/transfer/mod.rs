@@ -95,9 +95,6 @@ pub(crate) struct Target {
     /// Maximum messages per request, up to 1000 [default: 1000, or 100 with --rate]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     batch: Option<u32>,
-    /// Accepted for existing scripts. The target has the progress.
-    #[arg(long, hide = true, alias = "stored")]
-    progress_file: Vec<String>,
 }
 
 impl Target {

@@ -187,7 +187,7 @@ async fn a_copy_names_a_paused_schedule() {
 #[tokio::test]
 async fn an_interrupted_export_or_replay_resumes() {
     let (daemon, lane, exported) = written("resumed").await;
-    let (data, (home, path)) = (daemon.data(), target());
+    let (data, (_home, path)) = (daemon.data(), target());
     let export = ["export", &lane.queue, "--output", path.to_str().unwrap(), "--resume"];
     for written in [5, exported.len() / 2, exported.len() - 1, exported.len()] {
         fs::write(&path, &exported[..written]).unwrap();
@@ -201,9 +201,8 @@ async fn an_interrupted_export_or_replay_resumes() {
         assert_eq!(fs::read_to_string(&path).unwrap(), other);
     }
 
-    let ((new, _), progress) = (small("target"), home.path().join("progress"));
-    let replay =
-        ["--json", "replay", &lane.queue, "--to", &new.url(), "--progress-file", progress.to_str().unwrap()];
+    let (new, _) = small("target");
+    let replay = ["--json", "replay", &lane.queue, "--to", &new.url()];
     let mut slow = Command::new(env!("CARGO_BIN_EXE_combctl"));
     let mut slow =
         slow.arg("--data").arg(&data).args(replay).args(["--rate=1", "--batch=80"]).spawn().unwrap();

@@ -139,10 +139,12 @@ async fn a_replay_into_a_directory_is_stored_as_a_daemon_stores_it_and_once() {
 #[tokio::test]
 async fn a_replay_fills_a_replaced_target_and_completes_a_half_created_one() {
     let (old, from) = stopped("replaced").await;
-    let (home, path) = target();
-    let progress = home.path().join("progress");
-    let (to, file) = (path.to_str().unwrap(), progress.to_str().unwrap());
-    let replay = ["--json", "replay", &from.queue, "--to-data", to, "--progress-file", file];
+    let (_home, path) = target();
+    let replay = ["--json", "replay", &from.queue, "--to-data", path.to_str().unwrap()];
+    for removed in ["--progress-file", "--stored"] {
+        let said = ctl(&old.data(), &[&replay[..], &[removed, "1"]].concat());
+        assert!(said.status == 2 && said.error.contains(removed) && !path.exists(), "{said:?}");
+    }
     fs::create_dir_all(path.join("segments")).unwrap();
     fs::write(path.join("LOCK"), "").unwrap();
     assert_eq!(ctl_still(&old.data(), &replay).json()["stored"], 8);

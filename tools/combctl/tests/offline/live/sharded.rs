@@ -91,14 +91,9 @@ async fn imports_and_replays_resume_without_deduplication() {
     let source = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "source");
     Cli::of(&source).feed("push source --partition-field p", payloads(40), 0);
     let lines = Cli::of(&source).text("export source");
-    let (data, directory) = (source.api.daemon.data(), tempfile::tempdir().unwrap());
-    let (url, progress) = (lanes[0].api.daemon.url(), directory.path().join("progress"));
+    let (data, url) = (source.api.daemon.data(), lanes[0].api.daemon.url());
     let replay = format!("--data {} replay source", data.display());
-    for (queue, command) in [
-        ("orders1", "import -".to_owned()),
-        ("orders2", replay.clone()),
-        ("orders3", format!("{replay} --progress-file {}", progress.display())),
-    ] {
+    for (queue, command) in [("orders1", "import -"), ("orders2", &replay)] {
         // Under its contract, shard 1 rejects these transaction ids.
         cli.text(&format!("queues configure {queue} dedupWindowSeconds=0"));
         cli.text(&format!("contracts set {queue} g requiredEffect=x --shard 1"));
