@@ -242,7 +242,7 @@ async fn live(
     }
     // This fails only if storage has failed, which ends the daemon below. The next start then reports the copy.
     let _ = settling.await;
-    let _renewal = Renewal::start(&settings.data);
+    let _renewal = Renewal::start(&settings.data, &status.meters().reservation);
     if archiver.is_some() && status.has_contracts() {
         let _ = tokio::time::timeout(ARCHIVE_WAIT, origin::follow_archive(&handle, false)).await;
         if !origin::is_archive_compared(&status) {

@@ -5,8 +5,8 @@
 //! is committed, so a copy waits for a while before it forgets that.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -15,6 +15,7 @@ use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss
 use crate::broker::runtime::handle::Handle;
 use crate::broker::runtime::origin::{self, DirectoryCopy};
 use crate::io::origin::Renewal;
+use crate::io::reservation::Reservation;
 use crate::replication::{ClusterStatus, Role};
 use crate::service::Service;
 use crate::tasks;
@@ -29,7 +30,8 @@ pub(super) struct CopiedMember {
     is_settled: Arc<AtomicBool>,
     /// The term of the leader that this member follows, and since when that leader has been ready.
     following: Option<(u64, Instant)>,
-    renewal: OnceLock<Option<Renewal>>,
+    /// The thread is replaced whenever the directory is opened again, because each engine has its own reservation.
+    renewal: (Reservation, Option<Renewal>),
     /// The last term in which this member, as the leader, has reported a loss.
     reported_term: u64,
 }
@@ -43,7 +45,7 @@ impl CopiedMember {
             data,
             is_settled: Arc::default(),
             following: None,
-            renewal: OnceLock::new(),
+            renewal: (Reservation::default(), None),
             reported_term: 0,
         }
     }
@@ -82,7 +84,10 @@ impl CopiedMember {
 
     /// Call it periodically while the directory is open.
     pub(super) fn observe(&mut self, status: &ClusterStatus, service: &Service) {
-        self.renewal.get_or_init(|| Renewal::start(&self.data));
+        let reservation = &service.status.meters().reservation;
+        if !self.renewal.0.is_same(reservation) {
+            self.renewal = (reservation.clone(), Renewal::start(&self.data, reservation));
+        }
         let leader = status.leader.as_ref().map(|(id, _)| *id).filter(|id| Some(*id) != status.node);
         let is_ready = status.members.iter().any(|it| Some(it.id) == leader && it.is_ready == Some(true));
         let same = self.following.filter(|(term, _)| *term == status.term);

@@ -196,7 +196,7 @@ impl Builder {
             start_storage(broker, Arc::clone(&status)).map_err(start_failed)?;
         crate::archive::start_tiering(&settings, None, &status);
         let settled = executor.run(origin::settle(&handle, &config.data, copy));
-        let renewal = Renewal::start(&config.data);
+        let renewal = Renewal::start(&config.data, &status.meters().reservation);
         let service = Service::new(config, status);
         service.attach(handle);
         let shutdown = Box::new(move || {

@@ -17,7 +17,7 @@ use super::SyncMode;
 const NO_COMPRESSION: IFlags = IFlags::from_bits_retain(0x400);
 
 /// The magic number of XFS in `statfs(2)`.
-const XFS: u32 = 0x5846_5342;
+pub(super) const XFS: u32 = 0x5846_5342;
 
 /// A class of file systems.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,35 +81,6 @@ pub(super) fn allocate_zeroed(file: BorrowedFd<'_>, bytes: u64) -> rustix::io::R
     match retry_on_intr(|| fallocate(file, FallocateFlags::ZERO_RANGE, 0, bytes)) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM) => Ok(false),
         result => result.map(|()| true),
-    }
-}
-
-/// Gives the files that a daemon writes, or has prepared, blocks of their own. On XFS, `cp` shares the blocks of a file with
-/// its copy, and a write to a shared block fails on a full disk.
-pub(super) fn unshare_newest(directory: &Path) {
-    /// The active file of a log and its prepared successors are among this many.
-    const NEWEST: usize = 4;
-    if !rustix::fs::statfs(directory).is_ok_and(|stat| stat.f_type as u32 == XFS) {
-        return;
-    }
-    let mut paths = vec![directory.join("SUPERBLOCK"), directory.join("DURABLE")];
-    for (folder, extension) in [("cursors", "wal"), ("raft", "log"), ("segments", "seg")] {
-        let entries = directory.join(folder).read_dir().into_iter().flatten().flatten();
-        let mut files: Vec<_> =
-            entries.map(|it| it.path()).filter(|it| it.extension() == Some(extension.as_ref())).collect();
-        files.sort_unstable();
-        // A segment with an index is sealed.
-        paths.extend(files.into_iter().rev().take(NEWEST).filter(|it| !it.with_extension("idx").exists()));
-    }
-    for path in paths {
-        let unshared = std::fs::File::options().write(true).open(&path).and_then(|file| {
-            let (flags, bytes) =
-                (FallocateFlags::UNSHARE_RANGE | FallocateFlags::KEEP_SIZE, file.metadata()?.len());
-            Ok(retry_on_intr(|| fallocate(&file, flags, 0, bytes.max(1)))?)
-        });
-        if let Some(error) = unshared.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
-            tracing::warn!(?path, %error, "this file may share its blocks with a copy, so a full disk can stop the daemon");
-        }
     }
 }
 

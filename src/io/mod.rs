@@ -37,6 +37,7 @@ mod progress;
 mod reclaim;
 pub(crate) mod remote;
 pub(crate) mod removal_marker;
+pub(crate) mod reservation;
 pub(crate) mod schedule;
 pub(crate) mod shard_marker;
 #[cfg(any(test, feature = "sim"))]

@@ -19,12 +19,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify;
 
+use super::reservation::Reservation;
 use crate::sync::Mutex;
 
 const NAME: &str = "ORIGIN";
 
 /// The file is also replaced at this interval, because inotify may be unavailable and does not see other machines.
 const INTERVAL: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
+
+/// The interval while the space of the log cannot be reserved.
+const RETRY: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// The minimum time between two replacements of the file.
 const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
@@ -108,7 +112,8 @@ pub(crate) fn renew(directory: &Path, before_writing: impl FnOnce()) {
     }
 }
 
-/// A thread that replaces the file whenever a process has opened it. The thread ends when this is dropped.
+/// A thread that replaces the file whenever a process has opened it, and then renews the [`Reservation`], which a copy
+/// can have cancelled. The thread ends when this is dropped.
 pub(crate) struct Renewal {
     stop: io::PipeWriter,
     thread: JoinHandle<()>,
@@ -116,16 +121,16 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     /// Starts the thread. A failure is only logged, because it must not prevent the daemon from starting.
-    pub(crate) fn start(directory: &Path) -> Option<Renewal> {
+    pub(crate) fn start(directory: &Path, reservation: &Reservation) -> Option<Renewal> {
         let watch = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK)
             .and_then(|watch| inotify::add_watch(&watch, directory, inotify::WatchFlags::OPEN).map(|_| watch))
             .inspect_err(|error| {
                 tracing::warn!(%error, "inotify is unavailable, so a copy from the last minute before a crash may not be recognized");
             });
-        let directory = directory.to_owned();
+        let (directory, reservation) = (directory.to_owned(), reservation.clone());
         let spawn = || {
             let (stopped, stop) = io::pipe()?;
-            let run = move || keep_renewing(&directory, watch.ok().as_ref(), &stopped);
+            let run = move || keep_renewing(&directory, &reservation, watch.ok().as_ref(), &stopped);
             let thread = super::spawn("origin", run)?;
             io::Result::Ok(Renewal { stop, thread })
         };
@@ -139,12 +144,18 @@ impl Renewal {
     }
 }
 
-fn keep_renewing(directory: &Path, watch: Option<&OwnedFd>, stopped: &io::PipeReader) {
+fn keep_renewing(
+    directory: &Path,
+    reservation: &Reservation,
+    watch: Option<&OwnedFd>,
+    stopped: &io::PipeReader,
+) {
     loop {
-        super::filesystem::unshare_newest(directory);
+        reservation.renew(directory);
         let mut events = vec![PollFd::new(stopped, PollFlags::IN)];
         events.extend(watch.map(|watch| PollFd::new(watch, PollFlags::IN)));
-        let is_due = poll(&mut events, Some(&INTERVAL)) == Ok(0);
+        let is_short = reservation.shortage().is_some();
+        let is_due = poll(&mut events, Some(if is_short { &RETRY } else { &INTERVAL })) == Ok(0) && !is_short;
         if is_due || watch.is_some_and(was_opened) {
             // Discard the pending events, including the one for this thread's own read, because they concern the old
             // file.
@@ -195,7 +206,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (directory, path) = (directory.path(), directory.path().join(NAME));
         write(directory, None).unwrap();
-        let (renewal, before) = (Renewal::start(directory).unwrap(), path.metadata().unwrap());
+        let (renewal, before) =
+            (Renewal::start(directory, &Reservation::default()).unwrap(), path.metadata().unwrap());
         // The open file keeps its inode number from being used again.
         let mut copy = File::open(&path).unwrap();
         testkit::wait::block_until(|| path.metadata().unwrap().ino() != before.ino());

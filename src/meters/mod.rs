@@ -303,6 +303,8 @@ pub struct Meters {
     pub(crate) corrupt_reads: Number,
     /// The numbers of the segment and the cursor file to which the last frames went, or 0 before the first.
     pub(crate) written_files: [Number; 2],
+    /// Whether the space of those files is still reserved.
+    pub(crate) reservation: crate::io::reservation::Reservation,
     /// Polls that wait.
     pub parked: Number,
     /// Commands that storage took and did not answer, parked polls and fetches excepted.

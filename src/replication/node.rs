@@ -68,6 +68,7 @@ impl Node {
         Layout::new(&settings.data).check_location()?;
         create_data_dir(&settings.data)?;
         let lock = Arc::new(LockGuard::acquire(&settings.data)?);
+        crate::io::reservation::reserve(&settings.data)?;
         let (fs, layout, clock) =
             (OsFs::for_serving(&settings.data)?, Layout::new(&settings.data), Clock::system());
         let ids = IdSource::system(clock.clone());

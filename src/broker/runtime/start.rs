@@ -346,6 +346,7 @@ fn run(
     let _lock = LockGuard::acquire(root)?;
     let fs = OsFs::for_serving(root)?;
     reject_member(&fs, root)?;
+    seam::reservation::reserve(root)?;
     // A node that never joined a cluster leaves the mark without any data.
     crate::io::remove_if_there(&fs, &Layout::new(root).member_mark())?;
     let ring = open_ring(&fs, settings.backend, &status)?;

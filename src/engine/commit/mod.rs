@@ -350,8 +350,16 @@ impl<R: Ring> Engine<R> {
         self.pipeline.slots_in_use() < depth && !self.write_behind.is_full(&self.pipeline)
     }
 
+    /// Whether the log's files have blocks of their own, so that a full disk cannot fail a write to them.
+    fn is_reserved(&self) -> bool {
+        self.meters.reservation.shortage().is_none()
+    }
+
     /// Returns whether the cursor file can take the open commit's records, after rolling to the next file if necessary.
     fn make_cursor_file_room(&mut self) -> bool {
+        if !self.is_reserved() {
+            return false;
+        }
         let bytes =
             frame_bytes(self.pipeline.open().deltas.len() + self.repetition_bytes() + FRAME_HEADER_BYTES);
         if !self.checkpoints.renewal_rolls_now(&self.cursors, self.pipeline.submitted())
@@ -632,11 +640,12 @@ impl<R: Ring> Engine<R> {
             return Some(Duration::ZERO);
         }
         let now = self.clock.boot_us();
-        let noop = self.noop_due_us().filter(|_| self.noop_has_room());
+        let noop = self.noop_due_us().filter(|_| self.noop_has_room() && self.is_reserved());
         let batch = self.write_behind.due_us(self.pipeline.submitted());
         let retries = [self.segments.again_at_us, self.cursors.again_at_us, self.checkpoints.retry_at_us()];
         let retries = retries.into_iter().filter(|retry_us| *retry_us > now);
-        let timers = [noop, self.reads.tail_due_us(), batch, self.purge.due_us()];
+        let reservation = (!self.is_reserved()).then_some(now + RETRY_US);
+        let timers = [noop, self.reads.tail_due_us(), batch, self.purge.due_us(), reservation];
         let due = timers.into_iter().flatten().chain(retries).min()?;
         Some(Duration::from_micros(due.saturating_sub(now)))
     }

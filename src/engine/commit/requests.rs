@@ -47,9 +47,10 @@ impl<R: Ring> Engine<R> {
 
     /// The free bytes, if there is no space for the next cursor file or for checkpoints of the row tables. The rest of
     /// the active cursor file is then kept for pops, acks and deletes, because no commit is possible once it is full.
+    /// Files that have lost their reserved space count as such a shortage, and take no commit at all.
     pub(super) fn cursor_file_shortage(&self) -> Option<u64> {
         let exhausted = self.checkpoints.headroom().exhausted(self.settings.reserve_bytes);
-        self.space.cursor_file_shortage(&self.cursors).or(exhausted)
+        self.space.cursor_file_shortage(&self.cursors).or(exhausted).or(self.meters.reservation.shortage())
     }
 
     /// The maximum size of a commit's records.
