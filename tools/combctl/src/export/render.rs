@@ -10,11 +10,11 @@ use comb::encryption::Keyring;
 use comb::engine::Layout;
 use comb::format::entry::Entry;
 use comb::format::file_header::FileKind;
-use comb::format::lost::is_marker;
-use comb::format::run::RUN_HEADER_BYTES;
+use comb::format::lost::{is_marker, repair_run};
+use comb::format::run::{RUN_HEADER_BYTES, RunHeader};
 use comb::index::runs::Run;
 use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
-use comb::types::{FileNumber, Offset, WallTime};
+use comb::types::{FileNumber, LogId, Offset, WallTime};
 
 use super::Message;
 use super::earlier::Ids;
@@ -84,6 +84,7 @@ impl Segment {
 pub(super) struct Renderer<'a> {
     layout: Layout,
     view: View,
+    log: LogId,
     queue: &'a str,
     keys: &'a Keyring,
     open: Mutex<HashMap<FileNumber, Arc<Segment>>>,
@@ -95,6 +96,7 @@ impl<'a> Renderer<'a> {
         Renderer {
             layout: directory.layout.clone(),
             view: directory.view.clone(),
+            log: directory.log(),
             queue,
             keys,
             open: Mutex::default(),
@@ -152,9 +154,17 @@ impl<'a> Renderer<'a> {
         read.into_iter().map(|(_, bytes)| bytes)
     }
 
+    /// The stored run of a piece, with invalid bytes in place of the blocks that a local file has lost.
+    fn remains(&self, piece: &Piece) -> Option<Bytes> {
+        let place = piece.run.place;
+        let segment = self.segment(place.segment).ok().filter(|it| it.file.offloaded_by().is_none())?;
+        comb::unstable::read_despite_loss(&segment.file, place.position, piece.stored_bytes()).ok()
+    }
+
     pub(super) fn render(&self, job: &[Piece]) -> Vec<(Arc<Stretch>, Offset, Outcome)> {
         let (mut outcomes, mut decryptor) = (Vec::new(), self.keys.decryptor());
-        for (&Piece { ref stretch, run, first, last, .. }, bytes) in job.iter().zip(self.read(job)) {
+        for (piece, bytes) in job.iter().zip(self.read(job)) {
+            let &Piece { ref stretch, run, first, last, .. } = piece;
             let bytes = match bytes {
                 Err(error) if !is_loss(&error) => {
                     outcomes.push((Arc::clone(stretch), first, Outcome::Failed(error.into())));
@@ -162,45 +172,46 @@ impl<'a> Renderer<'a> {
                 }
                 bytes => bytes.map_err(|error| error.to_string()),
             };
+            let mut line_of = |offset, entry: &Entry<'_>| {
+                let (queue, partition, created) = (self.queue, &*stretch.name, run.created);
+                let message = Message { queue, partition, offset, created, entry, is_repeat: false };
+                let line = decryptor.entry(entry).map(|entry| Message { entry: &entry, ..message }.line());
+                line.map_or_else(
+                    |error| Outcome::Failed(error.into()),
+                    |line| Outcome::Line { line, ids: Ids::of(entry), created },
+                )
+            };
+            let mut add = |offset, outcome| outcomes.push((Arc::clone(stretch), offset, outcome));
             let mut next = first;
-            while next <= last {
-                let range = (next, last);
+            let decoded = bytes.as_ref().map_err(String::clone).and_then(|bytes| {
                 let each = |offset: Offset, entry: &Entry<'_>| {
-                    if is_marker(entry) {
-                        next = offset.next();
-                        return;
+                    if !is_marker(entry) {
+                        add(offset, line_of(offset, entry));
                     }
-                    let message = Message {
-                        queue: self.queue,
-                        partition: &stretch.name,
-                        offset,
-                        created: run.created,
-                        entry,
-                        is_repeat: false,
-                    };
-                    let line =
-                        decryptor.entry(entry).map(|entry| Message { entry: &entry, ..message }.line());
-                    let outcome = line.map_or_else(
-                        |error| Outcome::Failed(error.into()),
-                        |line| Outcome::Line { line, ids: Ids::of(entry), created: run.created },
-                    );
-                    outcomes.push((Arc::clone(stretch), offset, outcome));
                     next = offset.next();
                 };
-                let decoded = bytes.as_ref().map_err(String::clone).and_then(|bytes| {
-                    decode_run(&self.layout, stretch.partition, &run, bytes, range, each)
-                        .map_err(|error| error.to_string())
+                decode_run(&self.layout, stretch.partition, &run, bytes, (first, last), each)
+                    .map_err(|error| error.to_string())
+            });
+            let Err(cause) = decoded else { continue };
+            // The rest is read as a salvage would leave it, so that both lose the same messages as `verify` reports.
+            let lost = || Outcome::Lost { segment: run.place.segment, cause: cause.clone() };
+            let stored = bytes.ok().or_else(|| self.remains(piece)).unwrap_or_default();
+            let repaired = repair_run(self.log, &run.header(stretch.partition), &stored);
+            if let Some((header, body)) =
+                RunHeader::decode(&repaired.bytes).ok().zip(repaired.bytes.get(RUN_HEADER_BYTES..))
+            {
+                // The messages after a failure are counted below.
+                let _ = header.messages(body, next, last, |offset, entry| {
+                    if repaired.lost.iter().any(|range| range.contains(&offset)) {
+                        add(offset, lost());
+                    } else if !is_marker(entry) {
+                        add(offset, line_of(offset, entry));
+                    }
+                    next = offset.next();
                 });
-                // One corrupt message does not hide the following ones.
-                if let Err(error) = decoded {
-                    outcomes.push((
-                        Arc::clone(stretch),
-                        next,
-                        Outcome::Lost { segment: run.place.segment, cause: error },
-                    ));
-                    next = next.next();
-                }
             }
+            (next.0..=last.0).for_each(|offset| add(Offset(offset), lost()));
         }
         outcomes
     }

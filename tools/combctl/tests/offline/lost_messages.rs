@@ -8,7 +8,7 @@ use testkit::lane::Lane;
 use testkit::wait::until;
 use testkit::{Daemon, SMALL_FILES};
 
-use crate::ctl::ctl;
+use crate::ctl::{Said, ctl};
 use crate::live::Cli;
 use crate::setups::{FIRST_SEGMENT, fill, fill_until, lane_on, small, target, write};
 
@@ -187,4 +187,25 @@ async fn a_replay_passes_the_dead_letters_of_lost_messages() {
     let mut purge = cli.command("dlq purge Q --yes --error");
     crate::live::finish(purge.arg("lost to disk corruption"), 0);
     assert!(lane.dead_letters().await.is_empty());
+}
+
+#[tokio::test]
+async fn an_export_or_a_replay_of_an_unrepaired_queue_lacks_only_the_messages_that_verify_names() {
+    let lane = prepared("unrepaired").await;
+    fill(&Lane { queue: "filler".into(), ..lane.clone() }).await;
+    lane.api.daemon.terminate(Duration::from_secs(20));
+    let (data, (_home, moved)) = (lane.api.daemon.data(), target());
+    write(&data, FIRST_SEGMENT, BLOCK, &[0xAB; 4096]);
+    let lost = lost_in(&ctl(&data, &["--json", "verify"]).json());
+    let kept: Vec<_> = (0..MESSAGES).filter(|it| !lost.contains(it)).map(id).collect();
+    let ids = |said: &Said| said.lines().iter().map(|it| it["transactionId"].clone()).collect::<Vec<_>>();
+    let exported = ctl(&data, &["export", &lane.queue]);
+    assert_eq!(ids(&exported), kept);
+    let replayed =
+        ctl(&data, &["replay", &lane.queue, "--to-data", moved.to_str().unwrap(), "--without=evidence"]);
+    assert_eq!(ids(&ctl(&moved, &["export", &lane.queue])), kept, "{replayed:?}");
+    for said in [exported, replayed] {
+        let named = format!("messages {} to {} of partition", lost.start, lost.end - 1);
+        assert!(said.status == 1 && said.error.matches(&named).count() == 1, "{}", said.error);
+    }
 }
