@@ -45,7 +45,7 @@ envelope!(
         "progress" progress: Option<Text<'a>> => {"maxLength": 2048},
         /// The queue has none of these messages from before its deduplication window, which saves a search.
         "fresh" is_fresh: Option<bool>,
-        /// Only reports which messages the queue has. Not allowed with timers.
+        /// Stores nothing. It reports which items the queue has, and rejects one that is too large.
         "dryRun" is_dry_run: Option<bool>,
         /// Either only messages or only timers. Without this field, the response describes the queue.
         "items" items: Option<Items<CopyItem<'a>>> => {"maxItems": ITEMS_MAX},
@@ -219,11 +219,9 @@ impl Service {
         let messages = self.copied_messages(queue, items)?;
         let copied = if items.iter().any(|item| given(&item.timer_key).or(given(&item.deliver_at)).is_some())
         {
-            if is_dry_run {
-                return Err(invalid("dryRun does not apply to timers"));
-            }
             let ops = items.iter().zip(messages).map(|(item, message)| item.timer(message));
-            self.run(CopyTimers::new(queue.to_owned(), ops.collect::<Result<_, _>>()?, advance)).await??
+            self.run(CopyTimers::new(queue.to_owned(), ops.collect::<Result<_, _>>()?, advance, is_dry_run))
+                .await??
         } else {
             let terms = items.iter().map(|item| item.terms(is_set(request.is_fresh))).collect();
             self.run(CopyMessages { queue: queue.to_owned(), messages, terms, advance, is_dry_run }).await?

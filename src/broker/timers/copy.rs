@@ -33,15 +33,28 @@ pub(crate) struct CopyTimers {
     searches: Vec<(usize, Search)>,
     results: Vec<Copied>,
     advance: Option<Advance>,
+    is_dry_run: bool,
 }
 
 /// It has no results if an earlier attempt has stored the request.
 type CopiedTimers = Result<Option<Vec<Copied>>, TableFull>;
 
 impl CopyTimers {
-    pub(crate) fn new(queue: String, ops: Vec<TimerOp>, advance: Option<Advance>) -> CopyTimers {
+    pub(crate) fn new(
+        queue: String,
+        ops: Vec<TimerOp>,
+        advance: Option<Advance>,
+        is_dry_run: bool,
+    ) -> CopyTimers {
         let searches = (0..ops.len()).map(|index| (index, Search::new(false))).collect();
-        CopyTimers { queue, results: vec![Copied::Stored(Offset(0)); ops.len()], ops, searches, advance }
+        CopyTimers {
+            queue,
+            results: vec![Copied::Stored(Offset(0)); ops.len()],
+            ops,
+            searches,
+            advance,
+            is_dry_run,
+        }
     }
 
     /// Removes the timers that are pending or have fired.
@@ -74,6 +87,9 @@ impl CopyTimers {
         let bytes =
             footprint.record_bytes + self.advance.as_ref().map_or(0, |it| it.record_bytes(&self.queue));
         cx.room_in_one_commit(bytes)?;
+        if self.is_dry_run {
+            return Ok(plan.map(|_| Some(std::mem::take(&mut self.results))));
+        }
         cx.reserve(bytes)?;
         Ok(plan.map(|plan| {
             rider.stage(cx, plan);

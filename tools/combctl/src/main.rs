@@ -400,7 +400,7 @@ Examples:
     /// Messages that share a transaction id are all stored if they differ in `messageId` or `offset`. If the target
     /// has another payload under an id or another timer under a key, or has only the id left, the line is named and
     /// the exit status is 1. Requests are sent one at a time, split if they are too large, and retried for at least
-    /// 30 seconds. A message that is too large stops the command.
+    /// 30 seconds. If a message exceeds a size limit of the target, nothing is stored.
     #[command(after_help = "\
 Exit status: 0 success, 1 messages skipped because their transaction id is in use, 2 rejected or incomplete.
 
@@ -420,8 +420,8 @@ Examples:
     },
     /// Export from a data directory or an archive, and import in the same step.
     ///
-    /// See `export` for the selection, and `import` for what the target gets. It needs no temporary copy, and also
-    /// carries the options and groups of a queue without messages.
+    /// See `export` for the selection, and `import` for what the target gets. It reads the selection twice instead of
+    /// keeping a temporary copy, and also carries the options and groups of a queue without messages.
     ///
     /// A repeated replay stores exactly the messages that no earlier one has stored, even if the source has received
     /// more, or the target has removed the copies. In an unfinished one, an age such as `--since 1h` keeps its first

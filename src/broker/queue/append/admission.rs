@@ -263,7 +263,7 @@ pub(in crate::broker) fn check_names(cx: &Staging<'_>, batches: &[PushGroup]) ->
 ///
 /// Nothing is stored in either case, so the error is true of the whole request. The check of the disk covers at most
 /// the size of one commit, so a push of several batches can still be stored in part when the disk becomes full.
-fn check_size(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
+pub(in crate::broker) fn check_size(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
     let mut upper_bound = 0;
     for batch in batches {
         let (bytes, record_bytes) = batch_cost(batch, batch.entries.len() as u64);

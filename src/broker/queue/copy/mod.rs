@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 
 use self::progress::Advance;
 use self::search::{Effort, Search};
-use super::append::admission::{AppendAdmission, AppendOrigin, list_messages};
+use super::append::admission::{AppendAdmission, AppendOrigin, check_size, list_messages};
 use super::append::plan::{AdmittedAppend, plan_all, plan_push};
 use super::append::stage::stage_append;
 use super::metering::count_push;
@@ -154,6 +154,8 @@ impl CopyMessages {
             AppendAdmission::new(AppendOrigin::Push).prepare(cx, &mut self.messages, list_messages)?;
         let found = self.find_all(cx)?;
         if self.is_dry_run {
+            let mut new = self.messages.iter().zip(&found).filter(|(_, found)| found.is_none());
+            new.try_for_each(|(message, _)| check_size(cx, std::slice::from_ref(message)))?;
             return Ok(Some(found.into_iter().map(|it| it.unwrap_or(Copied::Stored(Offset(0)))).collect()));
         }
         let mut new = NewMessages::default();

@@ -71,6 +71,9 @@ pub(crate) struct Selection {
     /// The text of `since` and of `before`.
     #[arg(skip)]
     pub(crate) typed_times: [Option<String>; 2],
+    /// Skipped messages are not named, because a second pass will do so.
+    #[arg(skip)]
+    pub(crate) is_quiet: bool,
 }
 
 impl Selection {

@@ -154,7 +154,8 @@ fn read_all(
     let is_counted = selection.copied.is_some() || selection.is_unchecked();
     let preceding = is_counted.then(|| stretches.preceding(&mut messages, &mut directory.state));
     let late = stretches.late(&mut messages, &mut directory.state)?;
-    let passed = selection.report_passed(preceding.transpose()?.unwrap_or(0), late);
+    let preceding = preceding.transpose()?.unwrap_or(0);
+    let passed = if selection.is_quiet { 0 } else { selection.report_passed(preceding, late) };
     let mut seen = selection.after.as_ref().and_then(|after| after.seen).unwrap_or_default();
     let pieces: &mut dyn Pieces = match order {
         Order::Log => &mut LogOrder::new(stretches, &mut messages, &mut directory.state)?,
@@ -167,7 +168,7 @@ fn read_all(
     let renderer = Renderer::new(directory, &selection.queue, keys, open_max);
     let (mut removals, mut cursors) = (Removals::new(directory), Cursors::default());
     let (mut earlier, state) = (EarlierIds::default(), &mut directory.state);
-    let (mut losses, mut unindexed) = (Losses::new(&selection.queue), Losses::new(&selection.queue));
+    let (mut losses, mut unindexed) = (Losses::new(selection), Losses::new(selection));
     thread::scope(|scope| {
         let spawn = |_| {
             let ((jobs, inbox), (outbox, results)) = (mpsc::channel::<Vec<Piece>>(), mpsc::channel());
@@ -280,14 +281,14 @@ impl Removals {
 
 /// Names lost messages on standard error, in one line for consecutive messages with the same cause.
 struct Losses<'a> {
-    queue: &'a str,
+    selection: &'a Selection,
     count: u64,
     pending: Option<(String, Range<u64>, String)>,
 }
 
 impl<'a> Losses<'a> {
-    fn new(queue: &'a str) -> Self {
-        Losses { queue, count: 0, pending: None }
+    fn new(selection: &'a Selection) -> Self {
+        Losses { selection, count: 0, pending: None }
     }
 
     fn add(&mut self, partition: &str, offsets: Range<u64>, cause: String) {
@@ -306,10 +307,10 @@ impl<'a> Losses<'a> {
     }
 
     fn flush(&mut self) {
-        if let Some((partition, offsets, cause)) = self.pending.take() {
+        if let Some((partition, offsets, cause)) = self.pending.take().filter(|_| !self.selection.is_quiet) {
             let (noun, verb) =
                 if offsets.end - offsets.start == 1 { ("message", "is") } else { ("messages", "are") };
-            let (offsets, queue) = (crate::unreadable::span(&offsets), self.queue);
+            let (offsets, queue) = (crate::unreadable::span(&offsets), &self.selection.queue);
             warn(&format!("{noun} {offsets} of partition {partition} of queue {queue} {verb} lost: {cause}"));
         }
     }

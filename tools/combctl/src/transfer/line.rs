@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use super::destination::Destination;
 use super::letter_replays::{REPLAY_PREFIX, time_in};
 use super::plan::Plan;
 use super::progress::identity;
@@ -199,6 +200,16 @@ impl<'a> Item<'a> {
             }),
             payload,
         })
+    }
+
+    /// Its shard in a target queue. It gets a transaction id from the `name` of its line if the shard depends on one.
+    pub(super) fn route(
+        &mut self,
+        destination: &Destination,
+        (queue, line): (&str, &Line<'_>),
+        name: &str,
+    ) -> u8 {
+        destination.route((queue, line.partition()), &mut self.transaction_id, &[name, line.payload()])
     }
 
     pub(super) fn to_json(&self) -> String {

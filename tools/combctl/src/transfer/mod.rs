@@ -3,7 +3,8 @@
 //! Both commands run the same three steps:
 //!
 //! 1. They summarize their input. `import` reads all of it for that (`input`), and `replay` asks the source's state.
-//! 2. `plan` compares the summary with the target. Whatever would make work repeat or vanish stops the command here.
+//! 2. `plan` compares the summary with the target, and `limits` the largest lines. Whatever would make work repeat or
+//!    vanish, or would not fit, stops the command here.
 //! 3. `setup` creates the options and groups, and `sender` stores the lines that the target's `progress` does not cover.
 //!
 //! Must not: know how a message is stored.
@@ -13,6 +14,7 @@
 mod destination;
 mod input;
 mod letter_replays;
+mod limits;
 mod line;
 mod ndjson;
 mod plan;
@@ -30,12 +32,13 @@ use comb::types::WallTime;
 
 use self::destination::Destination;
 use self::input::Input;
+use self::limits::LimitCheck;
 use self::line::Line;
 use self::plan::Summary;
 use self::progress::{Extent, identity};
 use self::sender::{Counts, Sender};
 use crate::directory::Directory;
-use crate::export::{Order, Selection, StoredQueue, each_line, stored_timers};
+use crate::export::{Exported, Order, Selection, StoredQueue, each_line, stored_timers};
 use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
 use crate::live::Connection;
@@ -163,6 +166,9 @@ fn copy_file(
         plan.holds_work &= !is_salvage;
         plans.insert(queue, plan);
     }
+    let mut limits = LimitCheck::new(&destination, target, &plans);
+    input.each(|number, line| limits.add(line, &keyring, &number.to_string()))?;
+    limits.finish("line")?;
     let mut sender = Sender::begin(&destination, target, plans, "line")?;
     let sent = input.each_with_repeats(target, |number, line| {
         sender.add(line, &keyring, (progress::of_line(number), true), number.to_string())
@@ -201,34 +207,37 @@ pub(crate) fn replay(
         selection.since = Some(since);
     }
     let summary = summarize(directory, &selection, &stored, (id, typed), queue)?;
-    let run =
-        |directory: &mut Directory, progress, each: &mut dyn FnMut(&crate::export::Exported<'_>) -> _| {
-            each_line(
-                directory,
-                (&selection, &stored),
-                Order::Partition,
-                &keyring,
-                &Progress::new(progress),
-                each,
-            )
-        };
-    let mut read =
-        |visit: Visit<'_>| run(directory, "checking", &mut |it| visit(&Line::parse(it.line)?)).map(drop);
+    let first_pass = Selection { is_quiet: true, ..selection.clone() };
+    let run = |directory: &mut Directory, selection, action, each: &mut dyn FnMut(&Exported<'_>) -> _| {
+        each_line(directory, (selection, &stored), Order::Partition, &keyring, &Progress::new(action), each)
+    };
+    let mut read = |visit: Visit<'_>| {
+        run(directory, &first_pass, "checking", &mut |it| visit(&Line::parse(it.line)?)).map(drop)
+    };
     let plan = plan::check(&destination, target, queue, summary, &mut read)?;
-    let is_move = plan.is_move;
-    let mut sender =
-        Sender::begin(&destination, target, BTreeMap::from([(queue.to_owned(), plan)]), "message")?;
-    let lost = run(directory, "replaying", &mut |exported| {
+    let (is_move, plans) = (plan.is_move, BTreeMap::from([(queue.to_owned(), plan)]));
+    let mut limits = LimitCheck::new(&destination, target, &plans);
+    let checked = run(directory, &first_pass, "checking", &mut |exported| {
         let line = Line::parse(exported.line)?;
-        let timer = || format!("with the id {:?}", line.transaction_id);
-        let name = exported.offset.map_or_else(timer, |offset| format!("{}:{offset}", exported.partition));
+        limits.add(&line, &keyring, &name_of(exported, &line))
+    });
+    checked.map_err(|failure| failure.note("nothing was stored"))?;
+    limits.finish("message")?;
+    let mut sender = Sender::begin(&destination, target, plans, "message")?;
+    let lost = run(directory, &selection, "replaying", &mut |exported| {
+        let line = Line::parse(exported.line)?;
         // A repaired source can have a lost message again, so the progress must not pass it.
-        sender.add(&line, &keyring, (exported.position, !exported.follows_loss), name)
+        sender.add(&line, &keyring, (exported.position, !exported.follows_loss), name_of(exported, &line))
     });
     let is_whole = lost.as_ref().is_ok_and(|lost| *lost == 0);
     let counts = sender.finish(lost.map(|lost| lost == 0))?;
     crate::left_behind::report(&directory.state, &selection.queue, is_move, stored.description.as_ref());
     Ok(counts.print(output)? && is_whole)
+}
+
+fn name_of(exported: &Exported<'_>, line: &Line<'_>) -> String {
+    let timer = || format!("with the id {:?}", line.transaction_id);
+    exported.offset.map_or_else(timer, |offset| format!("{}:{offset}", exported.partition))
 }
 
 /// Fails if a copy of the whole queue would stop at a message whose key is missing.

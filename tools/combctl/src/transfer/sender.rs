@@ -138,11 +138,7 @@ impl<'a> Sender<'a> {
             return Ok(());
         }
         let mut item = Item::of(line, keys, plan)?;
-        let shard = self.destination.route(
-            (queue, line.partition()),
-            &mut item.transaction_id,
-            &[&name, line.payload()],
-        );
+        let shard = item.route(self.destination, (queue, line), &name);
         let key = (queue.to_owned(), shard);
         let stream = self.streams.get(&key).ok_or_else(|| failure!("the map of the shards has changed"))?;
         if stream.earlier.copied.contains(plan.summary.extent, position) {

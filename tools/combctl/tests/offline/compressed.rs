@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use testkit::Daemon;
 use testkit::lane::Lane;
 
-use crate::ctl::{copy, ctl, ctl_still};
+use crate::ctl::{copy, ctl, ctl_still, message_lines};
 use crate::setups::{FIRST_SEGMENT, SECOND_SEGMENT, small, target, write};
 
 const MESSAGES: usize = 1200;
@@ -141,7 +141,7 @@ async fn a_selection_finds_a_repeated_id_without_reading_earlier_segments() {
     let said = ctl(&daemon.data(), &["export", &lane.queue, "--partition", "p9", "--offsets", "118-"]);
     let repeats: Vec<bool> = said.lines().iter().map(|line| line["repeatsId"] == true).collect();
     assert_eq!((said.status, repeats), (0, vec![false, true]));
-    assert!(exported.ends_with(said.out.split_once("\"transactionId\"").unwrap().1));
+    assert!(message_lines(&exported).ends_with(&message_lines(&said.out)));
 }
 
 #[tokio::test]

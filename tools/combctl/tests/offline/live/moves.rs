@@ -140,7 +140,7 @@ async fn a_copy_that_undoes_a_deletion_does_not_repeat_the_other_partitions() {
     }
 }
 
-/// The URL of a proxy that loses the response to the first request with messages.
+/// The URL of a proxy that loses the response to the first request that stores messages.
 fn lossy_proxy(daemon: &Daemon) -> String {
     let (listener, address) = (TcpListener::bind("127.0.0.1:0").unwrap(), daemon.address().to_string());
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -154,7 +154,7 @@ fn lossy_proxy(daemon: &Daemon) -> String {
             std::thread::spawn(move || -> io::Result<()> {
                 let mut bytes = [0; 4096];
                 while let count @ 1.. = from.read(&mut bytes)? {
-                    mark.fetch_or(bytes[..count].windows(8).any(|it| it == b"\"items\":"), Ordering::SeqCst);
+                    mark.fetch_or(bytes[..count].windows(9).any(|it| it == b"\"copyId\":"), Ordering::SeqCst);
                     to.write_all(&bytes[..count])?;
                 }
                 Ok(())

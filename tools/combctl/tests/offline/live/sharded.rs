@@ -89,12 +89,22 @@ async fn a_push_is_routed_and_resumes_exactly_after_a_shard_was_down() {
 async fn imports_and_replays_resume_without_deduplication() {
     let (cli, lanes) = deploy().await;
     let source = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "source");
-    Cli::of(&source).feed("push source --partition-field p", payloads(40), 0);
+    // The first line of each partition is its largest, and has a valid id, so the copy begins.
+    let payload = |n: usize| {
+        let partition = format!("{}p", n % PARTITIONS);
+        let id = if n < PARTITIONS { format!("{{{partition}}}first") } else { n.to_string() };
+        format!("{}\n", json!({"n": n, "p": partition, "id": id}))
+    };
+    Cli::of(&source).feed(
+        "push source --partition-field p --id-field id",
+        String::from_iter((0..40).map(payload)),
+        0,
+    );
     let lines = Cli::of(&source).text("export source");
     let (data, url) = (source.api.daemon.data(), lanes[0].api.daemon.url());
     let replay = format!("--data {} replay source", data.display());
     for (queue, command) in [("orders1", "import -"), ("orders2", &replay)] {
-        // Under its contract, shard 1 rejects these transaction ids.
+        // Under its contract, shard 1 rejects the transaction ids that lack their partition.
         cli.text(&format!("queues configure {queue} dedupWindowSeconds=0"));
         cli.text(&format!("contracts set {queue} g requiredEffect=x --shard 1"));
         let command = format!("{command} --to {url} --into {queue} --batch 27 --without evidence");

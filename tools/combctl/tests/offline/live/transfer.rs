@@ -114,7 +114,8 @@ fn requests_that_are_too_large_are_split() {
         let import = format!("import - --url {}", cli.url);
         let oversized = line((60, &format!("\"{}\"", "x".repeat(9000))));
         let error = cli.feed(&import, lines.clone() + &oversized, 2).error;
-        assert!(["line 61:", "has stored 60"].iter().all(|part| error.contains(part)), "{error}");
+        assert!(["line 61:", "nothing was stored"].iter().all(|part| error.contains(part)), "{error}");
+        cli.feed(&import, &lines, 0);
         cli.feed("push pushed", payloads.concat(), 0);
         for queue in ["q", "pushed"] {
             assert!(cli.text(&format!("peek {queue} --all --raw")) == payloads.concat(), "{limit} {queue}");
