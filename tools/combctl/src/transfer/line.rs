@@ -98,22 +98,24 @@ impl Line<'_> {
         self.message_id.is_some() || self.offset.is_some()
     }
 
-    /// The message id. A line without one gets an id that depends only on the line, so that an import can be repeated.
+    /// The message id. A line without a UUID gets an id that depends only on the line, so that an import can be repeated.
     pub(super) fn identity(&self) -> String {
         self.kept_id().map_or_else(
             || {
                 let content = self.offset.is_none().then(|| self.payload());
                 let (queue, id) = (&self.queue, &self.transaction_id);
-                identity(
-                    json!([queue, self.partition(), id, self.offset, self.created_at, content]).to_string(),
-                )
+                let fields = json!([queue, self.partition(), id, self.offset, self.created_at, content]);
+                identity(format!("{fields}{}", self.message_id.as_deref().unwrap_or_default()))
             },
             str::to_owned,
         )
     }
 
     fn kept_id(&self) -> Option<&str> {
-        self.message_id.as_deref().filter(|id| id.len() == 36 && uuid::Uuid::try_parse(id).is_ok())
+        self.message_id
+            .as_deref()
+            .map(str::trim)
+            .filter(|id| id.len() == 36 && uuid::Uuid::try_parse(id).is_ok())
     }
 
     /// The plaintext headers and payload.

@@ -120,3 +120,16 @@ async fn an_import_splits_a_batch_that_exceeds_the_backlog_limit() {
     assert_eq!(received, ["a", "b", "c"]);
     assert_eq!(import.join().unwrap().status, 0);
 }
+
+#[test]
+fn a_message_id_counts_although_it_has_blanks_or_is_no_uuid() {
+    let ((home, file), (_other, data)) = (target(), target());
+    let id = uuid::Uuid::from_u128(7).to_string();
+    let line =
+        |id: &str| json!({"queue": "q", "transactionId": "a", "messageId": id, "payload": 1}).to_string();
+    fs::write(&file, [&format!(" {id} "), "m1", "m2", "m2"].map(line).join("\n")).unwrap();
+    let said =
+        ctl(home.path(), &["--json", "import", file.to_str().unwrap(), "--to-data", data.to_str().unwrap()]);
+    assert_eq!(said.json(), json!({"stored": 3, "duplicates": 1}));
+    assert_eq!(ctl(&data, &["export", "q"]).lines()[0]["messageId"], id);
+}
