@@ -161,7 +161,7 @@ class TimeTravel:
             messages: list[Json] = [json.loads(line) for line in later.read_text().splitlines()]
             kept = [json.dumps(each) for each in messages if each["payload"] not in shop.books.cancelled]
             later.write_text("\n".join(kept))
-            await shop.combctl("import", later, "--to", shop.url)
+            await shop.combctl("import", later, "--to", shop.url, "--without=end")  # it can be empty
 
     async def start_beside(self, name: str) -> None:
         """Starts on a backup or a copy itself, while its source is still there."""
