@@ -171,7 +171,7 @@ async fn the_progress_of_workers_and_schedules_fails_no_change() {
         let (status, body, _) = call(&lane, change, Some(seen)).await;
         assert_eq!(status, 200, "{change}: {body}");
     }
-    assert_eq!(lane.ids().await, ["later"]);
+    assert_eq!(lane.pop(1).await.ids(), ["later"]);
 }
 
 #[tokio::test]
