@@ -9,7 +9,7 @@ mod queue_options;
 use std::fmt;
 
 pub use self::queue_options::{BacklogLimit, Backoff, QueueOptions, RetryScope};
-pub(crate) use self::queue_options::{MAX_DELAY_MS, UNLIMITED};
+pub(crate) use self::queue_options::{DEFAULT_IDLE_SECONDS, LATER_RETRY_MS, MAX_DELAY_MS, UNLIMITED};
 
 /// Alignment of every frame, write position and write length on disk, in bytes.
 pub const BLOCK_BYTES: usize = 4096;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::broker::protocol::BrokerError;
-use crate::broker::query::survey::{Survey, SurveyQuery};
+use crate::broker::query::survey::{Survey, SurveyQuery, TakeSurvey};
 use crate::broker::query::survey_slice::SurveySlice;
 use crate::broker::runtime::handle::Handle;
 use crate::sync::Mutex;
@@ -37,6 +37,8 @@ pub(crate) enum Subject {
     Queue(String),
     /// A group in a queue, with the cursors that are furthest behind.
     Group { queue: String, group: String },
+    /// One partition, with the cursors of one group or of all. It is never cached.
+    Partition { queue: String, partition: String, group: Option<String> },
 }
 
 impl Subject {
@@ -48,6 +50,14 @@ impl Subject {
             Subject::Group { queue, group } => {
                 SurveyQuery { queue: Some(queue), group: Some(group), pairs: MAX_ROWS, ..all }
             }
+            Subject::Partition { queue, partition, group } => SurveyQuery {
+                queue: Some(queue),
+                partition: Some(partition),
+                group,
+                partitions: 1,
+                pairs: MAX_ROWS,
+                ..all
+            },
         }
     }
 
@@ -82,6 +92,9 @@ impl Surveys {
         subject: Subject,
     ) -> Result<Latest, BrokerError> {
         let handle = &handle.acting_as(None);
+        if let Subject::Partition { .. } = subject {
+            return Ok(Some(Arc::new(handle.run(TakeSurvey::new(subject.query())).await?)));
+        }
         let cached = self.live_entries().get_mut(&subject).map(|entry| {
             entry.expires = subject.expiry();
             entry.clone()

@@ -10,7 +10,10 @@ pub(crate) const UNLIMITED: u32 = u32::MAX;
 const EXPIRIES_MAX: u32 = 20;
 
 /// Unless a queue sets a delay, every retry but the first waits this long.
-const LATER_RETRY_MS: u64 = 1000;
+pub(crate) const LATER_RETRY_MS: u64 = 1000;
+
+/// The default of `partitionIdleSeconds`.
+pub(crate) const DEFAULT_IDLE_SECONDS: u64 = 30 * 86_400;
 
 /// All options of a queue, except its namespace and task labels.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -48,6 +48,8 @@ const LOOKUPS_MAX: usize = 256;
 pub struct SurveyQuery {
     /// This queue only.
     pub queue: Option<String>,
+    /// Only this partition of `queue`. Every group then has a pair, even without a cursor or unread messages.
+    pub partition: Option<String>,
     /// Queues of this namespace only.
     pub namespace: Option<String>,
     /// Queues of this task only.
@@ -230,6 +232,8 @@ pub struct TakeSurvey {
     /// Queues that are not counted yet; made at the first step.
     queues: Option<std::vec::IntoIter<QueueId>>,
     open: Option<Open>,
+    /// The partition that the query names, if it exists.
+    named: Option<PartitionId>,
     /// What may be the oldest unread message of a group; an index file knows.
     unsure: Vec<Unsure>,
     /// Rows of partitions and pairs whose times are known.
@@ -286,7 +290,13 @@ fn survey(
         return correct_times(cx, work);
     }
     if work.queues.is_none() {
-        let SurveyQuery { queue, namespace, task, .. } = &work.query;
+        let SurveyQuery { queue, partition, namespace, task, .. } = &work.query;
+        if let (Some(queue), Some(partition)) = (queue, partition) {
+            cx.check_owner(|parts| parts.partition(queue, partition))?;
+            if let Some(queue) = cx.state.queue_named(queue) {
+                work.named = cx.state.partition_named(queue, partition)?.map(|found| found.id);
+            }
+        }
         let queues = queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref());
         // Otherwise, each list would be copied in the steps in which it grows.
         work.survey.queues.reserve(queues.len());
@@ -340,7 +350,7 @@ fn survey(
                 work.survey.queues.push(QueueRow { bytes, consumed_bytes, dead_letter_bytes, ..row });
                 if work.query.groups {
                     for (consumer, row) in groups {
-                        if consumer.id().is_none() && row.lag == 0 {
+                        if consumer.id().is_none() && row.lag == 0 && work.named.is_none() {
                             work.idle_subscribers.insert(work.survey.groups.len());
                         }
                         work.survey.groups.push(row);
@@ -355,7 +365,14 @@ fn survey(
         };
         left = left.saturating_sub(6);
         work.open = cx.state.queues().get(&queue).map(|queue| open_queue(cx.state, queue, &work.query));
-        work.open.iter_mut().for_each(|open| stored::begin(cx, &work.query, open));
+        match &mut work.open {
+            Some(open) if work.query.partition.is_some() => {
+                open.partitions = PartitionWalk::descending(work.named.into_iter().collect());
+                open.weighing = Weighing::default();
+            }
+            Some(open) => stored::begin(cx, &work.query, open),
+            None => {}
+        }
     }
     Err(Wait::Yield.into())
 }
@@ -536,7 +553,7 @@ fn count_partition(
             since.is_some_and(|since| cx.view().age_us(since) >= least.saturating_add(delay_us))
         };
         if query.pairs > 0
-            && (stored || lag > 0)
+            && (stored || lag > 0 || query.partition.is_some())
             && query.unread_us.is_none_or(|least| lag > 0 && is_old(least))
         {
             survey.pairs.push(PairRow {

@@ -5,6 +5,7 @@ use serde::Serialize;
 use super::Pagination;
 use crate::broker::query::survey::{Counts, QueueRow};
 use crate::service::configure::QueueSettings;
+use crate::service::configure::effective::EffectiveOptions;
 use crate::service::evidence::model::EndedContracts;
 use crate::service::json::schema::Timestamp;
 use crate::sorted::SharedSort as _;
@@ -151,6 +152,9 @@ pub(crate) struct QueueDetail<'a> {
     #[serde(flatten)]
     pub(crate) queue: QueueIdentity<'a>,
     pub(crate) options: QueueSettings<'a>,
+    /// The value in force of every option, including those that are not set.
+    #[serde(rename = "effectiveOptions")]
+    pub(crate) effective_options: EffectiveOptions,
     pub(crate) partitions: Vec<PartitionDetail<'a>>,
     pub(crate) totals: MessageStats,
     #[serde(flatten)]

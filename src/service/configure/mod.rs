@@ -1,6 +1,7 @@
 //! Queue options: their JSON form, validation and warnings.
 
 pub(crate) mod effect;
+pub(crate) mod effective;
 pub(crate) mod policies;
 mod policy;
 mod settings;

@@ -16,10 +16,7 @@ use crate::format::attribute::partitions::{FirstOffset, Predecessors};
 use crate::format::attribute::position::PositionMetadata;
 use crate::format::delta::{Delta, StartPolicy};
 use crate::meters::Event;
-use crate::types::{GroupId, LogTime, PartitionId};
-
-/// The default of `partitionIdleSeconds`.
-const DEFAULT_IDLE_SECONDS: u64 = 30 * 86_400;
+use crate::types::{DEFAULT_IDLE_SECONDS, GroupId, LogTime, PartitionId};
 
 /// What `partitionIdleSeconds` is lowered to under memory pressure.
 const PRESSURE_IDLE_SECONDS: u64 = 1;

@@ -28,6 +28,7 @@ use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope}
 use crate::http::wire::body::ResponseBody;
 use crate::meters::Event;
 use crate::service::configure::QueueSettings;
+use crate::service::configure::effective::effective_options;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
 use crate::service::queues::{Counts, QueueRow, Survey, SurveyQuery};
@@ -195,6 +196,7 @@ async fn queue(request: &mut Request) -> Reply {
     let body = QueueDetail {
         queue: row.into(),
         options: options(row),
+        effective_options: effective_options(&row.namespace, &row.task, &row.options),
         partitions,
         totals: (&row.counts).into(),
         storage: storage(app, &app.evidence_bytes().await?, row),

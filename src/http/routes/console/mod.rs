@@ -40,7 +40,7 @@ pub(super) fn routes() -> Vec<Route> {
         Route::get("/api/v1/console/queue", detail::queue)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .id("getConsoleQueue")
-            .summary("A queue or consumer group with its slowest partitions")
+            .summary("A queue or consumer group with its slowest partitions, or one partition")
             .query::<detail::DetailQuery>()
             .returns::<detail::BacklogDetail>()
             .example_query("queue=orders&group=billing"),

@@ -37,6 +37,17 @@ pub(super) const LAG: &[Column] = &[
     ("DETAIL", "", detail),
 ];
 
+const PARTITION_LAG: &[Column] = &[
+    ("GROUP", "/group", plain),
+    (">NEXT OFFSET", "/nextOffset", plain),
+    (">LAG", "/lag", plain),
+    (">OLDEST UNREAD", "/lagSeconds", seconds),
+    ("REASON", "/reason", plain),
+    (">ATTEMPTS", "/attempts", plain),
+    (">WAITING", "/waitingWorkers", plain),
+    ("DETAIL", "", detail),
+];
+
 /// The parts of a partition's diagnosis that apply.
 fn detail(row: &Value) -> String {
     const PARTS: &[Column] = &[
@@ -95,7 +106,13 @@ pub(crate) enum Command {
     /// Show a group's lag in each partition, and what it is waiting for.
     ///
     /// It covers at most `limits.list_rows` partitions, and warns if there are more.
-    #[command(alias = "show")]
+    #[command(
+        alias = "show",
+        after_help = "\
+Examples:
+  combctl groups lag billing --queue orders
+  combctl groups lag --queue orders --partition alice"
+    )]
     Lag {
         /// Consumer group. Without it, shows the total lag of every group.
         #[arg(value_parser = name)]
@@ -103,6 +120,9 @@ pub(crate) enum Command {
         /// Only this queue.
         #[arg(short, long, value_parser = name)]
         queue: Option<String>,
+        /// Only this partition of --queue, with a row for each group, or for the given one.
+        #[arg(short, long, value_parser = name, requires = "queue")]
+        partition: Option<String>,
     },
     #[command(flatten)]
     Control(controls::Command),
@@ -194,14 +214,18 @@ impl Command {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let Session { client, output } = session;
         match self {
-            Command::List { queue } | Command::Lag { group: None, queue } => {
+            Command::Lag { group, queue: Some(queue), partition: Some(partition) } => {
+                let groups = partition_lag(client, queue, partition, group.as_deref())?;
+                print::list(*output, "consumer groups", PARTITION_LAG, &groups)
+            }
+            Command::List { queue } | Command::Lag { group: None, queue, .. } => {
                 let groups = matching(client, queue.as_deref(), None)?;
                 if let Some(queue) = queue.as_ref().filter(|_| groups.is_empty()) {
                     queues::require(client, queue)?;
                 }
                 print::list(*output, "consumer groups", LIST, &groups)
             }
-            Command::Lag { group: Some(group), queue } => {
+            Command::Lag { group: Some(group), queue, .. } => {
                 print_lag(*output, lag(client, queue.as_deref(), group)?)
             }
             Command::Control(command) => command.run(session),
@@ -269,6 +293,31 @@ fn lag(client: &Client, queue: Option<&str>, group: &str) -> Result<Vec<Value>, 
         }
     }
     Ok(partitions)
+}
+
+/// One row per group, with the fields of `lag`.
+fn partition_lag(
+    client: &Client,
+    queue: &str,
+    partition: &str,
+    group: Option<&str>,
+) -> Result<Vec<Value>, Failure> {
+    let route = Route::api(&["console", "queue"]).with("queue", queue).with("partition", partition);
+    let detail: Value = client.get(&route.optional("group", &group))?;
+    let mut cursors = rows(&detail["cursors"]).to_vec();
+    if detail["truncated"] == true {
+        warn(&format!("only {} groups are listed; name a group to see its lag", cursors.len()));
+    }
+    for row in &mut cursors {
+        let group = rows(&detail["groups"]).iter().find(|group| group["name"] == row["group"]);
+        for name in ["waitingWorkers", "lastPopAt"] {
+            row[name] = group.map(|group| group["status"][name].clone()).into();
+        }
+        row["nextOffset"] = row.as_object_mut().and_then(|row| row.remove("offset")).into();
+        row["lagSeconds"] = number(&row["lagSeconds"]).into();
+        row["queue"] = queue.into();
+    }
+    Ok(cursors)
 }
 
 /// The group's next offset by partition name.

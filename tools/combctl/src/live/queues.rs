@@ -55,7 +55,9 @@ pub(crate) enum Command {
         #[arg(long, value_parser = name)]
         namespace: Option<String>,
     },
-    /// Show a queue's counts, options and partitions.
+    /// Show a queue's counts, the options that are in force, and its partitions.
+    ///
+    /// With --json, `options` has the options as they were set, and `effectiveOptions` those in force.
     ///
     /// It covers at most `limits.list_rows` partitions, and warns if there are more.
     Show {
@@ -143,7 +145,7 @@ impl Command {
                 } else {
                     preview(PARTITIONS, partitions, partitions.len())
                 };
-                let parts = [print::summary(SUMMARY, &queue), print::fields(&queue["options"]), partitions];
+                let parts = [print::summary(SUMMARY, &queue), in_force(&queue), partitions];
                 print::result(session.output, &queue, &parts)
             }
             Command::Configure { queue, edits, replace, confirm } => {
@@ -155,6 +157,21 @@ impl Command {
             }
         }
     }
+}
+
+/// A line for each option, or for each field of one.
+fn in_force(queue: &Value) -> String {
+    let mut lines = Vec::new();
+    for (name, option) in queue["effectiveOptions"].as_object().into_iter().flatten() {
+        let note = match option["note"].as_str() {
+            Some(_) if option["applies"] == false => format!(" (no effect: {})", plain(&option["note"])),
+            Some(_) => format!(" ({})", plain(&option["note"])),
+            None => String::new(),
+        };
+        let option = json!({name: option["value"]});
+        lines.extend(print::flatten(&option).into_iter().map(|(key, value)| (key, plain(value) + &note)));
+    }
+    crate::table::pairs(lines)
 }
 
 pub(super) fn missing(queue: &str) -> Failure {

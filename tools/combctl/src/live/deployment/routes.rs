@@ -122,16 +122,16 @@ impl Request<'_> {
         let (of_queue, prefix) = (holders(map, queue, None), names.prefix.as_deref().unwrap_or_default());
         let of_timer = |key| map.rule(name).map_or(0, |rule| rule.shard(Some(routing_key(key))));
         let of_prefix = || union(&placements(map, &self.route.parameter("prefix").unwrap_or_default()));
+        let of_partition = |partition: &str| match holders(map, queue, Some(partition))[..] {
+            [owner] => Ok(Plan::One(owner)),
+            _ => Err(needs_one_shard(&format!("each shard has a partition {partition:?}"))),
+        };
         Ok(match *path {
             ["resources", "queues", _, "partitions", partition] => {
                 Plan::Each(holders(map, queue, Some(partition)))
             }
-            ["consumer-groups", _, "queues", _, "partitions", partition, ..] => {
-                match holders(map, queue, Some(partition))[..] {
-                    [owner] => Plan::One(owner),
-                    _ => return Err(needs_one_shard(&format!("each shard has a partition {partition:?}"))),
-                }
-            }
+            ["consumer-groups", _, "queues", _, "partitions", partition, ..] => of_partition(partition)?,
+            ["console", "queue"] => of_partition(&self.route.parameter("partition").unwrap_or_default())?,
             ["resources" | "status", "queues", ..]
             | ["configure" | "consumer-groups" | "contracts" | "policies", ..]
             | ["group-controls" | "lost-interval" | "former-group-names" | "subscriptions"] => {

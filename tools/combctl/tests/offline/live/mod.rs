@@ -8,6 +8,7 @@ mod controls;
 mod cut_exports;
 mod decisions;
 mod dispatch;
+mod in_force;
 mod limits;
 mod memory;
 mod messages;

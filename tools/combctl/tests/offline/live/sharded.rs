@@ -13,7 +13,7 @@ use crate::ctl::ctl;
 const PARTITIONS: usize = 8;
 
 /// `orders*` and `auto*` are spread, and `pinned*` is on shard 1. The command line uses shard 1's URL.
-async fn deploy() -> (Cli, [Lane; 2]) {
+pub(super) async fn deploy() -> (Cli, [Lane; 2]) {
     let lanes = [(); 2].map(|()| Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "orders"));
     let mut shards = Vec::new();
     for Lane { api, .. } in &lanes {
