@@ -13,9 +13,17 @@ export function navigate(url: string) {
   dispatchEvent(new Event("popstate"));
 }
 
+/** Corrects the URL of the current view. It adds no history entry, and an open dialog stays open. */
+export function correct(url: string) {
+  history.replaceState(null, "", url);
+  dispatchEvent(new Event("corrected"));
+}
+
 export const links = {
-  queue: (name: string) =>
-    isPlainSegment(name) ? `/queues/${encodeURIComponent(name)}` : withQuery("/queues", { name }),
+  queue: (name: string, view: Params = {}) =>
+    isPlainSegment(name)
+      ? withQuery(`/queues/${encodeURIComponent(name)}`, view)
+      : withQuery("/queues", { name, ...view }),
   group: (queue: string, group: string) => withQuery("/consumers", { queue, group }),
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),
@@ -48,7 +56,8 @@ export function useRoute(): [section: string, item: string] {
   const [, setUrl] = useState(location.href);
   useLayoutEffect(() => {
     const mounted = new AbortController();
-    addEventListener("popstate", () => setUrl(location.href), { signal: mounted.signal });
+    for (const type of ["popstate", "corrected"])
+      addEventListener(type, () => setUrl(location.href), { signal: mounted.signal });
     addEventListener("click", followLink, { signal: mounted.signal });
     return () => mounted.abort();
   }, []);

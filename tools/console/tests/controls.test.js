@@ -93,7 +93,7 @@ test("the options form changes one field of an object, and keeps a choice after 
   await click("Edit options");
   await field("retryBackoff.initialMs").fill("false");
   await confirm("Save", "Saved retryBackoff.");
-  assert.doesNotMatch(await daemon.call("resources/queues/form"), /retryBackoff/);
+  assert.doesNotMatch(await daemon.call("resources/queues/form"), /"initialMs"/);
 });
 
 test("a policy is reviewed and saved, and its team sees the quota but cannot change what it forces", async () => {

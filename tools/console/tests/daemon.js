@@ -30,34 +30,58 @@ export async function eventually(what, check) {
 
 /** @typedef {Awaited<ReturnType<typeof startDaemon>>} Daemon */
 
-/** With `disk`, such as "24m", the data is on a file system of that size, which ends with the daemon. */
-export async function startDaemon({ authenticated = true, disk = "", settings = /** @type {string[]} */ ([]) } = {}) {
-  const home = mkdtempSync(join(tmpdir(), "comb-console-"));
-  const secret = join(home, "secret");
-  writeFileSync(secret, randomBytes(32).toString("hex"), { mode: 0o600 });
-  const data = join(home, "data");
-  const flags = ["--data", data, "--port", "0", ...(authenticated ? ["--auth-secret-file", secret] : [])];
-  const mount = `mkdir "$0" && mount -t tmpfs -o size=${disk} tmpfs "$0" && exec "$@"`;
-  const child = disk
-    ? spawn(
-        "unshare",
-        ["--map-root-user", "--mount", "sh", "-c", mount, data, join(BIN, "combd"), ...flags, ...settings],
-        { env: {} },
-      )
-    : spawn(join(BIN, "combd"), [...flags, ...settings], { env: {} });
+/** Runs a command that becomes combd. `ready` gives its URL once it is healthy. */
+function run([program = "", ...args] = /** @type {string[]} */ ([])) {
+  const child = spawn(program, args, { env: {} });
   const exited = once(child, "exit");
   const kill = () => child.kill("SIGKILL");
   process.on("exit", kill);
   let log = "";
   for (const stream of [child.stdout, child.stderr]) stream.on("data", (text) => (log += String(text)));
+  const ready = async () => {
+    let url = "";
+    for (let tries = 0; !url || !(await fetch(`${url}/health`)).ok; tries++) {
+      assert(child.exitCode === null && tries < 1200, `combd did not start:\n${log}`);
+      await setTimeout(50);
+      const address = /listening address=(127\.0\.0\.1:[1-9]\d*)/.exec(log);
+      if (address) url = `http://${address[1]}`;
+    }
+    return url;
+  };
+  const end = async () => {
+    kill();
+    process.off("exit", kill);
+    await exited;
+  };
+  return { child, ready, end };
+}
 
-  let url = "";
-  for (let tries = 0; !url || !(await fetch(`${url}/health`)).ok; tries++) {
-    assert(child.exitCode === null && tries < 1200, `combd did not start:\n${log}`);
-    await setTimeout(50);
-    const address = /127\.0\.0\.1:[1-9]\d*/.exec(log);
-    if (address) url = `http://${address[0]}`;
-  }
+/**
+ * With `disk`, such as "24m", the data is on a file system of that size, which ends with the daemon. With `config`, that
+ * file gives the data directory and the port.
+ */
+export async function startDaemon({
+  authenticated = true,
+  disk = "",
+  config = "",
+  key = randomBytes(32).toString("hex"),
+  settings = /** @type {string[]} */ ([]),
+} = {}) {
+  const home = mkdtempSync(join(tmpdir(), "comb-console-"));
+  const secret = join(home, "secret");
+  writeFileSync(secret, key, { mode: 0o600 });
+  const data = join(home, "data");
+  const mount = `mkdir "$0" && mount -t tmpfs -o size=${disk} tmpfs "$0" && exec "$@"`;
+  const start = (port = "0") =>
+    run([
+      ...(disk ? ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, data] : []),
+      join(BIN, "combd"),
+      ...(config ? ["--config", config] : ["--data", data, "--port", port]),
+      ...(authenticated ? ["--auth-secret-file", secret] : []),
+      ...settings,
+    ]);
+  let running = start();
+  const url = await running.ready();
 
   /** @param {string[]} claims */
   const token = (...claims) =>
@@ -110,7 +134,7 @@ export async function startDaemon({ authenticated = true, disk = "", settings = 
     },
     /** Runs commands in a terminal on the daemon's host, confirms their prompt, and returns the output. */
     shell: (commands = "", expectedStatus = 0) => {
-      const enter = disk ? `nsenter --target ${child.pid} --user --mount --preserve-credentials` : "";
+      const enter = disk ? `nsenter --target ${running.child.pid} --user --mount --preserve-credentials` : "";
       const env = { PATH: `${BIN}:${process.env.PATH}`, COMB_URL: url, COMB_TOKEN: admin, data, commands };
       // Discards an unused "y", for which script would wait two seconds.
       const line = `${enter} sh -ec "$commands"; status=$?; cat >/dev/null; exit $status`;
@@ -123,10 +147,16 @@ export async function startDaemon({ authenticated = true, disk = "", settings = 
       assert.equal(status, expectedStatus, `${commands}\n${error?.message ?? ""}${stdout}`);
       return stdout;
     },
+    freeze: () => running.child.kill("SIGSTOP"),
+    thaw: () => running.child.kill("SIGCONT"),
+    /** Ends the process, and keeps its data for `restart`. */
+    kill: () => running.end(),
+    async restart() {
+      running = start(new URL(url).port);
+      await running.ready();
+    },
     async stop() {
-      kill();
-      process.off("exit", kill);
-      await exited;
+      await running.end();
       rmSync(home, { recursive: true, force: true });
     },
   };
@@ -143,12 +173,28 @@ export async function startTrial() {
   for await (line of createInterface(child.stdout)) break;
   assert(line, "the trial did not start");
   const report = /** @type {unknown} */ (JSON.parse(line));
+  const halt = async () => {
+    child.kill();
+    await exited;
+  };
   return {
+    home,
+    halt,
     .../** @type {{nodes: {url: string, address: string, role: string, process: number}[]}} */ (report),
     stop: async () => {
-      child.kill();
-      await exited;
+      await halt();
       rmSync(home, { recursive: true, force: true });
     },
   };
+}
+
+/** The nodes of a trial, started again with authentication. They accept each other's tokens. */
+export async function startCluster() {
+  const trial = await startTrial();
+  await trial.halt();
+  const key = randomBytes(32).toString("hex");
+  const nodes = await Promise.all(
+    trial.nodes.map((_, index) => startDaemon({ key, config: join(trial.home, `node${index + 1}.toml`) })),
+  );
+  return { nodes, stop: () => Promise.all(nodes.map((node) => node.stop())).then(trial.stop) };
 }

@@ -44,6 +44,7 @@ const VIEWS = {
   queues: ["/queues"],
   queue: [`/queues/${queue}`],
   partitions: [`/queues/${queue}?tab=partitions`],
+  partition: [`/queues/${queue}?tab=partitions`, partition],
   options: [`/queues/${queue}?tab=options`],
   groups: ["/consumers"],
   group: ["/consumers", group],

@@ -4,7 +4,10 @@ import { after, afterEach, beforeEach } from "node:test";
 import { launch, loaded } from "./browser.js";
 import { startDaemon } from "./daemon.js";
 
-export const [browser, daemon] = await Promise.all([launch(), startDaemon()]);
+export const [browser, daemon] = await Promise.all([
+  launch(),
+  startDaemon({ settings: ["--auth-clock-skew-seconds=0"] }),
+]);
 after(() => Promise.all([browser.close(), daemon.stop()]));
 
 /** @type {import("playwright-core").Page} */
@@ -14,14 +17,14 @@ let problems;
 
 beforeEach(async () => {
   problems = [];
-  page = await browser.newPage({ timezoneId: "Asia/Tokyo" });
-  page.on("pageerror", (error) => problems.push(error.message));
+  page = await (await browser.newContext({ timezoneId: "Asia/Tokyo" })).newPage();
+  page.context().on("weberror", (failure) => problems.push(failure.error().message));
   page.on("console", (message) => /Content Security|Trusted/i.test(message.text()) && problems.push(message.text()));
   page.on("request", (request) => new URL(request.url()).hostname === "127.0.0.1" || problems.push(request.url()));
 });
 
 afterEach(async () => {
-  await page.close();
+  await page.context().close();
   assert.deepEqual(problems, []);
 });
 

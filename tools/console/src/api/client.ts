@@ -1,7 +1,9 @@
-// Requests to the daemon, and the bearer token.
+// Requests to the daemon.
 import { findNodeAtLocation, parseTree, type Node } from "jsonc-parser";
+import { noteResponse } from "./contact";
+import { credentialsOf, token } from "./token";
+import type { Identity } from "./types";
 
-const TOKEN = "comb.token";
 const TIMEOUT_MS = 30_000;
 
 export type Params = Record<string, string | number | boolean | null | undefined>;
@@ -21,18 +23,6 @@ export class ApiError extends Error {
 
 export const asError = (error: unknown) =>
   error instanceof ApiError ? error : new ApiError(error instanceof Error ? error.message : String(error));
-
-export const token = {
-  get: () => sessionStorage.getItem(TOKEN) ?? localStorage.getItem(TOKEN),
-  clear() {
-    sessionStorage.removeItem(TOKEN);
-    localStorage.removeItem(TOKEN);
-  },
-  set(value: string, remember: boolean) {
-    token.clear();
-    (remember ? localStorage : sessionStorage).setItem(TOKEN, value);
-  },
-};
 
 /** Appends the parameters that have a value. */
 export function withQuery(path: string, params: Params): string {
@@ -70,27 +60,47 @@ function rejection(status: number, text: string): ApiError {
   }
 }
 
-async function request(url: string, init: Init, isChange = false) {
-  const bearer = token.get();
+/** The error of a request that got no response. */
+export function noResponse(isChange = false) {
+  const advice = isChange
+    ? "The change may have been applied; check before you repeat it."
+    : "Check that combd is running and reachable.";
+  return new ApiError(`The daemon did not respond. ${advice}`);
+}
+
+function signedOut(isChange: boolean) {
+  const advice = isChange ? "This change was not applied; repeat it when you have signed in again." : "Sign in again.";
+  return new ApiError(`The token was rejected. ${advice}`, 401);
+}
+
+async function request(url: string, init: Init, isChange = false, credentials = token.get()) {
+  if (credentials.rejection !== undefined) throw signedOut(isChange);
+  const { bearer, requests } = credentials;
   const headers = { "content-type": "application/json", ...(bearer && { authorization: `Bearer ${bearer}` }) };
-  const signal = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(init.signal ? [init.signal] : [])]);
+  const signal = AbortSignal.any([
+    AbortSignal.timeout(TIMEOUT_MS),
+    requests.signal,
+    ...(init.signal ? [init.signal] : []),
+  ]);
   let response, text;
   try {
     response = await fetch(url, { ...init, headers: { ...headers, ...init.headers }, signal, cache: "no-store" });
     text = await response.text();
   } catch {
-    const advice = isChange
-      ? "The change may have been applied; check before you repeat it."
-      : "Check that combd is running and reachable.";
-    throw new ApiError(`The daemon did not respond. ${advice}`);
+    throw noResponse(isChange);
   }
+  noteResponse(response);
   // The health check explains a 503 in its normal format.
   if (response.ok || (url === "/health" && text.includes('"phase"'))) return { text, headers: response.headers };
   const error = rejection(response.status, text);
-  if (response.status === 401 && bearer === token.get())
-    dispatchEvent(new CustomEvent("unauthorized", { detail: bearer ? error.message : "" }));
-  throw error;
+  if (response.status !== 401) throw error;
+  token.reject(credentials, error.message);
+  throw isChange ? signedOut(true) : error;
 }
+
+/** Asks whose token this is, without making it the tab's. */
+export const identify = async (bearer: string) =>
+  JSON.parse((await request("/auth/me", {}, false, credentialsOf(bearer))).text) as Identity;
 
 export const get = async <T>(url: string, signal?: AbortSignal) => JSON.parse(await getText(url, signal)) as T;
 

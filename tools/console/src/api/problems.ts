@@ -15,7 +15,8 @@ export function useProblemList(): Resource<ProblemList> {
   const node = useResource<ProblemList>(api(["status", "problems"]));
   const leader = useResource<ProblemList>(api(["problems"]));
   if (!node.data) return node;
-  const lists = leader.data && (!leader.error || node.error) ? [node.data, leader.data] : [node.data];
+  // An old list of the leader must not pass as part of a current one.
+  const lists = leader.data && (!leader.isOld || node.isOld) ? [node.data, leader.data] : [node.data];
   const unique = new Map(lists.flatMap((list) => list.problems).map((problem) => [problemKey(problem), problem]));
   const data = {
     problems: [...unique.values()].sort((a, b) => SEVERITIES.indexOf(a.severity) - SEVERITIES.indexOf(b.severity)),

@@ -1,21 +1,28 @@
-// Loading and refreshing of data. One ticker serves all panels, and rests while the tab is hidden.
+// Loading and refreshing of data, and the rule by which it is old. Nothing is reloaded while the tab is hidden.
 import { useEffect, useState } from "preact/hooks";
-import { api, asError, get, type ApiError, type Params } from "./client";
+import { api, asError, get, noResponse, type ApiError, type Params } from "./client";
+import { contact, stopwatch } from "./contact";
 import type { Counted } from "./types";
 
-const TICK_MS = 10_000;
-const COUNTING_RETRY_MS = 700;
+const POLL_MS = 10_000;
+const MAX_AGE_MS = POLL_MS + 5000;
+const COUNTING_RETRY_MS = 500;
+/** The delay after the first failure. It doubles, because a search that times out is expensive to repeat. */
+const RETRY_MS = 1000;
+const MAX_RETRY_MS = 60_000;
 
 export interface Resource<T> {
   /** The last successful response. It is kept when a refresh fails. */
   data?: T;
+  /** Its time, by the daemon's clock. */
   loadedAt?: Date;
+  /**
+   * The daemon has not confirmed `data` recently: the latest load failed, or the successful one began more than
+   * `MAX_AGE_MS` ago or before the latest outage. Only another successful load resets this.
+   */
+  isOld?: boolean;
   error?: ApiError;
 }
-
-const tick = () => document.hidden || dispatchEvent(new Event("tick"));
-setInterval(tick, TICK_MS);
-document.addEventListener("visibilitychange", tick);
 
 /** Reloads everything on the page. */
 export function refresh() {
@@ -24,48 +31,86 @@ export function refresh() {
 
 interface Options<T> {
   load?: (key: string, signal: AbortSignal) => Promise<T>;
-  /** False for searches, which are too expensive to repeat on every tick. */
+  /** False for searches, which are too expensive to repeat unless they have failed. */
   poll?: boolean;
-  /** Also reloads at this interval, for state that changes within seconds. */
+  /** A shorter interval, for state that changes within seconds. */
   intervalMs?: number;
 }
 
+const isTemporary = ({ status }: ApiError) => status === 0 || status === 429 || status >= 500;
+
+/** The start of a load. */
+const begin = () => ({ elapsed: stopwatch(), changes: contact.changes, outages: contact.outages });
+
+/** Keeps a resource current until `mounted` is aborted, and reports each change. */
+function follow<T>(
+  load: (signal: AbortSignal) => Promise<T>,
+  pollMs: number,
+  report: (resource: Resource<T>) => void,
+  mounted: AbortSignal,
+) {
+  let latest: Resource<T> = {};
+  let reported = "";
+  let running: AbortController | undefined;
+  let [attempt, confirmation] = [begin(), begin()];
+  let [delayMs, failures] = [pollMs, 0];
+
+  const publish = (isNew: boolean) => {
+    const { data, error } = latest;
+    const isRecent = confirmation.outages === contact.outages && confirmation.elapsed() < MAX_AGE_MS;
+    const isOld = data !== undefined && (!!error || !isRecent);
+    const isCutOff = contact.isLost && (isOld || data === undefined);
+    const verdict = [isOld, isCutOff].join();
+    if (isNew || verdict !== reported)
+      report({ ...latest, isOld, error: error ?? (isCutOff ? noResponse() : undefined) });
+    reported = verdict;
+  };
+  const run = async () => {
+    running?.abort();
+    const { signal } = (running = new AbortController());
+    attempt = begin();
+    try {
+      const data = await load(signal);
+      if (signal.aborted) return;
+      [latest, confirmation, failures] = [{ data, loadedAt: contact.time }, attempt, 0];
+      delayMs = (data as Partial<Counted> | null)?.countAgeSeconds === null ? COUNTING_RETRY_MS : pollMs;
+    } catch (cause) {
+      if (signal.aborted) return;
+      const error = asError(cause);
+      latest = { ...(error.status !== 404 && latest), error };
+      const retryMs = attempt.elapsed() + Math.min(RETRY_MS * 2 ** failures++, MAX_RETRY_MS);
+      delayMs = isTemporary(error) ? Math.min(retryMs, pollMs) : pollMs;
+    }
+    running = undefined;
+    publish(true);
+  };
+  const check = () => {
+    publish(false);
+    const isDue = attempt.elapsed() >= delayMs || (attempt.changes !== contact.changes && delayMs !== Infinity);
+    if (isDue && !running && !document.hidden) void run();
+  };
+
+  addEventListener("refresh", () => void run(), { signal: mounted });
+  addEventListener("pulse", check, { signal: mounted });
+  mounted.addEventListener("abort", () => running?.abort());
+  void run();
+}
+
 /** Loads `key`, by default as a URL. */
-export function useResource<T>(key: string, { load = get, poll = true, intervalMs }: Options<T> = {}): Resource<T> {
+export function useResource<T>(
+  key: string,
+  { load = get, poll = true, intervalMs = POLL_MS }: Options<T> = {},
+): Resource<T> {
   const [state, setState] = useState<Resource<T> & { key?: string }>({});
   useEffect(() => {
-    let running: AbortController | undefined;
-    let retry: number | undefined;
-    const cancel = () => {
-      running?.abort();
-      clearTimeout(retry);
-    };
-    const run = async () => {
-      cancel();
-      const { signal } = (running = new AbortController());
-      try {
-        const data = await load(key, signal);
-        if (signal.aborted) return;
-        setState({ key, data, loadedAt: new Date() });
-        if ((data as Partial<Counted>).countAgeSeconds === null)
-          retry = window.setTimeout(() => void run(), COUNTING_RETRY_MS);
-      } catch (cause) {
-        if (signal.aborted) return;
-        const error = asError(cause);
-        setState((last) => ({ ...(last.key === key && error.status !== 404 && last), key, error }));
-      }
-      running = undefined;
-    };
     const mounted = new AbortController();
-    addEventListener("refresh", () => void run(), { signal: mounted.signal });
-    if (poll) addEventListener("tick", () => void (running ?? run()), { signal: mounted.signal });
-    const timer = intervalMs && setInterval(() => void (document.hidden || (running ?? run())), intervalMs);
-    void run();
-    return () => {
-      clearInterval(timer);
-      mounted.abort();
-      cancel();
-    };
+    follow(
+      (signal) => load(key, signal),
+      poll ? intervalMs : Infinity,
+      (resource) => setState({ ...resource, key }),
+      mounted.signal,
+    );
+    return () => mounted.abort();
   }, [key, poll, intervalMs]);
   return state.key === key ? state : {};
 }

@@ -154,16 +154,17 @@ export interface Partition {
 
 export interface Cursor extends Diagnosis {
   partition: string;
-  /** The counts are absent for a partition that was looked up by name. */
-  offset?: number;
-  lag?: number;
-  lagSeconds?: number | null;
+  group: string;
+  offset: number;
+  lag: number;
+  lagSeconds: number | null;
 }
 
 export interface QueueDetail extends Counted {
   queue: Queue;
   evidenceBytes: number;
   options: Record<string, unknown>;
+  effectiveOptions: Record<string, { value: unknown; applies: boolean; note?: string }>;
   groups: Group[];
   partitions: Partition[];
   cursors: Cursor[];

@@ -12,6 +12,7 @@ const TOAST_MS = 10_000;
 export const focusFirstField = (parent: HTMLElement | null) =>
   parent?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
 
+/** Without `onClose`, the user cannot dismiss it, and it hides the page. */
 export function Modal({
   title,
   drawer,
@@ -22,58 +23,86 @@ export function Modal({
   title: string;
   drawer?: boolean;
   locked?: boolean;
-  onClose: () => void;
+  onClose?: () => void;
   children: ComponentChildren;
 }) {
   const ref = useRef<HTMLDialogElement>(null);
+  const { status, hostStatus } = useContext(Overlay);
   useLayoutEffect(() => {
     const dialog = ref.current;
     dialog?.showModal();
     focusFirstField(dialog);
     return () => dialog?.close();
   }, []);
+  useLayoutEffect(() => (drawer ? hostStatus() : undefined), []);
   const cancel = (event: Event) => {
     event.preventDefault();
-    if (!locked || !event.cancelable) onClose();
+    if (!locked || !event.cancelable) onClose?.();
   };
   return (
-    <dialog ref={ref} class={drawer ? "drawer" : ""} aria-label={title} onCancel={cancel}>
+    <dialog
+      ref={ref}
+      class={drawer ? "drawer" : onClose ? "" : "covering"}
+      aria-label={title}
+      onCancel={cancel}
+      // A browser closes any dialog at the second Escape.
+      onClose={() => onClose || ref.current?.showModal()}
+    >
       <header>
         <h2>{title}</h2>
-        <button type="button" class="quiet" aria-label="Close" onClick={cancel}>
-          ✕
-        </button>
+        {onClose && (
+          <button type="button" class="quiet" aria-label="Close" onClick={cancel}>
+            ✕
+          </button>
+        )}
       </header>
       {children}
+      {drawer && status}
     </dialog>
   );
 }
 
-const Overlay = createContext<{ open: (dialog: ComponentChildren) => void; toast: (text: string) => void }>({
-  open() {},
-  toast() {},
-});
+const Overlay = createContext<{
+  open: (dialog: ComponentChildren) => void;
+  toast: (text: string) => void;
+  /** The region with the toast. A drawer covers everything else, so it renders the region while it is open. */
+  status?: ComponentChildren;
+  /** Returns a function that gives the region back to the page. */
+  hostStatus: () => () => void;
+}>({ open() {}, toast() {}, hostStatus: () => () => {} });
 
 /** Hosts the open dialog outside the page, so that a refresh cannot change what the user is confirming. */
 export function Overlays({ children }: { children: ComponentChildren }) {
   const [dialog, open] = useState<ComponentChildren>(null);
-  const [message, toast] = useState("");
-  useLayoutEffect(() => open(null), [location.pathname, location.search]);
+  const [message, setMessage] = useState<{ text: string }>();
+  const [drawers, setDrawers] = useState(0);
+  useLayoutEffect(() => {
+    const close = () => open(null);
+    addEventListener("popstate", close);
+    return () => removeEventListener("popstate", close);
+  }, []);
   useEffect(() => {
-    const timer = setTimeout(() => toast(""), TOAST_MS);
+    const timer = setTimeout(() => setMessage(undefined), TOAST_MS);
     return () => clearTimeout(timer);
   }, [message]);
+  const hostStatus = () => {
+    setDrawers((count) => count + 1);
+    return () => setDrawers((count) => count - 1);
+  };
+  const status = (
+    <div role="status">
+      {message && (
+        <div class="toast">
+          <Text value={message.text} />
+        </div>
+      )}
+    </div>
+  );
   return (
-    <Overlay.Provider value={{ open, toast }}>
+    <Overlay.Provider value={{ open, toast: (text) => setMessage({ text }), status, hostStatus }}>
       {children}
       {dialog}
-      <div role="status">
-        {message && (
-          <div class="toast">
-            <Text value={message} />
-          </div>
-        )}
-      </div>
+      {!drawers && status}
     </Overlay.Provider>
   );
 }

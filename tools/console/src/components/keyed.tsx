@@ -41,6 +41,10 @@ async function readPage<Row>(from: Source, after: string | undefined, signal: Ab
   return { rows: page.rows, next };
 }
 
+/** What a page without rows shows. `empty` describes the whole list, so it is true only if there is no other page. */
+export const emptyPage = (empty: ComponentChildren, next?: NextPage | null) =>
+  params().after || next ? <Empty title="Nothing on this page" /> : empty;
+
 export function KeyPager({ next, param = "after" }: { next: NextPage | null; param?: string }) {
   const after = params()[param];
   if (!after && !next) return null;
@@ -69,7 +73,7 @@ export function KeyedList<Row>({ title, from, empty, ...table }: Props<Row>) {
       <Loaded from={page}>
         {({ rows, next }) => (
           <>
-            <Table {...table} rows={rows} empty={after || next ? <Empty title="Nothing on this page" /> : empty} />
+            <Table {...table} rows={rows} empty={emptyPage(empty, next)} />
             <KeyPager next={next} />
           </>
         )}

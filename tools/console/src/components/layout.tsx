@@ -58,9 +58,9 @@ export const Notice = ({ tone, children }: { tone: Tone; children: ComponentChil
   </div>
 );
 
-/** Renders a resource. After a failed refresh, the last data stays visible with its time. */
+/** Renders a resource. Old data stays visible below a notice with its time. */
 export function Loaded<T>({
-  from: { data, error, loadedAt },
+  from: { data, error, loadedAt, isOld },
   children,
 }: {
   from: Resource<T>;
@@ -68,18 +68,19 @@ export function Loaded<T>({
 }) {
   return (
     <>
-      {error && (
-        <Notice tone="bad">
-          <Text value={error.message} />
-          {loadedAt && (
+      {(error || isOld) && (
+        <Notice tone={error ? "bad" : "plain"}>
+          {error && <Text value={error.message} />}{" "}
+          {isOld && (
             <>
-              {" "}
-              Showing data from <Time value={loadedAt.toISOString()} />.
+              Showing data from <Time value={loadedAt?.toISOString()} />.
             </>
           )}{" "}
-          <button type="button" onClick={refresh}>
-            Retry
-          </button>
+          {error && (
+            <button type="button" onClick={refresh}>
+              Retry
+            </button>
+          )}
         </Notice>
       )}
       {data !== undefined

@@ -76,8 +76,8 @@ export function ProblemRow({ problem }: { problem: Problem }) {
 }
 
 export function ProblemNotices({ only }: { only: (problem: Problem) => boolean }) {
-  const { data, error } = useProblems();
-  const problems = (!error && data?.problems.filter(only)) || [];
+  const { data, isOld } = useProblems();
+  const problems = (!isOld && data?.problems.filter(only)) || [];
   return (
     <>
       {problems.slice(0, MAX_NOTICES).map((problem) => (
@@ -90,15 +90,17 @@ export function ProblemNotices({ only }: { only: (problem: Problem) => boolean }
   );
 }
 
-/** Green only if everything was checked and nothing is wrong. */
+/** Green only if everything was checked recently and nothing is wrong. */
 export function ProblemCount() {
-  const { data, error } = useProblems();
+  const { data, error, isOld } = useProblems();
   const total = (severity: string) => data?.problems.filter((problem) => problem.severity === severity).length ?? 0;
   const [critical, warnings] = [total("critical"), total("warning")];
   return (
     <a class="actions health" href="/" title="Problems">
       {error ? (
         <Badge tone="bad">{error.status ? "Health unknown" : "Unreachable"}</Badge>
+      ) : isOld ? (
+        <Badge>Health unknown</Badge>
       ) : critical || warnings ? (
         <>
           {critical > 0 && <Badge tone="bad">{critical} critical</Badge>}

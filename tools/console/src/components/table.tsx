@@ -1,7 +1,8 @@
 // Tables, with their order and page in the URL.
 import type { ComponentChildren } from "preact";
+import { useLayoutEffect } from "preact/hooks";
 import { count } from "../format";
-import { here, params } from "../router";
+import { correct, here, params } from "../router";
 
 export const PAGE_ROWS = 50;
 
@@ -79,9 +80,14 @@ interface PagerProps {
   param?: string;
 }
 
+/** A page beyond the end of the list gives way to the last one, or to the first if the total is unknown. */
 export function Pager({ shown, total, size = PAGE_ROWS, param = "offset", ...known }: PagerProps) {
   const offset = pageOffset(param);
   const more = known.more ?? offset + shown < (total ?? 0);
+  const last = Math.max(0, Math.ceil((total ?? 0) / size) - 1) * size;
+  useLayoutEffect(() => {
+    if (!shown && !more && last < offset) correct(here({ [param]: last || null }));
+  });
   if (!offset && !more) return null;
   return (
     <footer

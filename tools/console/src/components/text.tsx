@@ -1,5 +1,7 @@
 // Inline values: names, times, states and links.
 import type { ComponentChildren } from "preact";
+import { contact } from "../api/contact";
+import type { Resource } from "../api/resource";
 import type { Counted } from "../api/types";
 import { count, DASH, duration, groupName, visible, words } from "../format";
 import { links } from "../router";
@@ -64,6 +66,8 @@ export const QueueLink = ({ name }: { name: string }) =>
   name ? <Link href={links.queue(name)} text={name} /> : <>(deleted)</>;
 export const GroupLink = ({ queue, name }: { queue: string; name: string }) =>
   name ? <Link href={links.group(queue, name)} text={groupName(name)} /> : <>(deleted)</>;
+export const PartitionLink = ({ queue, name }: { queue: string; name: string }) =>
+  queue && name ? <Link href={links.queue(queue, { partition: name })} text={name} /> : <Text value={name} />;
 export const CountLink = ({ value, href }: { value: number; href: string }) =>
   value ? <a href={href}>{count(value)}</a> : <>0</>;
 
@@ -85,15 +89,28 @@ export function Time({ value, utc }: { value?: string | null; utc?: boolean }) {
   const time = new Date(value);
   return (
     <time dateTime={value} title={value}>
-      {(time.getFullYear() === new Date().getFullYear() ? thisYear : otherYear).format(time)}
+      {(time.getFullYear() === contact.time.getFullYear() ? thisYear : otherYear).format(time)}
       {utc && <small>{value}</small>}
     </time>
   );
 }
 
-/** Says how current the message counts are. */
-export function countAge(data?: Counted): string {
-  if (!data) return "";
-  if (data.countAgeSeconds === null) return "counting messages…";
-  return data.countAgeSeconds < 2 ? "now" : `counted ${duration(data.countAgeSeconds)} ago`;
+/** Says how current a resource is. */
+export const AsOf = ({ of: { isOld, loadedAt } }: { of: Resource<unknown> }) =>
+  isOld ? (
+    <>
+      as of <Time value={loadedAt?.toISOString()} />
+    </>
+  ) : (
+    <>now</>
+  );
+
+/** Says how current the message counts are. The daemon may have counted some time before it responded. */
+export function CountAge({ of }: { of: Resource<Counted> }) {
+  const { data, loadedAt, isOld } = of;
+  if (!data || !loadedAt) return null;
+  const seconds = data.countAgeSeconds;
+  if (seconds === null) return <>{isOld ? "not counted" : "counting messages…"}</>;
+  if (!isOld && seconds >= 2) return <>counted {duration(seconds)} ago</>;
+  return <AsOf of={{ isOld, loadedAt: new Date(+loadedAt - seconds * 1000) }} />;
 }

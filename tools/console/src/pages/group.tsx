@@ -1,45 +1,17 @@
 // One consumer group in one queue: its controls, and the state of each partition.
-import { api, get } from "../api/client";
-import { useConsole, useResource } from "../api/resource";
-import type { Cursor, Diagnosis, Group, GroupStatus, QueueDetail } from "../api/types";
-import { Explanation, Reason } from "../components/delivery";
+import { useConsole } from "../api/resource";
+import type { GroupStatus, QueueDetail } from "../api/types";
+import { Cursors } from "../components/cursors";
 import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { Card, Empty, Loaded, Notice, Page, Stat } from "../components/layout";
 import { ProblemNotices } from "../components/problems";
-import { PagedTable, Table, type Column } from "../components/table";
-import { countAge, Link, QueueLink, Text, Time } from "../components/text";
-import { DeadLetterFirst, EditLimits, Pause, ReleaseLease, Resume, RetryNow } from "../dialogs/controls";
-import { DeleteGroup, groupPath, Seek } from "../dialogs/group";
+import { CountAge, QueueLink, Text, Time } from "../components/text";
+import { EditLimits, Pause, Resume } from "../dialogs/controls";
+import { DeleteGroup, Seek } from "../dialogs/group";
 import { count, duration, groupName, limitsText } from "../format";
 import { links, params } from "../router";
 import { usePermissions } from "../session";
-
-function PartitionActions(target: { group: Group; cursor: Cursor }) {
-  const { group, cursor } = target;
-  return (
-    <div class="actions">
-      {cursor.nextRetryAt && cursor.attempts > 0 && (
-        <Action label="Retry now">
-          <RetryNow {...target} />
-        </Action>
-      )}
-      {cursor.leaseExpiresAt && (
-        <Action label="Release lease">
-          <ReleaseLease {...target} />
-        </Action>
-      )}
-      {cursor.reason !== "caught_up" && !group.contract && (
-        <Action label="Dead-letter first">
-          <DeadLetterFirst {...target} />
-        </Action>
-      )}
-      <Action label="Seek partition">
-        <Seek group={group} partition={cursor.partition} />
-      </Action>
-    </div>
-  );
-}
 
 const Restrictions = ({ status: { paused, pausedBy, pausedUntil, pauseReason, limits } }: { status: GroupStatus }) => (
   <>
@@ -70,27 +42,11 @@ const Restrictions = ({ status: { paused, pausedBy, pausedUntil, pauseReason, li
 );
 
 /** One partition, which need not be among the listed ones. */
-function Named({
-  group,
-  partition,
-  listed,
-  columns,
-}: {
-  group: Group;
-  partition: string;
-  listed: Cursor[];
-  columns: Column<Cursor>[];
-}) {
-  const path = [...groupPath(group), "partitions", partition];
-  const found = useResource(JSON.stringify(path), { load: (_, signal) => get<Diagnosis>(api(path), signal) });
-  const counts = listed.find((row) => row.partition === partition);
+function Named(names: { queue: string; group: string; partition: string }) {
+  const found = useConsole<QueueDetail>("queue", names);
   return (
     <Card title="Partitions">
-      <Loaded from={found}>
-        {(diagnosis) => (
-          <Table rows={[{ ...counts, ...diagnosis, partition }]} columns={columns} id={() => partition} />
-        )}
-      </Loaded>
+      <Loaded from={found}>{(detail) => <Cursors detail={detail} by="partition" />}</Loaded>
     </Card>
   );
 }
@@ -101,28 +57,6 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
   const group = resource.data?.groups[0];
   const { partition } = params();
   const status = group?.status;
-  const columns: Column<Cursor>[] = [
-    {
-      title: "Partition",
-      cell: (row) => <Link href={links.messages({ queue, partition: row.partition })} text={row.partition} />,
-    },
-    { title: "State", cell: (row) => <Reason of={row} /> },
-    { title: "Details", cell: (row) => <Explanation of={row} /> },
-    { title: "Attempts", right: true, cell: (row) => count(row.attempts) },
-    { title: "Next offset", right: true, cell: (row) => row.headOffset ?? row.offset },
-    {
-      title: "Behind",
-      right: true,
-      cell: (row) => (
-        <span>
-          {count(row.lag)}
-          {row.lagSeconds != null && <span class="muted"> · {duration(row.lagSeconds)}</span>}
-        </span>
-      ),
-    },
-  ];
-  if (group && can.write)
-    columns.push({ title: "Actions", right: true, cell: (row) => <PartitionActions group={group} cursor={row} /> });
   const actions = group && (
     <>
       {group.contract && (
@@ -172,7 +106,7 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
         {(detail) => (
           <>
             <div class="stats">
-              <Stat label="Messages behind" value={count(group?.lag)} note={countAge(detail)} />
+              <Stat label="Messages behind" value={count(group?.lag)} note={<CountAge of={resource} />} />
               <Stat label="Time behind" value={duration(group?.lagSeconds)} note="oldest unacknowledged message" />
               <Stat
                 label="Partitions behind"
@@ -206,7 +140,7 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
               <Field label="Partition" name="partition" placeholder="Exact name" />
             </Filters>
             {group && partition ? (
-              <Named group={group} partition={partition} listed={detail.cursors} columns={columns} />
+              <Named queue={queue} group={name} partition={partition} />
             ) : (
               <Card
                 title="Partitions"
@@ -216,10 +150,9 @@ export function GroupPage({ queue, name }: { queue: string; name: string }) {
                     : "stuck first, then furthest behind"
                 }
               >
-                <PagedTable
-                  rows={detail.cursors}
-                  columns={columns}
-                  id={(row) => row.partition}
+                <Cursors
+                  detail={detail}
+                  by="partition"
                   empty={
                     <Empty
                       title={

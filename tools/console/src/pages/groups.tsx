@@ -5,7 +5,7 @@ import { Field, Filters } from "../components/forms";
 import { groupTable } from "../components/groups";
 import { Card, Loaded, Page } from "../components/layout";
 import { PAGE_ROWS, pageOffset, Pager, Table } from "../components/table";
-import { countAge } from "../components/text";
+import { CountAge } from "../components/text";
 import { params } from "../router";
 
 export function Groups() {
@@ -16,7 +16,7 @@ export function Groups() {
       <Filters keep={{ sort }}>
         <Field label="Group or queue contains" name="search" />
       </Filters>
-      <Card title="Lag by group" note={countAge(groups.data)}>
+      <Card title="Lag by group" note={<CountAge of={groups} />}>
         <Loaded from={groups}>
           {({ rows, total }) => (
             <>

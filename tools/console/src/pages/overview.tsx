@@ -7,7 +7,7 @@ import { groupTable } from "../components/groups";
 import { Card, Empty, Loaded, Page, Stat } from "../components/layout";
 import { ProblemRow } from "../components/problems";
 import { pageOffset, Pager, Table } from "../components/table";
-import { countAge } from "../components/text";
+import { AsOf, CountAge } from "../components/text";
 import { bytes, count, duration, plural } from "../format";
 
 const PROBLEMS_PER_PAGE = 10;
@@ -41,11 +41,11 @@ function Attention({ list: { problems, omitted, queuesChecked }, summary }: { li
   );
 }
 
-function Totals({ summary }: { summary: Summary }) {
+function Totals({ summary, from }: { summary: Summary; from: Resource<Summary> }) {
   const { totals, node } = summary;
   return (
     <div class="stats">
-      <Stat label="Pending messages" value={count(totals.pending)} note={countAge(summary)} href="/queues" />
+      <Stat label="Pending messages" value={count(totals.pending)} note={<CountAge of={from} />} href="/queues" />
       <Stat
         label="Longest lag"
         value={duration(totals.lagSeconds)}
@@ -58,7 +58,7 @@ function Totals({ summary }: { summary: Summary }) {
         note={`${count(totals.overdue)} overdue`}
         href="/operations"
       />
-      <Stat label="Dead letters" value={count(totals.deadLetters)} note="now" href="/dlq" />
+      <Stat label="Dead letters" value={count(totals.deadLetters)} note={<AsOf of={from} />} href="/dlq" />
       <Stat label="Stored messages" value={count(totals.stored)} note={bytes(totals.bytes)} href="/messages" />
       {node && (
         <Stat
@@ -80,11 +80,15 @@ export function Overview({ summary }: { summary: Resource<Summary> }) {
       title="Overview"
       note={data && `${plural(data.queues, "queue")} with ${plural(data.totals.partitions, "partition")}`}
     >
-      <Loaded from={summary}>{(data) => <Totals summary={data} />}</Loaded>
+      <Loaded from={summary}>{(data) => <Totals summary={data} from={summary} />}</Loaded>
       <Loaded from={problems}>{(list) => <Attention list={list} summary={data} />}</Loaded>
       <Activity />
       {data && (
-        <Card title="Slowest consumer groups" note={countAge(data)} actions={<a href="/consumers">All groups →</a>}>
+        <Card
+          title="Slowest consumer groups"
+          note={<CountAge of={summary} />}
+          actions={<a href="/consumers">All groups →</a>}
+        >
           <Table {...groupTable} rows={data.slowest} />
         </Card>
       )}

@@ -4,19 +4,19 @@ import { useConsole, useResource } from "../api/resource";
 import type { Partition, QueueDetail } from "../api/types";
 import { Activity } from "../components/chart";
 import { Action } from "../components/dialog";
+import { Field, Filters } from "../components/forms";
 import { groupTable } from "../components/groups";
 import { Card, Empty, Loaded, Page, Stat, Tabs } from "../components/layout";
 import { ProblemNotices } from "../components/problems";
 import { PagedTable, Table, type Column } from "../components/table";
-import { Badge, Code, countAge, Link, Time } from "../components/text";
+import { Badge, Code, CountAge, Link, PartitionLink, Time } from "../components/text";
 import { DeletePartition, DeleteQueue, EditOptions, PushMessage } from "../dialogs/queue";
-import { bytes, count, duration } from "../format";
+import { bytes, count, duration, sentence } from "../format";
 import { OPTIONS, optionText } from "../options";
 import { here, links, params } from "../router";
 import { usePermissions } from "../session";
 
 const TABS = { activity: "Activity", partitions: "Partitions", options: "Options" };
-const UNENFORCED = ["maxSize", "retryDelay", "ttl", "priority", "minPopWaitTime"];
 
 const size = ({ queue, evidenceBytes }: QueueDetail) =>
   bytes(queue.bytes) + (evidenceBytes ? `, and ${bytes(evidenceBytes)} of evidence` : "");
@@ -25,7 +25,7 @@ function Partitions({ detail }: { detail: QueueDetail }) {
   const columns: Column<Partition>[] = [
     {
       title: "Partition",
-      cell: (row) => <Link href={links.messages({ queue: detail.queue.name, partition: row.name })} text={row.name} />,
+      cell: (row) => <PartitionLink queue={detail.queue.name} name={row.name} />,
     },
     { title: "Pending", right: true, cell: (row) => count(row.pending) },
     { title: "In progress", right: true, cell: (row) => count(row.processing) },
@@ -44,7 +44,7 @@ function Partitions({ detail }: { detail: QueueDetail }) {
       title="Partitions"
       note={
         detail.truncated
-          ? `the ${detail.partitions.length} with the most pending messages; find others by name under Messages`
+          ? `the ${detail.partitions.length} with the most pending messages; look up any other by name`
           : "most pending first"
       }
     >
@@ -53,7 +53,7 @@ function Partitions({ detail }: { detail: QueueDetail }) {
   );
 }
 
-function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
+function Options({ detail: { queue, options, effectiveOptions } }: { detail: QueueDetail }) {
   const can = usePermissions();
   const preview = useResource(queue.name, {
     load: (queue, signal) =>
@@ -63,10 +63,11 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
   const columns: Column<string>[] = [
     { title: "Option", cell: (name) => name },
     {
-      title: "Value",
+      title: "Value in force",
       cell: (name) => (
         <span>
-          <Code value={optionText(name, options[name])} />{" "}
+          <Code value={optionText(name, effectiveOptions[name]?.value) || "(none)"} />{" "}
+          {effectiveOptions[name]?.applies === false && <Badge>No effect</Badge>}{" "}
           {forced?.[name] && (
             <Badge tone="info">
               Forced by <Link href="/policies" text={forced[name]} />
@@ -77,11 +78,15 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
     },
     {
       title: "Meaning",
-      cell: (name) => (
-        <span class="muted">
-          {UNENFORCED.includes(name) ? "Stored for compatibility; has no effect" : OPTIONS[name]?.hint}
-        </span>
-      ),
+      cell: (name) => {
+        const note = effectiveOptions[name]?.note;
+        return (
+          <>
+            <p class="muted">{OPTIONS[name]?.hint}</p>
+            {note && <p>{sentence(note)}</p>}
+          </>
+        );
+      },
     },
   ];
   return (
@@ -97,7 +102,7 @@ function Options({ detail: { queue, options } }: { detail: QueueDetail }) {
       }
     >
       <Loaded from={preview}>
-        {() => <Table rows={Object.keys({ ...OPTIONS, ...options })} columns={columns} id={(name) => name} />}
+        {() => <Table rows={Object.keys({ ...OPTIONS, ...effectiveOptions })} columns={columns} id={(name) => name} />}
       </Loaded>
     </Card>
   );
@@ -135,7 +140,7 @@ export function QueuePage({ name }: { name: string }) {
         {(detail) => (
           <>
             <div class="stats">
-              <Stat label="Pending" value={count(detail.queue.pending)} note={countAge(detail)} />
+              <Stat label="Pending" value={count(detail.queue.pending)} note={<CountAge of={resource} />} />
               <Stat label="In progress" value={count(detail.queue.processing)} />
               <Stat label="Stored" value={count(detail.queue.stored)} note={size(detail)} />
               <Stat label="Partitions" value={count(detail.queue.partitions)} />
@@ -153,7 +158,12 @@ export function QueuePage({ name }: { name: string }) {
             <ProblemNotices only={({ queue, group }) => queue === name && !group} />
             <Tabs label="Queue sections" current={tab} tabs={TABS} href={(tab) => here({ tab, offset: null })} />
             {tab === "partitions" ? (
-              <Partitions detail={detail} />
+              <>
+                <Filters keep={{ name: params().name, tab }}>
+                  <Field label="Partition" name="partition" placeholder="Exact name" />
+                </Filters>
+                <Partitions detail={detail} />
+              </>
             ) : tab === "options" ? (
               <Options detail={detail} />
             ) : (

@@ -5,7 +5,7 @@ import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { Card, Empty, Loaded, Page } from "../components/layout";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Badge, countAge, CountLink, QueueLink } from "../components/text";
+import { Badge, CountAge, CountLink, QueueLink } from "../components/text";
 import { CreateQueue } from "../dialogs/queue";
 import { bytes, count, duration } from "../format";
 import { links, params } from "../router";
@@ -60,7 +60,7 @@ export function Queues() {
       <Filters keep={{ sort }}>
         <Field label="Name contains" name="search" />
       </Filters>
-      <Card title="Backlog by queue" note={countAge(queues.data)}>
+      <Card title="Backlog by queue" note={<CountAge of={queues} />}>
         <Loaded from={queues}>
           {({ rows, total }) => (
             <>

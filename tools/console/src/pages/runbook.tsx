@@ -2,7 +2,7 @@
 // blocks, tables, lists, bold text and links. Anything else, including HTML, is shown as text.
 import type { ComponentChildren } from "preact";
 import { getText } from "../api/client";
-import { useResource } from "../api/resource";
+import { useResource, type Resource } from "../api/resource";
 import { Card, Loaded, Notice, Page } from "../components/layout";
 import { Table } from "../components/table";
 import { links } from "../router";
@@ -85,7 +85,12 @@ function Section({ text, anchor }: { text: string; anchor: string }) {
   );
 }
 
-export function Runbook({ anchor }: { anchor: string }) {
-  const source = useResource("/docs/RUNBOOKS.md", { load: getText, poll: false });
-  return <Loaded from={source}>{(text) => <Section text={text} anchor={anchor} />}</Loaded>;
-}
+/** The shell loads the text at its start, because the runbooks are needed most when the daemon is down. */
+export const useRunbooks = () => useResource("/docs/RUNBOOKS.md", { load: getText, poll: false });
+
+/** The text does not age, so it has no notice once it is loaded. */
+export const Runbook = ({ anchor, source }: { anchor: string; source: Resource<string> }) => (
+  <Loaded from={source.data ? { data: source.data } : source}>
+    {(text) => <Section text={text} anchor={anchor} />}
+  </Loaded>
+);

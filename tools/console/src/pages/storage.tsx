@@ -15,6 +15,18 @@ const FILE_COLUMNS: Column<StoredFile>[] = [
   { title: "Last written", right: true, cell: (row) => <Time value={row.modified} /> },
 ];
 
+const KINDS: Record<string, string> = {
+  segments: "The messages of all queues",
+  indexes: "Where each message is in its segment",
+  cursors: "The log of changes such as leases, acks and options",
+  checkpoints: "Snapshots of the state, and partitions that are kept on disk",
+  spare: "Empty files that are allocated in advance, so that a write need not wait for the next one",
+  quarantine: "Copies of data that recovery truncated; the daemon never reads them",
+  history: "Obsolete files that are kept for the recovery window",
+  raft: "The replication log of a cluster node",
+  ids: "Which segments may hold a transaction id",
+};
+
 /** The bound of the histogram bucket that contains a quantile. */
 function quantile(buckets: Storage["commitLatency"], share: number): string {
   let rank = share * buckets.reduce((sum, bucket) => sum + bucket.count, 0);
@@ -53,6 +65,7 @@ function Details({ storage }: { storage: Storage }) {
   const used = storage.files.reduce((sum, set) => sum + set.bytes, 0);
   const usage: Column<FileSet>[] = [
     { title: "Kind", cell: (row) => words(row.kind) },
+    { title: "Content", cell: (row) => <span class="muted">{KINDS[row.kind]}</span> },
     { title: "Files", right: true, cell: (row) => count(row.count) },
     {
       title: "Size",

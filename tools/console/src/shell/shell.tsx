@@ -21,10 +21,11 @@ import { Messages } from "../pages/messages";
 import { OperationPage } from "../pages/operation";
 import { Operations } from "../pages/operations";
 import { Overview } from "../pages/overview";
+import { PartitionPage } from "../pages/partition";
 import { Policies } from "../pages/policies";
 import { QueuePage } from "../pages/queue";
 import { Queues } from "../pages/queues";
-import { Runbook } from "../pages/runbook";
+import { Runbook, useRunbooks } from "../pages/runbook";
 import { Schedules } from "../pages/schedules";
 import { StoragePage } from "../pages/storage";
 import { StreamPage, Streams } from "../pages/streams";
@@ -36,8 +37,8 @@ import { SECTIONS } from "./sections";
 import { ShardNotice } from "./shards";
 import { ThemePicker } from "./theme";
 
-function page(section: string, item: string, summary: Resource<Summary>) {
-  const { queue, group, name = item } = params();
+function page(section: string, item: string, summary: Resource<Summary>, runbooks: Resource<string>) {
+  const { queue, group, partition, name = item } = params();
   switch (section) {
     case "/":
       return <Overview summary={summary} />;
@@ -46,6 +47,7 @@ function page(section: string, item: string, summary: Resource<Summary>) {
     case "/dlq":
       return <DeadLetters />;
     case "/queues":
+      if (name && partition) return <PartitionPage queue={name} name={partition} />;
       return name ? <QueuePage name={name} /> : <Queues />;
     case "/consumers":
       return queue && group ? <GroupPage queue={queue} name={group} /> : <Groups />;
@@ -72,17 +74,17 @@ function page(section: string, item: string, summary: Resource<Summary>) {
     case "/cluster":
       return <Cluster />;
     case "/runbooks":
-      return <Runbook anchor={item} />;
+      return <Runbook anchor={item} source={runbooks} />;
     default:
       return <Empty title="Page not found">Choose a page from the menu.</Empty>;
   }
 }
 
-function Navigation({ section, summary }: { section: string; summary?: Summary }) {
+function Navigation({ section, summary }: { section: string; summary: Resource<Summary> }) {
   const can = usePermissions();
   const counts: Record<string, number | undefined> = {
-    "/operations": summary?.totals.indeterminate,
-    "/dlq": summary?.totals.deadLetters,
+    "/operations": summary.data?.totals.indeterminate,
+    "/dlq": summary.data?.totals.deadLetters,
   };
   return (
     <nav aria-label="Pages">
@@ -92,7 +94,14 @@ function Navigation({ section, summary }: { section: string; summary?: Summary }
             <path d={icon} />
           </svg>
           {title}
-          {!!counts[path] && <span class="badge warn">{compact(counts[path])}</span>}
+          {!!counts[path] &&
+            (summary.isOld ? (
+              <span class="badge plain" title={`As of ${summary.loadedAt?.toISOString()}`}>
+                was {compact(counts[path])}
+              </span>
+            ) : (
+              <span class="badge warn">{compact(counts[path])}</span>
+            ))}
         </a>
       ))}
     </nav>
@@ -153,6 +162,7 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
   const health = useResource<Health>("/health");
   const summary = useConsole<Summary>("summary");
   const problems = useProblemList();
+  const runbooks = useRunbooks();
   const [menuOpen, setMenuOpen] = useState(false);
   const main = useRef<HTMLElement>(null);
   useLayoutEffect(() => {
@@ -172,9 +182,9 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
             <button class="menu" aria-expanded={menuOpen} onClick={() => setMenuOpen(!menuOpen)}>
               Menu
             </button>
-            <Navigation section={section} summary={summary.data} />
+            <Navigation section={section} summary={summary} />
             <small>
-              {summary.data?.node && !summary.error && <Vitals node={summary.data.node} />}
+              {summary.data?.node && !summary.isOld && <Vitals node={summary.data.node} />}
               Version <Text value={health.data?.version} /> · <a href="/runbooks">Runbooks</a> ·{" "}
               <a href="/assets/licenses.txt" target="_blank">
                 Licences
@@ -209,8 +219,8 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
             <main ref={main} tabIndex={-1}>
               <ShardNotice />
               {section !== "/" && <ProblemNotices only={isOutage} />}
-              {health.data && !health.error && <Recovery health={health.data} />}
-              {page(section, item, summary)}
+              {health.data && !health.isOld && <Recovery health={health.data} />}
+              {page(section, item, summary, runbooks)}
             </main>
           </div>
         </div>
