@@ -7,7 +7,7 @@ import { AgeField, Field, Filters, QueueField, type Values } from "../components
 import { Bar, Card, Empty, Facts, Loaded, Notice, Page } from "../components/layout";
 import { Payload } from "../components/payload";
 import { PAGE_ROWS, PagedTable, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Code, Excerpt, GroupLink, Link, QueueLink, Text, Time } from "../components/text";
+import { Code, Excerpt, GroupLink, Link, PartitionLink, QueueLink, Text, Time } from "../components/text";
 import { Purge, ReplayMany, ReplayOne } from "../dialogs/dead-letters";
 import { count, groupName } from "../format";
 import { here, links, navigate, params } from "../router";
@@ -121,7 +121,7 @@ function Details({ letter }: { letter: DeadLetter }) {
             Operation: operationId && <Link href={links.operation(operationId)} text={operationId} />,
             Queue: <QueueLink name={queue} />,
             Group: <GroupLink queue={queue} name={consumerGroup} />,
-            Partition: <Text value={partition} />,
+            Partition: <PartitionLink queue={queue} name={partition} />,
             Retries: letter.retryCount,
             Pushed: <Time value={letter.createdAt} utc />,
             Failed: <Time value={letter.failedAt} utc />,
@@ -233,7 +233,7 @@ export function DeadLetters() {
       </Card>
       {letter && page.data && (
         <Modal title="Dead letter" drawer onClose={() => navigate(here({ letter: null, message: null }))}>
-          {selected ? <Details letter={selected} /> : <Linked />}
+          {selected ? <Loaded from={page}>{() => <Details letter={selected} />}</Loaded> : <Linked />}
         </Modal>
       )}
     </Page>

@@ -3,7 +3,7 @@ import { api, get, see, send, withQuery, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
 import { Action } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
-import { KeyedList, KeyPager, useRows } from "../components/keyed";
+import { emptyPage, KeyedList, KeyPager, useRows } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Page, Stat } from "../components/layout";
 import { PAGE_ROWS, PagedTable, Table, type Column } from "../components/table";
 import { Code, Link, State, Text } from "../components/text";
@@ -122,7 +122,7 @@ function Details({ queue }: { queue: Queue }) {
                 rows={partitions}
                 columns={PARTITIONS}
                 id={(row) => row.partition}
-                empty={<Empty title="No partitions" />}
+                empty={emptyPage(<Empty title="No partitions" />)}
               />
               <KeyPager next={nextAfter ? { after: nextAfter, hasRows: true } : null} />
             </Card>

@@ -9,7 +9,7 @@ import { KeyPager } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { Preview } from "../components/payload";
 import { PAGE_ROWS, Table } from "../components/table";
-import { Link, QueueLink, Text, Time } from "../components/text";
+import { Link, PartitionLink, QueueLink, Time } from "../components/text";
 import { plural } from "../format";
 import { links, params } from "../router";
 import { letterColumns } from "./dead-letters";
@@ -37,7 +37,7 @@ function Match({ message }: { message: Message }) {
           Queue: <QueueLink name={queue} />,
           Partition: (
             <>
-              <Text value={partition} />, offset {message.offset}
+              <PartitionLink queue={queue} name={partition} />, offset {message.offset}
             </>
           ),
           Pushed: <Time value={message.createdAt} />,

@@ -8,7 +8,7 @@ import { Field, Filters, QueueField, Select } from "../components/forms";
 import { Card, Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload, Preview } from "../components/payload";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
-import { Code, Link, QueueLink, State, Text, Time } from "../components/text";
+import { Code, Link, PartitionLink, QueueLink, State, Text, Time } from "../components/text";
 import { PushMessage } from "../dialogs/queue";
 import { plural } from "../format";
 import { here, links, navigate, params } from "../router";
@@ -91,7 +91,7 @@ function Details({ message }: { message: Message }) {
             "Transaction id": <Code value={transactionId} />,
             Status: <State value={message.status} />,
             Queue: <QueueLink name={queue} />,
-            Partition: <Text value={partition} />,
+            Partition: <PartitionLink queue={queue} name={partition} />,
             Offset: message.offset,
             Pushed: <Time value={message.createdAt} utc />,
             Producer: message.producerSub && <Text value={message.producerSub} />,

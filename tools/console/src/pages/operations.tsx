@@ -4,7 +4,7 @@ import { findNextPage, SCAN_MS } from "../api/paging";
 import { useResource } from "../api/resource";
 import type { Operation, OperationPage } from "../api/types";
 import { Field, Filters, QueueField } from "../components/forms";
-import { KeyPager } from "../components/keyed";
+import { emptyPage, KeyPager } from "../components/keyed";
 import { Card, Empty, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { PAGE_ROWS, Table, type Column } from "../components/table";
 import { Excerpt, Link, State, Text, Time } from "../components/text";
@@ -151,7 +151,12 @@ export function Operations() {
                   <Text value={warning} />
                 </Notice>
               )}
-              <Table rows={operations} columns={OPERATION_COLUMNS} id={(row) => row.id} empty={empty} />
+              <Table
+                rows={operations}
+                columns={OPERATION_COLUMNS}
+                id={(row) => row.id}
+                empty={nextPage ? empty : emptyPage(empty)}
+              />
               <KeyPager next={nextPage} />
             </>
           )}
