@@ -136,7 +136,7 @@ EXPLAINED = [
         r"|leaseExpiresAt|leaseHolder|operationId)",
         first="absent",
     ),
-    Explained("fields", "queue", "options", first="absent"),
+    Explained("fields", "queue", "options|effectiveOptions", first="absent"),
     Explained("fields", "configure", r"warnings|options\.(namespace|task|retentionSink.*)", first="absent"),
     Explained("fields", "seek", "consumerGroup|partitionName|queueName|updated", first="absent", holds=both_refuse),
     Explained("fields", "traces?", r"(traces.*\.)?(pagination|total|message_payload|\w+_name|\w+_id)", first="absent"),
