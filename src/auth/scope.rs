@@ -38,6 +38,28 @@ impl QueueScope {
             && (self.0.sorted.binary_search_by(|pattern| pattern.as_str().cmp(queue)).is_ok()
                 || self.0.wildcards.iter().any(|pattern| pattern.matches(queue)))
     }
+
+    /// Whether the scope contains every name that these patterns match.
+    pub(crate) fn covers(&self, patterns: &[String]) -> bool {
+        patterns.iter().all(|pattern| self.contains(pattern))
+    }
+
+    /// Whether the scope contains any name that a pattern matches.
+    pub(crate) fn overlaps(&self, pattern: &str) -> bool {
+        fn ends(pattern: &str) -> Option<(&str, &str)> {
+            Some((pattern.split_once('*')?.0, pattern.rsplit_once('*')?.1))
+        }
+        let Some((prefix, suffix)) = ends(pattern) else { return self.contains(pattern) };
+        let wildcard = WildMatchPattern::<'*', '\0'>::new(pattern);
+        // If both have a star, a name can hold the middle parts of both, so only their ends have to agree.
+        self.0.sorted.iter().any(|own| match ends(own) {
+            None => !own.is_empty() && wildcard.matches(own),
+            Some((start, end)) => {
+                (start.starts_with(prefix) || prefix.starts_with(start))
+                    && (end.ends_with(suffix) || suffix.ends_with(end))
+            }
+        })
+    }
 }
 
 impl Ord for QueueScope {
@@ -63,6 +85,17 @@ impl Eq for QueueScope {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_overlaps_a_scope_if_some_name_matches_both() {
+        let scope = QueueScope::new(&["orders.*", "mail", "eu.*.log"]);
+        for pattern in ["*", "orders.eu", "orders.eu.*", "ord*", "*.paid", "m*l", "eu.a*g"] {
+            assert!(scope.overlaps(pattern), "{pattern}");
+        }
+        for pattern in ["orders", "billing.*", "mail.*", "eu.*.txt", "m*x"] {
+            assert!(!scope.overlaps(pattern), "{pattern}");
+        }
+    }
 
     #[test]
     fn patterns_match_whole_names_and_only_the_star_is_special() {

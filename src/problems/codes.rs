@@ -40,6 +40,7 @@ macro_rules! codes {
 // Name, severity and runbook section; a cause that any caller may read; the usual remedy.
 // A doc comment states thresholds and edge cases. All of this appears in docs/reference/PROBLEMS.md.
 codes! {
+    /// In a cluster it links to the runbook of `no_leader`, unless the node is stopping or its storage has failed.
     NotReady "not_ready" Critical "the-daemon-is-down-or-restarts"
         "the node does not serve requests"
         "wait, or check its log";
@@ -98,7 +99,8 @@ codes! {
     TableLow "table_low" Warning "a-table-is-full"
         "a table is nearly full"
         "delete entries, or raise the table's memory limit";
-    /// 90% of a quota is used, and it rejected a request in the last minute.
+    /// 90% of a quota is used, and it rejected a request in the last minute. A scoped token sees it only if the policy can
+    /// apply to its queues, and without the usage if the policy also covers others.
     QuotaReached "quota_reached" Critical "a-team-is-at-its-quota"
         "a team is at a quota of its policy, and its writes are being rejected"
         "free what the quota counts, or raise it with `combctl policies set`";
@@ -106,7 +108,7 @@ codes! {
     QuotaLow "quota_low" Warning "a-team-is-at-its-quota"
         "a team is near a quota of its policy"
         "free what the quota counts, or raise it with `combctl policies set`";
-    /// Its threshold is `metrics.late_seconds`.
+    /// Its threshold is `metrics.late_seconds`. It is listed for each queue, of the 1,000 that are latest.
     TimersLate "timers_late" Critical "timers-are-late"
         "timers are due but have not fired"
         "read their last error with `combctl timers list` or `combctl schedules list`; usually the queue is at maxBacklog, or the disk or memory is full";
@@ -237,7 +239,7 @@ codes! {
         "check the results with the provider, undo one, and record that with `combctl operations compensate`";
     OperationsOverdue "operations_overdue" Critical "operations-need-attention"
         "operations have been unresolved for longer than their contract allows"
-        "find them with `combctl operations list`, and reconcile them or record their local commit or failure step";
+        "find them with `combctl operations list --overdue`, and reconcile them or record their local commit or failure step";
     /// An undelivered message counts as `undeliveredInDoubt`, and becomes a held operation at its first pop. An
     /// acknowledged handoff is counted when a relay claims it. An effect without a lookup also has its new work held
     /// until the release; compare that work with the provider's records first.

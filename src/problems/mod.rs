@@ -50,7 +50,7 @@ pub(crate) struct Affected {
     pub(crate) group: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<String>,
-    /// A file, table, setting or policy.
+    /// A file, table, setting, policy or schedule, or `ephemeral` for such a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) subject: Option<String>,
 }
@@ -128,7 +128,11 @@ impl Problem {
 
     /// Takes the remedy and the runbook section of the problem that has caused this one.
     pub(crate) fn caused_by(self, code: Code) -> Problem {
-        Problem { remedy: code.remedy().to_owned(), runbook: code.runbook(), ..self }
+        self.remedy(code.remedy()).runbook_of(code)
+    }
+
+    pub(crate) fn runbook_of(self, code: Code) -> Problem {
+        Problem { runbook: code.runbook(), ..self }
     }
 
     pub(crate) fn forbidding_stop(self, forbids_stop: bool) -> Problem {

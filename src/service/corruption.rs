@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::read::Loaded;
 use super::{Error, Service, read};
 use crate::broker::delivery::unreadable::ShortenLease;
-use crate::broker::protocol::pop::{Claim, Piece, PopReply, Source};
+use crate::broker::protocol::pop::{Claim, Piece, PopReply, PopTarget, Source};
 use crate::encryption::Keyring;
 use crate::problems::Code;
 use crate::sync::Mutex;
@@ -34,6 +34,7 @@ pub(super) enum Depth {
 /// Nothing is left at all; the first thing that cannot be read.
 pub(super) async fn leave_out(
     service: &Service,
+    target: &PopTarget,
     reply: &mut PopReply,
     loaded: Vec<Loaded>,
     depth: Depth,
@@ -64,9 +65,11 @@ pub(super) async fn leave_out(
             let cause = format!(
                 "a pop met an unreadable message in partition {partition:?} in the last five minutes"
             );
-            service
-                .status
-                .note_corruption(&source, Code::UnreadableMessage.because(cause).partition(partition));
+            let mut problem = Code::UnreadableMessage.because(cause).partition(partition);
+            if let PopTarget::Queue(queue) | PopTarget::Partition { queue, .. } = target {
+                problem = problem.queue(queue);
+            }
+            service.status.note_corruption(&source, problem);
         }
         if claim.pieces.is_empty() {
             back.push(claim.partition);

@@ -297,14 +297,15 @@ impl Service {
             self.room_as(bytes, Priority::Drain).await?
         };
         let pieces = reply.claims.iter().flat_map(|claim| claim.pieces.iter().cloned()).collect();
-        let mut loaded = leave_out(self, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
+        let mut loaded =
+            leave_out(self, &request.target, &mut reply, read::load(pieces).await?, Depth::Runs).await?;
         let rendered = match self.deliver(request, &reply, &loaded, &permit, &render).await {
             Ok(rendered) => rendered,
             Err(error) => {
                 // Some corruption shows only when each message is decoded.
                 let before = messages(&loaded);
                 let again = loaded.into_iter().map(|(piece, bytes)| (piece, Ok(bytes))).collect();
-                loaded = leave_out(self, &mut reply, again, Depth::Messages).await?;
+                loaded = leave_out(self, &request.target, &mut reply, again, Depth::Messages).await?;
                 if messages(&loaded) == before {
                     return Err(error);
                 }

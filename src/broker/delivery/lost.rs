@@ -47,7 +47,7 @@ pub(super) fn is_lost_due(cx: &Staging<'_>, key @ (partition, group): CursorKey)
              --partition, --to-offset {end} and --skip"
         );
         let problem = Code::UnreadableMessage.because(cause).remedy(&remedy);
-        cx.meters.all.problems.note(problem.group(&group.name).partition(name));
+        cx.meters.all.problems.note(problem.queue(&queue.name).group(&group.name).partition(name));
     }
     false
 }

@@ -34,7 +34,7 @@ fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
     Ok(false)
 }
 
-/// Lists the policies whose patterns are all within the caller's scope.
+/// Lists all policies, whatever the caller's scope.
 pub(crate) struct ListPolicies;
 
 tasks! {
@@ -44,9 +44,7 @@ tasks! {
                 return Err(Wait::Yield.into());
             }
             cx.policies.watch();
-            let mut reports = cx.policies.reports(cx.state, cx.now);
-            reports.retain(|report| report.policy.patterns.iter().all(|pattern| cx.sees(pattern)));
-            Ok(reports)
+            Ok(cx.policies.reports(cx.state, cx.now))
         };
         const READ_ONLY: bool = true;
     }

@@ -20,6 +20,7 @@ use crate::broker::rules::auto_partitions::destination;
 use crate::broker::staging::backlog::Size;
 use crate::broker::state::rows::{ByKey, Row, Sorted};
 use crate::format::timer::{Timer, is_schedule};
+use crate::meters::timers::LateQueue;
 
 /// Estimated memory of the agenda and of `TimerIds` per timer, in addition per schedule, and per queue.
 pub(super) const TIMER_BYTES: u64 = 120;
@@ -239,6 +240,16 @@ impl Agenda {
 
     pub(super) fn oldest_due_us(&self) -> Option<u64> {
         self.by_due.first().map(|(due_us, _)| *due_us)
+    }
+
+    /// The queues whose first timer is at least a second overdue, the latest first.
+    pub(super) fn late(&self, now_us: u64) -> impl Iterator<Item = LateQueue> {
+        self.by_due.iter().map_while(move |(due_us, queue)| {
+            let seconds = Some(now_us.saturating_sub(*due_us) / 1_000_000).filter(|seconds| *seconds > 0)?;
+            let first = self.queue(queue).and_then(|timers| timer_of(timers.rows.values().next()?));
+            let schedule = first.filter(|timer| timer.recurrence.is_some()).map(|timer| timer.key.to_owned());
+            Some(LateQueue { queue: Arc::clone(queue), schedule, seconds })
+        })
     }
 
     /// The queue whose turn is next, and when.

@@ -34,6 +34,9 @@ use crate::format::row::Space;
 use crate::format::timer::Timer;
 use crate::types::LogTime;
 
+/// Maximum queues that are reported as late.
+const LATE_QUEUES_MAX: usize = 1000;
+
 /// Decides when timers fire.
 pub struct Timers {
     agenda: Agenda,
@@ -44,6 +47,8 @@ pub struct Timers {
     follower: ClockFollower,
     /// When the problems of schedules may be published again.
     next_report: LogTime,
+    /// The same for the queues with late timers.
+    next_late_report: LogTime,
     published: Option<recurring::problems::Published>,
     pauses: PauseWatch,
 }
@@ -117,6 +122,7 @@ impl Feature for Timers {
             suspended: None,
             follower,
             next_report: cx.now,
+            next_late_report: cx.now,
             published: None,
             pauses: PauseWatch::new(opened_us),
         };
@@ -145,7 +151,12 @@ impl Feature for Timers {
             return Ok(());
         };
         let now_us = cx.stamps.steady.timer_us();
-        meters.oldest_late_us.set(now_us.saturating_sub(oldest_us));
+        let late_us = now_us.saturating_sub(oldest_us);
+        if late_us >= 1_000_000 && cx.now >= self.next_late_report {
+            meters.late.store(Arc::new(self.agenda.late(now_us).take(LATE_QUEUES_MAX).collect()));
+            self.next_late_report = cx.now.plus_seconds(1);
+        }
+        meters.oldest_late_us.set(late_us);
         // The runtime drops a suspended task if its read fails.
         if let Some(attempt) = self.suspended.take_if(|_| self.firing.strong_count() == 0) {
             meters.failed_attempts.add(1);

@@ -167,6 +167,7 @@ pub(super) fn list_problems(members: &[Known<'_>], leader: Option<NodeId>, due_i
         let is_moving = leader.is_some_and(|leader| has_other_archive(leader) != has_other_archive(known));
         member_problems(known, members, (due_index, is_moving), &mut |code, forbids_stop, text| {
             let problem = code.because(format!("{address} {text}")).split_remedy();
+            let problem = if code == Code::NotReady { problem.runbook_of(Code::NoLeader) } else { problem };
             problems.push(problem.member(address).forbidding_stop(forbids_stop));
         });
     }

@@ -13,6 +13,7 @@ use super::effect::{Effect, QueueEffect, ValueChange, changes};
 use super::settings::QueueSettingsPatch;
 use super::warnings::warnings;
 use super::{Fields, NEEDS_KEY, QueueSettings, policy, read, wrong};
+use crate::auth::QueueScope;
 use crate::broker::policies::ListPolicies;
 use crate::broker::policies::change::{ChangePolicies, POLICIES_MAX};
 use crate::broker::policies::partition_quotas::CheckPartitionQuotas;
@@ -103,6 +104,10 @@ impl From<&PolicyDefinition> for Policy {
 pub(crate) struct PolicyStatus {
     #[serde(flatten)]
     policy: Policy,
+    /// The policy also covers names outside the token's scope. `queues` then has only the patterns that can match a name in the
+    /// scope, `usage` is empty, and `rejections` is absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shared: Option<bool>,
     /// By quota. A size appears only if its quota is set.
     usage: SortedMap<&'static str, u64>,
     /// The first count is not finished, so sizes are too low. Sizes are counted again after a restart, a failover or
@@ -110,19 +115,33 @@ pub(crate) struct PolicyStatus {
     /// can take a second or more to show.
     measuring: bool,
     /// Requests that a quota rejected since the policy last changed, or this node began to lead.
-    rejections: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejections: Option<u64>,
 }
 
-impl From<&PolicyReport> for PolicyStatus {
-    fn from(report: &PolicyReport) -> PolicyStatus {
+impl PolicyStatus {
+    /// What a token with this scope may see of a policy. `None` if the policy cannot affect it.
+    fn within(report: &PolicyReport, scope: Option<&QueueScope>) -> Option<PolicyStatus> {
+        let mut policy = Policy::from(&*report.policy);
+        if let Some(scope) = scope.filter(|scope| !scope.covers(&policy.queues)) {
+            policy.queues.retain(|pattern| scope.overlaps(pattern));
+            return (!policy.queues.is_empty()).then(|| PolicyStatus {
+                policy,
+                shared: Some(true),
+                usage: SortedMap::new(),
+                measuring: false,
+                rejections: None,
+            });
+        }
         let counted =
             Quota::ALL.into_iter().filter(|quota| !quota.is_size() || report.policy.quotas[*quota].is_some());
-        PolicyStatus {
-            policy: Policy::from(&*report.policy),
+        Some(PolicyStatus {
+            policy,
+            shared: None,
             usage: counted.map(|quota| (quota.name(), report.used[quota])).collect(),
             measuring: report.is_measuring,
-            rejections: report.rejections,
-        }
+            rejections: Some(report.rejections),
+        })
     }
 }
 
@@ -162,7 +181,7 @@ impl Service {
         let mut reports = self.run(ListPolicies).await?;
         reports.retain(|report| name.is_none_or(|name| report.policy.name == name));
         charge(reports.len() * DOCUMENT_BYTES)?;
-        Ok(reports.iter().map(PolicyStatus::from).collect())
+        Ok(reports.iter().filter_map(|report| PolicyStatus::within(report, self.scope())).collect())
     }
 
     /// The policy that a JSON document describes.

@@ -14,6 +14,7 @@ mod reconcile;
 mod riders;
 mod scopes;
 mod streams;
+mod teams;
 mod tls;
 mod tokens;
 mod workers;

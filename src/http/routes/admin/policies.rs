@@ -78,7 +78,7 @@ parameters!(ChangeQuery {
     "dryRun" dry_run: bool,
 });
 
-/// The policies whose patterns are all within the token's scope, by name.
+/// The policies that can apply to a name in the token's scope, by name.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 struct PolicyList {

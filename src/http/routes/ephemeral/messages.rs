@@ -135,7 +135,7 @@ async fn push(request: &mut Request) -> Reply {
     if stored.as_ref().is_err_and(|error| error.code() == "queue_full") {
         let cause =
             format!("ephemeral queue {queue:?} was full and rejected a push in the last five minutes");
-        app.meters().problems.note(Code::BacklogFull.because(cause).queue(queue));
+        app.meters().problems.note(Code::BacklogFull.because(cause).queue(queue).subject("ephemeral"));
     }
     stored?;
     Ok(json_status(StatusCode::CREATED, &EphemeralPushResponse { pushed }))

@@ -343,7 +343,9 @@ fn fetched(
             if error.is_encryption() || error.is_remote() {
                 return error.code().to_ascii_uppercase();
             }
-            app.status.note_corruption(&piece.source, crate::problems::Code::UnreadableMessage.generic());
+            let problem = crate::problems::Code::UnreadableMessage.generic();
+            app.status
+                .note_corruption(&piece.source, problem.queue(&entry.queue).partition(&entry.partition));
             "CORRUPT_MESSAGE".to_owned()
         });
         // Behind whole messages it is told to the next one who asks.

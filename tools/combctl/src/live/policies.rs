@@ -76,12 +76,21 @@ fn quotas(policy: &Value) -> Vec<Value> {
     let row = |(name, used): (String, &Value)| {
         let (limit, show) = (&policy["quotas"][&name], if name.ends_with("Bytes") { size } else { plain });
         let percent = limit.as_u64().and_then(|limit| number(used).saturating_mul(100).checked_div(limit));
-        json!({"name": name, "used": show(used), "limit": show(limit), "percent": percent})
+        let used = if used.is_null() { plain(used) } else { show(used) };
+        json!({"name": name, "used": used, "limit": show(limit), "percent": percent})
     };
-    print::flatten(&policy["usage"]).into_iter().map(row).collect()
+    match policy["shared"] == true {
+        true => {
+            print::flatten(&policy["quotas"]).into_iter().map(|(name, _)| row((name, &Value::Null))).collect()
+        }
+        false => print::flatten(&policy["usage"]).into_iter().map(row).collect(),
+    }
 }
 
 fn fullest(policy: &Value) -> String {
+    if policy["shared"] == true {
+        return "(shared)".into();
+    }
     let limited = quotas(policy).into_iter().filter(|quota| quota["percent"].is_number());
     let fullest = limited.max_by_key(|quota| number(&quota["percent"]));
     fullest.map_or_else(|| "-".into(), |quota| format!("{} {}%", plain(&quota["name"]), quota["percent"]))
@@ -104,7 +113,7 @@ fn get(client: &Client, policy: &str) -> Result<Value, Failure> {
 /// A policy without the fields that only responses have.
 pub(super) fn document(shown: &Value) -> Map<String, Value> {
     let mut policy = shown.as_object().cloned().unwrap_or_default();
-    policy.retain(|key, _| !matches!(key.as_str(), "name" | "usage" | "measuring" | "rejections"));
+    policy.retain(|key, _| !matches!(key.as_str(), "name" | "shared" | "usage" | "measuring" | "rejections"));
     policy
 }
 
@@ -172,6 +181,11 @@ impl Command {
                 let policy = get(client, policy)?;
                 if policy["measuring"] == true {
                     warn("the usage is still being counted");
+                }
+                if policy["shared"] == true {
+                    warn(
+                        "the policy also covers queues outside your token's scope, so its usage and their patterns are hidden",
+                    );
                 }
                 let heading = print::table(LIST, std::slice::from_ref(&policy));
                 let parts =

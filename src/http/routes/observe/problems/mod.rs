@@ -2,6 +2,7 @@
 
 mod node;
 mod queues;
+mod quotas;
 mod watch;
 
 use std::sync::Arc;
@@ -31,8 +32,8 @@ pub(super) fn routes() -> Vec<Route> {
             .id("listProblems")
             .details(
                 "It returns the worst 100 of each code, and the number `omitted`. In a cluster the \
-                 leader responds. A scoped token gets the problems of its queues, and those of the node \
-                 without details.",
+                 leader responds. A scoped token gets the problems of its queues and of the policies that \
+                 can apply to them, and those of the node without details.",
             )
             .summary("What is wrong, with causes and remedies"),
         route("/api/v1/status/problems")
@@ -94,6 +95,7 @@ pub(super) fn list(app: &App, counted: Option<&Counted>) -> List {
             (Some(_), None) => Some(problem.code.generic()),
         }
     }));
+    list.extend(quotas::list(app));
     list
 }
 
@@ -111,6 +113,7 @@ pub(super) async fn for_probe(app: &Arc<App>) -> Vec<Problem> {
     }
     let mut list = app.queue_problems.latest();
     list.extend(node::list(app));
+    list.extend(quotas::list(app));
     // A member without authentication must not reveal what the others protect.
     let is_weaker = app.cluster.as_ref().is_some_and(|it| !it.node.status().weaknesses.is_empty());
     if app.security.authenticator.is_some() || is_weaker {

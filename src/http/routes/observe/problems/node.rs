@@ -7,6 +7,7 @@ use crate::http::routes::admin::compaction::missed_deadlines;
 use crate::http::routes::cluster::unavailable_because;
 use crate::http::routes::observe::health::phase;
 use crate::memory::mib;
+use crate::meters::timers::LateQueue;
 use crate::problems::{Code, Problem};
 use crate::service::Phase;
 use crate::service::shards::{Stray, Verdict};
@@ -19,7 +20,6 @@ const SOURCES: &[fn(&App, &mut Vec<Problem>)] = &[
     shard,
     memory,
     tables,
-    quotas,
     timers,
     schedules,
     corruption,
@@ -48,9 +48,10 @@ fn storage(app: &App, list: &mut Vec<Problem>) {
         (Phase::Stalled, _) => Code::StorageStalled.generic(),
         (Phase::Stopping, _) => Code::NotReady.because("the node is shutting down"),
         (Phase::Recovering, None) => Code::NotReady.because("the node is recovering its data directory"),
-        (Phase::Recovering, Some(cluster)) => {
-            Code::NotReady.because(unavailable_because(&cluster.node.status())).split_remedy()
-        }
+        (Phase::Recovering, Some(cluster)) => Code::NotReady
+            .because(unavailable_because(&cluster.node.status()))
+            .split_remedy()
+            .runbook_of(Code::NoLeader),
         (Phase::Poisoned, _) => Code::NotReady
             .because(format!("storage has failed: {}", app.status.cause().unwrap_or_default()))
             .remedy("check the disk and the kernel log, and restart the daemon"),
@@ -115,29 +116,19 @@ fn tables(app: &App, list: &mut Vec<Problem>) {
     }
 }
 
-fn quotas(app: &App, list: &mut Vec<Problem>) {
-    for team in app.meters().policies.policies.get().iter() {
-        for (quota, used, limit) in team.quotas() {
-            let (code, state) = match (team.is_rejecting[quota], used > 0 && used >= limit - limit / 10) {
-                (true, true) => (Code::QuotaReached, ", and rejects requests"),
-                (true, false) => (Code::QuotaLow, ", and rejected a request in the last minute"),
-                (false, true) => (Code::QuotaLow, ""),
-                (false, false) => continue,
-            };
-            let (policy, name) = (&team.policy.name, quota.name());
-            let cause = format!("policy {policy:?} has {used} of {limit} {name} in use{state}");
-            let remedy =
-                format!("{}, or run `combctl policies set {policy} quotas.{name}=LIMIT`", quota.remedy());
-            list.push(code.because(cause).subject(&format!("{policy} {name}")).remedy(remedy));
-        }
-    }
-}
-
 fn timers(app: &App, list: &mut Vec<Problem>) {
-    let seconds = app.meters().timers.oldest_late_us.get() / 1_000_000;
-    if seconds >= app.thresholds.late_seconds {
-        let cause = format!("a timer has been due for {} and has not fired", duration(seconds));
-        list.push(Code::TimersLate.because(cause).seconds(seconds));
+    let (meters, limit) = (&app.meters().timers, app.thresholds.late_seconds);
+    if meters.oldest_late_us.get() / 1_000_000 < limit {
+        return;
+    }
+    for LateQueue { queue, schedule, seconds } in meters.late.load().iter().filter(|it| it.seconds >= limit) {
+        let what =
+            schedule.as_ref().map_or_else(|| "a timer".to_owned(), |name| format!("schedule {name:?}"));
+        let cause =
+            format!("{what} of queue {queue:?} has been due for {} and has not fired", duration(*seconds));
+        let mut problem = Code::TimersLate.because(cause).queue(queue).seconds(*seconds);
+        problem.affected.subject.clone_from(schedule);
+        list.push(problem);
     }
 }
 

@@ -169,7 +169,8 @@ impl Config {
         }
         Ok(Config {
             schedules,
-            policies: policies::all(client)?.iter().map(policy).collect(),
+            // A scoped token sees only a part of a shared policy.
+            policies: policies::all(client)?.iter().filter(|row| row["shared"] != true).map(policy).collect(),
             queues: rows(&queues["queues"]).iter().map(|row| (name(row), Table::new())).collect(),
             contracts: by_group(&contracts::matching(client, None, None)?, "group", "contract"),
             limits: by_group(rows(&controls["groups"]), "consumerGroup", "limits"),
