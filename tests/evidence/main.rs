@@ -10,6 +10,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests fail by panicking")]
 
 mod books;
+mod decisions;
 mod deletion;
 mod failure_step;
 mod identity;

@@ -7,6 +7,7 @@ use hashbrown::HashMap;
 use crate::broker::delivery::Dispatcher;
 use crate::broker::evidence::lost_interval::count::UndeliveredCount;
 use crate::broker::evidence::lost_interval::waiting::has_handoffs_in_doubt;
+use crate::broker::evidence::view::is_overdue;
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::metering::{Failures, GroupMeter};
@@ -114,15 +115,11 @@ impl Task for ListGroupHealth {
             let last = if is_unknown { &mut self.last_unknown } else { &mut self.last_uncommitted };
             *last = (since, operation.id);
             if let Some(health) = self.groups.get_mut(&operation.group) {
-                let limit_us = ledger
-                    .contract_of(operation)
-                    .map(|contract| u64::from(contract.unknown_max_seconds) * 1_000_000);
                 health.indeterminate += u64::from(is_unknown);
                 health.held += u64::from(is_held(operation));
                 health.uncommitted += u64::from(operation.effect == Effect::Confirmed);
                 health.unconcluded += u64::from(operation.settlement == Settlement::Terminal);
-                health.overdue +=
-                    u64::from(limit_us.is_some_and(|limit_us| cx.view().age_us(since) > limit_us));
+                health.overdue += u64::from(is_overdue(cx, operation));
             }
         }
         if waiting.next().is_some() {

@@ -10,7 +10,7 @@ use super::keeper::EvidenceKeeper;
 use super::view::view_of;
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{failure_step, local_commit, lookup};
+use crate::broker::operation::{failure_step, held, local_commit, lookup};
 use crate::broker::protocol::evidence::{ContractQuery, OperationView};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
@@ -29,12 +29,13 @@ const IN_MEMORY_PER_STEP: usize = 2048;
 const STEPS_PER_PAGE: usize = 256;
 
 enum_table! {
-    /// Work that remains although the outcome is recorded.
+    /// What an operation waits for, beyond what its state says.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(crate) enum Awaiting {
         LocalCommit => "local_commit",
         Recheck => "recheck",
         FailureStep => "failure_step",
+        Release => "release",
     }
 
     pub(crate) const ALL;
@@ -47,6 +48,7 @@ impl Awaiting {
             Awaiting::LocalCommit => local_commit::is_missing(operation),
             Awaiting::Recheck => lookup::awaits_recheck(operation),
             Awaiting::FailureStep => failure_step::is_missing(operation),
+            Awaiting::Release => held::is_held(operation),
         }
     }
 }
@@ -58,6 +60,8 @@ pub struct Filter {
     pub(crate) settled: Option<bool>,
     pub(crate) verdict: Option<Verdict>,
     pub(crate) awaiting: Option<Awaiting>,
+    /// This needs the clock, so `matches` ignores it, and only `ListOperations` applies it.
+    pub(crate) is_overdue: bool,
     /// Settled at or after this time.
     pub(crate) from: Option<WallTime>,
     /// Settled before this time.

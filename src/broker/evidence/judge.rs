@@ -15,7 +15,7 @@ use crate::broker::operation::step::Step;
 use crate::broker::operation::steps::{self, Context, Standing};
 use crate::broker::operation::unresolved::{self, Window};
 use crate::broker::operation::{
-    decisions, failure_step, held, history, local_commit, lookup, result_id, stale_commit,
+    decisions, failure_step, held, history, local_commit, lookup, result_id, revision, stale_commit,
 };
 use crate::broker::protocol::evidence::StepRequest;
 use crate::broker::staging::Staging;
@@ -70,13 +70,33 @@ pub(super) fn note_live_run(cx: &Staging<'_>, before: &Operation, terminated: &m
 }
 
 impl EvidenceKeeper {
-    /// Decides a step.
+    /// Decides a step. One that names a revision applies as stated, or is rejected and changes nothing.
     pub(in crate::broker) fn take_step(
         &self,
         cx: &Staging<'_>,
         operation: &Arc<Operation>,
         request: &StepRequest,
     ) -> Taken {
+        let Some(seen) = request.revision else { return self.apply_step(cx, operation, request) };
+        let rejected = |rejection| Taken { operation: None, verdict: Err(rejection) };
+        if let Err(stale) = decisions::check_subject(operation, request.subject) {
+            return rejected(stale);
+        }
+        if seen != revision::of(operation) {
+            return rejected(Rejection::StaleRevision);
+        }
+        let taken = self.apply_step(cx, operation, request);
+        match (taken.verdict, &request.step) {
+            (Ok(()), _) => taken,
+            (
+                Err(Rejection::EffectExists | Rejection::Terminal | Rejection::AttemptOpen),
+                Step::Reconcile { happened: Some(_), .. },
+            ) => rejected(Rejection::ContraryResult),
+            (Err(rejection), _) => rejected(rejection),
+        }
+    }
+
+    fn apply_step(&self, cx: &Staging<'_>, operation: &Arc<Operation>, request: &StepRequest) -> Taken {
         let proved = request.owner.and_then(|owner| proved_fence(cx.state.log(), operation.id, &owner));
         let context = self.step_context(cx, contract_for(cx.state, operation), operation, proved);
         let mut next = Arc::clone(operation);
@@ -265,7 +285,10 @@ fn decide(
         .then(|| Contract { reconciler: String::new(), ..context.contract.clone() });
     let context = &Context { contract: without_owner.as_ref().unwrap_or(context.contract), ..*context };
     let mut next = Arc::clone(operation);
-    let verdict = steps::take(&mut next, step, context);
+    let verdict = match request.revision {
+        Some(_) => steps::take_informed(&mut next, step, context),
+        None => steps::take(&mut next, step, context),
+    };
     if matches!(verdict, Ok(()) | Err(Rejection::TooEarly))
         && let Err(stale) = decisions::check(operation, step, request.subject)
     {
@@ -296,5 +319,11 @@ fn decide(
         }
     }
     *operation = next;
-    verdict
+    verdict?;
+    match step {
+        Step::Reconcile { happened: Some(_), .. } if operation.effect != Effect::Confirmed => {
+            Err(Rejection::ResultContested)
+        }
+        _ => Ok(()),
+    }
 }

@@ -96,6 +96,7 @@ impl EvidenceKeeper {
         // The end of a lease may have changed it.
         let known = cx.state.ledger().operations.get(&known.id).cloned().unwrap_or(known);
         let mut taken = self.take_step(cx, &known, request);
+        let is_redundant = request.revision.is_some() && taken.verdict.is_ok() && taken.operation.is_none();
         if let Some(changed) = taken.operation {
             let needs_lookups = (held::is_held(&known) && !held::is_held(&changed))
                 || (takes_ownership(request) && period::outlives(cx.view(), &known));
@@ -122,7 +123,7 @@ impl EvidenceKeeper {
         let rejection = taken.verdict.err();
         let token = verdict.token.filter(|_| rejection.is_none());
         let seconds_since_restore = token.and_then(|_| power_cut::seconds_in_doubt(cx.view(), &now));
-        Ok(StepVerdict { token, rejection, seconds_since_restore, ..verdict })
+        Ok(StepVerdict { token, rejection, is_redundant, seconds_since_restore, ..verdict })
     }
 }
 

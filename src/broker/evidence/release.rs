@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::count::UndeliveredCount;
 use super::lost_interval::period;
+use super::lost_interval::report::{HeldGroup, ShowLoss};
 use super::lost_interval::waiting::{has_handoffs_in_doubt, lost_since};
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
@@ -12,6 +13,7 @@ use super::{privacy, relay};
 use crate::broker::operation::held;
 use crate::broker::operation::rejection::Rejection;
 use crate::broker::operation::step::Step;
+use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
@@ -27,6 +29,8 @@ pub(crate) struct Release {
     group: GroupId,
     by: String,
     reason: String,
+    /// Counts the held work again, which must have one of these revisions. `None` once it has, or if none was named.
+    preview: Option<(ShowLoss, String)>,
     next_row: u32,
     released: Released,
 }
@@ -40,7 +44,12 @@ pub(crate) struct Released {
 
 impl Release {
     pub(crate) fn new(group: GroupId, by: String, reason: String) -> Release {
-        Release { group, by, reason, next_row: 0, released: Released::default() }
+        Release { group, by, reason, preview: None, next_row: 0, released: Released::default() }
+    }
+
+    /// Makes the release depend on a comma-separated list of revisions. `names` are those of the group.
+    pub(crate) fn only_if(self, names: ContractQuery, revisions: Option<&str>) -> Release {
+        Release { preview: revisions.map(|list| (ShowLoss::new(names, true), list.to_owned())), ..self }
     }
 
     fn release_some(&mut self, cx: &mut Staging<'_>) -> Result<(), Wait> {
@@ -75,6 +84,15 @@ impl Task for Release {
 
     fn step(&mut self, cx: &mut Staging<'_>, keeper: Self::Uses<'_>) -> Result<Self::Output, Interrupt> {
         keeper.finish_holding(cx)?;
+        // The count ends in the step that removes the mark, so no work can be held in between.
+        if let Some((count, revisions)) = &mut self.preview {
+            let current =
+                count.step(cx, keeper)?.groups.first().map_or_else(|| "none".to_owned(), HeldGroup::revision);
+            if !revisions.split(',').any(|revision| revision == current) {
+                return Ok(Err(Rejection::StalePreview));
+            }
+            self.preview = None;
+        }
         let contract = cx.state.ledger().current(self.group);
         let Some((def, group)) = contract.zip(cx.state.groups().get(&self.group)) else {
             return Ok(Err(Rejection::GroupDeleted));

@@ -3,7 +3,7 @@
 use super::EvidenceKeeper;
 use super::audit::Filter;
 use super::contracts::{contracts, delete_contract};
-use super::view::{list_operations, view_of};
+use super::view::{is_overdue, list_operations, view_of};
 use crate::broker::protocol::evidence::{
     ContractQuery, ContractRefusal, ContractView, DifferingPush, OperationPage, OperationQuery, OperationView,
 };
@@ -40,7 +40,7 @@ tasks! {
     }
     impl Task for ListOperations => OperationPage {
         |ListOperations(query, filter, page), cx| {
-            list_operations(cx, query, page, |operation| filter.matches(operation))?;
+            list_operations(cx, query, page, |it| filter.matches(it) && (!filter.is_overdue || is_overdue(cx, it)))?;
             Ok(std::mem::take(page))
         };
         const READ_ONLY: bool = true;

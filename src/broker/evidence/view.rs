@@ -4,12 +4,13 @@
 
 use std::sync::Arc;
 
-use super::owners::{contract_for, holds};
+use super::owners::holds;
 use crate::broker::operation::history;
 use crate::broker::operation::steps::Standing;
 use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
 use crate::broker::protocol::step::Wait;
 use crate::broker::staging::Staging;
+use crate::broker::state::ledger::unresolved_since;
 use crate::format::alike::{Batch, OperationRef};
 use crate::format::ledger::{Evidence, Operation};
 use crate::types::{GroupId, QueueId, WallTime};
@@ -49,13 +50,17 @@ pub struct LedgerCounts {
     pub overdue: u64,
 }
 
+/// Whether an operation has been unresolved for longer than its contract allows.
+pub(in crate::broker) fn is_overdue(cx: &Staging<'_>, operation: &Operation) -> bool {
+    unresolved_since(operation).zip(cx.state.ledger().contract_of(operation)).is_some_and(
+        |(since, contract)| cx.view().age_us(since) > u64::from(contract.unknown_max_seconds) * 1_000_000,
+    )
+}
+
 /// Counts what the ledger has in memory.
 pub(in crate::broker) fn count_ledger(cx: &Staging<'_>) -> LedgerCounts {
     let ledger = cx.state.ledger();
-    let is_overdue = |(since, operation): &(WallTime, &Arc<Operation>)| {
-        let limit_us = u64::from(contract_for(cx.state, operation).unknown_max_seconds) * 1_000_000;
-        cx.view().age_us(*since) > limit_us
-    };
+    let is_overdue = |(_, operation): &(WallTime, &Arc<Operation>)| is_overdue(cx, operation);
     let uncommitted = ledger.uncommitted_after(Default::default()).take(OVERDUE_MAX);
     // A terminated operation outlives its group.
     let uncommitted = uncommitted.filter(|(_, known)| ledger.contract(known.group).is_some());

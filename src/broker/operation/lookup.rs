@@ -95,11 +95,8 @@ pub(in crate::broker) fn found(
     by: &str,
     context: &Context<'_>,
 ) -> Result<(), Rejection> {
-    if matches!(Standing::of(operation), Standing::Received | Standing::Reserved | Standing::PendingEffect) {
-        return steps::reconcile(operation, Standing::Indeterminate, Some(evidence), by, "", context);
-    }
     let step = Step::Reconcile { happened: Some(evidence.clone()), by: by.to_owned(), reason: String::new() };
-    match steps::take(operation, &step, context) {
+    match steps::take_informed(operation, &step, context) {
         Err(Rejection::EffectExists | Rejection::AttemptOpen | Rejection::Terminal) => Ok(()),
         verdict => verdict,
     }

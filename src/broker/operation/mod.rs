@@ -11,6 +11,7 @@ pub(crate) mod lookup;
 pub(crate) mod no_effect;
 pub mod rejection;
 pub(crate) mod result_id;
+pub(crate) mod revision;
 pub(super) mod stale_commit;
 pub mod step;
 pub mod steps;

@@ -114,6 +114,24 @@ pub enum Rejection {
          check the latest attempt and name it with attemptId and fence, or give a new reason if neither has changed"
     )]
     RepeatedDecision,
+    #[error(
+        "the operation has changed since you read it, so nothing was recorded; read it again, and then decide"
+    )]
+    StaleRevision,
+    #[error(
+        "the held work has changed since you listed it, so nothing was released; check it again, and then release it"
+    )]
+    StalePreview,
+    #[error(
+        "the operation has another result, is terminated or has an open attempt, so nothing was recorded; if the provider \
+         really has this result, record it with the step found, as `combctl operations reconcile --contrary` does"
+    )]
+    ContraryResult,
+    #[error(
+        "the record showed no effect, so the result was kept as an anomaly and the operation is now indeterminate; \
+         reconcile it again to confirm the result"
+    )]
+    ResultContested,
     #[error("only a terminated operation or a double effect can be compensated")]
     NothingToCompensate,
     #[error("the operation's list of compensations is full; record further ones in your own system")]
@@ -190,6 +208,9 @@ impl Rejection {
             Rejection::StaleAttempt => "stale_attempt",
             Rejection::StaleDecision => "stale_fence",
             Rejection::RepeatedDecision => "repeated_decision",
+            Rejection::StaleRevision | Rejection::StalePreview => "precondition_failed",
+            Rejection::ContraryResult => "contrary_result",
+            Rejection::ResultContested => "effect_unknown",
             Rejection::NothingToCompensate => "not_terminal",
             Rejection::TooManyCompensations => "too_many_compensations",
             Rejection::NotConfirmed => "not_confirmed",

@@ -339,6 +339,22 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
     Ok(())
 }
 
+/// Like `take`, for a caller who knows what the record says. Its result confirms an operation that shows no effect, instead of
+/// making it indeterminate.
+pub(in crate::broker) fn take_informed(
+    operation: &mut Arc<Operation>,
+    step: &Step,
+    context: &Context<'_>,
+) -> Result<(), Rejection> {
+    match (Standing::of(operation), step) {
+        (
+            Standing::Received | Standing::Reserved | Standing::PendingEffect,
+            Step::Reconcile { happened: Some(evidence), by, reason },
+        ) => reconcile(operation, Standing::Indeterminate, Some(evidence), by, reason, context),
+        _ => take(operation, step, context),
+    }
+}
+
 /// An operation will not be attempted again. What was being attempted is unknown, and so it stays. What happened is no
 /// failure: only its acknowledgement will never come.
 pub(in crate::broker) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
@@ -565,7 +581,7 @@ pub(in crate::broker) fn lease_end(operation: &mut Operation, time: WallTime) {
     }
 }
 
-pub(super) fn reconcile(
+fn reconcile(
     operation: &mut Arc<Operation>,
     standing: Standing,
     happened: Option<&Evidence>,

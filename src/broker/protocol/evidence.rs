@@ -291,6 +291,8 @@ pub struct StepRequest {
     pub owner: Option<OwnerProof>,
     /// The attempt that a decision or a failure step is about.
     pub subject: Subject,
+    /// The revision of the operation on which an operator has based this step.
+    pub revision: Option<u64>,
     /// The minimum time from the attempt to its `callBefore`.
     pub attempt_seconds: Option<u32>,
     /// The lookup on which a `did_not_happen` rests. An operator's decision has none.
@@ -310,6 +312,7 @@ impl StepRequest {
             step,
             owner,
             subject: Subject::default(),
+            revision: None,
             attempt_seconds: None,
             lookup: None,
             requires_local_commit: false,
@@ -327,6 +330,8 @@ pub struct StepVerdict {
     pub token: Option<OwnerToken>,
     /// Why the step was not taken.
     pub rejection: Option<Rejection>,
+    /// The step named a revision, and the record already had what it reports.
+    pub is_redundant: bool,
     /// If a new owner must look the operation up first, the seconds since the restore or power cut.
     pub seconds_since_restore: Option<u64>,
 }

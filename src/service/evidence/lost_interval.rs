@@ -108,13 +108,15 @@ impl Service {
         group: String,
         by: &str,
         reason: &str,
+        revision: Option<&str>,
     ) -> Result<Released, Error> {
         let (by, reason) = (steps::value(&"", "by", by)?, steps::value(&"", "reason", reason)?);
         let view = self.contract(queue, group).await?;
         self.check_reconciler(&view.contract.reconciler)?;
         let report = self.lost_interval(query_for(&view)).await?;
         report.groups.first().map_or(Ok(()), check_provider_keys)?;
-        let task = Release::new(view.ids.1, by.to_owned(), reason.to_owned());
+        let task =
+            Release::new(view.ids.1, by.to_owned(), reason.to_owned()).only_if(query_for(&view), revision);
         let released = self.run(task).await?;
         let released = released.map_err(steps::rejected)?;
         tracing::warn!(queue = ?view.queue, group = ?view.group, ?by, ?reason, released = released.operations, "the lost interval of a restore was released");

@@ -350,6 +350,8 @@ pub(crate) struct OperationRecord {
 pub(crate) struct OperationDetail {
     #[serde(flatten)]
     pub(crate) record: OperationRecord,
+    /// An opaque value that changes with the state, the attempts, the results and the decisions. Send it with a decision.
+    pub(crate) revision: String,
     /// Oldest first. Events are listed oldest first. `by` is the name that the client gave, and `subject` that of its
     /// token. It holds 64 events and 8 KiB of text, with 256 bytes per text; beyond that it keeps the first four and
     /// the newest. Only the latest heartbeat and redelivery are listed.
@@ -399,6 +401,9 @@ pub(crate) struct MessageLink {
 pub(crate) struct StepResponse {
     #[serde(flatten)]
     pub(crate) record: OperationRecord,
+    /// The step had a `revision` and recorded nothing, because the operation already had this decision or result.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unchanged: Option<bool>,
     /// Returned to a new owner, who sends it with later steps.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner_token: Option<String>,

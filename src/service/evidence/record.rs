@@ -11,7 +11,9 @@ use super::model::{
 };
 use crate::broker::operation::steps::Standing;
 use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{failure_step, held, history, local_commit, lookup, no_effect, unresolved};
+use crate::broker::operation::{
+    failure_step, held, history, local_commit, lookup, no_effect, revision, unresolved,
+};
 use crate::broker::protocol::evidence::{Admitted, OperationView};
 use crate::broker::state::ledger::report::OperationReport;
 use crate::format::ledger::event::Event;
@@ -164,6 +166,7 @@ pub(super) fn detail(report: &OperationReport) -> OperationDetail {
     });
     OperationDetail {
         record: OperationRecord { ack_attempted_at: ack_attempted(report), ..summary(&report.view) },
+        revision: format!("{:016x}", revision::of(&report.view.operation)),
         history: history
             .list
             .iter()

@@ -48,6 +48,8 @@ envelope!(
         "ownerToken" token: Option<Text<'a>>,
         /// The operation's fence, as last seen by the caller.
         "fence" fence: Option<Count>,
+        /// The `revision` of the record that the caller has read. The step then applies as stated, or is rejected and changes nothing.
+        "revision" revision: Option<Text<'a>>,
         /// The lease on the operation's message.
         "leaseId" lease: Option<Text<'a>>,
         /// The duration of a claim. The default is 60, and 30 for `lookup`.
@@ -114,19 +116,20 @@ const STEPS: [(&str, StepKind, &[&str]); 17] = [
             "observedAt",
             "attemptId",
             "fence",
+            "revision",
             "lookupId",
             "requireLocalCommit",
         ],
     ),
-    ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence"]),
-    ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence"]),
+    ("terminate", StepKind::Terminate, &["reason", "by", "attemptId", "fence", "revision"]),
+    ("reopen", StepKind::Reopen, &["reason", "by", "attemptId", "fence", "revision"]),
     ("heartbeat", StepKind::Heartbeat, &["ownerToken", "fence", "attemptId", "progress"]),
-    ("compensate", StepKind::Compensate, &["resultId", "source", "observedAt", "by", "reason"]),
-    ("commit", StepKind::Commit, &["resultId", "by", "reason", "ownerToken", "fence"]),
+    ("compensate", StepKind::Compensate, &["resultId", "source", "observedAt", "by", "reason", "revision"]),
+    ("commit", StepKind::Commit, &["resultId", "by", "reason", "ownerToken", "fence", "revision"]),
     (
         "conclude",
         StepKind::Conclude,
-        &["resultId", "source", "observedAt", "by", "reason", "attemptId", "fence"],
+        &["resultId", "source", "observedAt", "by", "reason", "attemptId", "fence", "revision"],
     ),
     ("postpone", StepKind::Postpone, &["ownerToken", "fence", "attemptId", "reason", "requireFailureStep"]),
     (
@@ -134,7 +137,11 @@ const STEPS: [(&str, StepKind, &[&str]); 17] = [
         StepKind::Lookup,
         &["lookupId", "seconds", "attemptSeconds", "requireLocalCommit", "requireFailureStep", "finished"],
     ),
-    ("found", StepKind::Found, &["resultId", "source", "observedAt", "reconciler", "requireLocalCommit"]),
+    (
+        "found",
+        StepKind::Found,
+        &["resultId", "source", "observedAt", "reconciler", "revision", "requireLocalCommit"],
+    ),
 ];
 
 fn step_names() -> Vec<&'static str> {
@@ -179,6 +186,12 @@ impl Reader<'_, '_> {
         let token = given(&self.asked.token).ok_or_else(|| missing("ownerToken"))?;
         let Count(fence) = self.asked.fence.flatten().ok_or_else(|| missing("fence"))?;
         Ok(proof(token, fence))
+    }
+
+    fn revision(&self) -> Result<Option<u64>, Error> {
+        let text = self.asked.revision.as_ref().and_then(Option::as_ref);
+        let revision = text.map(|text| u64::from_str_radix(text.as_str(), 16)).transpose();
+        revision.map_err(|_| self.refuse("revision must be the value in the operation's record"))
     }
 
     /// A duration of at most `limit` seconds, which `origin` explains.
@@ -343,6 +356,7 @@ impl EvidenceStep<'_> {
             ("operationId", &self.operation),
             ("step", &self.step),
             ("ownerToken", &self.token),
+            ("revision", &self.revision),
             ("leaseId", &self.lease),
             ("reference", &self.reference),
             ("attemptId", &self.attempt),
@@ -397,6 +411,7 @@ impl EvidenceStep<'_> {
         let lookup = reader.text("lookupId", &self.lookup)?;
         Ok(StepRequest {
             subject,
+            revision: reader.revision()?,
             attempt_seconds: reader.seconds("attemptSeconds", self.attempt_seconds, WINDOW_MAX)?,
             lookup: (!lookup.is_empty()).then(|| lookup.into()),
             requires_local_commit: self.require_local_commit.flatten() == Some(true),
@@ -503,6 +518,7 @@ pub(crate) fn told(verdict: &StepVerdict) -> Option<StepResponse> {
     let view = verdict.view.as_deref()?;
     Some(StepResponse {
         record: summary(view),
+        unchanged: verdict.is_redundant.then_some(true),
         owner_token: verdict.token.map(|token| token.text()),
         call_before: view.call_before.map(Timestamp),
         lookup_first: verdict

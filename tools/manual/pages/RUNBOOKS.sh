@@ -55,9 +55,7 @@ inline 'combctl operations reopen ID --reason TEXT'
 replace 'show ID' "show $id"
 inline 'combctl operations show ID'
 expect reopened
-inline 'combctl operations list --state indeterminate'
-inline 'combctl operations list --awaiting local-commit'
-inline 'combctl operations list --awaiting failure-step'
+inline 'combctl operations list --overdue'
 
 until curl -s "$COMB_URL/health" | jq -e '.archive.state == "ok"' >/dev/null; do sleep 0.1; done
 stop

@@ -7,6 +7,7 @@ use super::period::{self, LossCause};
 use super::provider_keys::{has_changed_key, has_new_contract};
 use super::waiting::lost_since;
 use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::broker::operation::decisions::digest;
 use crate::broker::operation::held::is_held;
 use crate::broker::protocol::evidence::ContractQuery;
 use crate::broker::protocol::step::{Interrupt, Wait};
@@ -35,11 +36,21 @@ pub(crate) struct HeldGroup {
     pub(crate) group: Arc<str>,
     pub(crate) since: WallTime,
     pub(crate) operations: u64,
+    /// The sum of the ids of those operations. Ids are hashes, so it identifies the set.
+    id_sum: u128,
     pub(crate) undelivered: u64,
     /// The group of which it may be the successor; see `provider_keys`.
     pub(crate) predecessor: Option<Arc<str>>,
     pub(crate) has_changed_key: bool,
     pub(crate) has_new_contract: bool,
+}
+
+impl HeldGroup {
+    /// An opaque value that changes with what a release would cover.
+    pub(crate) fn revision(&self) -> String {
+        let numbers = [self.since.0, self.undelivered].map(u64::to_le_bytes);
+        format!("{:016x}", digest(&[numbers.as_flattened(), &self.id_sum.to_le_bytes()]))
+    }
 }
 
 #[derive(Default)]
@@ -86,6 +97,7 @@ fn held_groups(cx: &Staging<'_>, query: &ContractQuery) -> Vec<HeldGroup> {
                 group: Arc::clone(&group.name),
                 since,
                 operations: 0,
+                id_sum: 0,
                 undelivered: 0,
                 predecessor: None,
                 has_changed_key: has_changed_key(cx.view(), *id),
@@ -124,8 +136,11 @@ impl Task for ShowLoss {
             for (since, operation) in unknown.by_ref().take(MESSAGES_PER_TURN) {
                 *last = (since, operation.id);
                 let at = groups.binary_search_by_key(&operation.group, |group| group.id);
-                if let Some(group) = at.ok().and_then(|at| groups.get_mut(at)) {
-                    group.operations += u64::from(is_held(operation));
+                if let Some(group) = at.ok().and_then(|at| groups.get_mut(at))
+                    && is_held(operation)
+                {
+                    group.operations += 1;
+                    group.id_sum = group.id_sum.wrapping_add(operation.id.0);
                 }
             }
             if unknown.next().is_some() {

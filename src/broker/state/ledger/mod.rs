@@ -27,6 +27,7 @@ use smol_str::SmolStr;
 use self::fanout::{Fanout, is_wide};
 use self::places::Places;
 use self::rows::{Row, Rows};
+pub(in crate::broker) use self::tables::unresolved_since;
 use self::tables::{Marks, OpenRows, Tables};
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};

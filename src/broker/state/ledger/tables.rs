@@ -49,6 +49,12 @@ pub(super) struct Marks {
     open: Option<GroupId>,
 }
 
+/// Since when an operation has been indeterminate, or has awaited its local commit or failure step.
+pub(in crate::broker) fn unresolved_since(operation: &Operation) -> Option<WallTime> {
+    let marks = Marks::of(operation);
+    marks.unknown.or(marks.uncommitted)
+}
+
 impl Marks {
     #[inline(always)]
     pub(super) fn of(operation: &Operation) -> Marks {

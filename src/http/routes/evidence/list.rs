@@ -19,7 +19,7 @@ use crate::service::evidence::model::OperationDetail;
 use crate::service::json::schema::inline_schema;
 use crate::types::{Epoch, Offset, OperationId, PartitionId, WallTime};
 
-const PARAMETERS: [&str; 14] = [
+const PARAMETERS: [&str; 15] = [
     "queue",
     "group",
     "state",
@@ -29,6 +29,7 @@ const PARAMETERS: [&str; 14] = [
     "archived",
     "verdict",
     "awaiting",
+    "overdue",
     "from",
     "to",
     "keys",
@@ -45,8 +46,11 @@ parameters!(ListQuery<'a> {
     "state" state: Option<&'a str> => {"enum": Standing::ALL.map(Standing::name)},
     /// Only this verdict.
     "verdict" verdict: Option<&'a str> => {"enum": Verdict::ALL.map(Verdict::name)},
-    /// Only operations that await their local commit, their failure step, or another lookup after a repeated attempt.
+    /// Only operations that await their local commit, their failure step, another lookup after a repeated attempt, or their
+    /// release after a restore.
     "awaiting" awaiting: Option<&'a str> => {"enum": Awaiting::ALL.map(Awaiting::name)},
+    /// True lists only those that the problem `operations_overdue` counts.
+    "overdue" overdue: Switch,
     /// Find by operation key, also in the cold ledger.
     "key" key: Option<&'a str> => {"minLength": 1},
     /// Find by transaction id. Cannot be combined with `key`.
@@ -171,7 +175,19 @@ fn filter(query: &ListQuery<'_>) -> Result<Filter, ApiError> {
     }
     let verdict = choice(query.verdict, "verdict", &Verdict::ALL, Verdict::name)?;
     let awaiting = choice(query.awaiting, "awaiting", &Awaiting::ALL, Awaiting::name)?;
-    Ok(Filter { state, settled: implied.into_iter().flatten().next(), verdict, awaiting, from, to })
+    let is_overdue = query.overdue.0 == Some(true);
+    if is_overdue && query.key.or(query.transaction_id).is_some() {
+        return Err(invalid("overdue", "cannot be combined with key or transactionId"));
+    }
+    Ok(Filter {
+        state,
+        settled: implied.into_iter().flatten().next(),
+        verdict,
+        awaiting,
+        is_overdue,
+        from,
+        to,
+    })
 }
 
 struct Listing<'a> {
@@ -224,10 +240,13 @@ pub(super) async fn list(request: &mut Request) -> Reply {
     let is_about_doubt = lookup.is_none()
         && query.after.is_none()
         && filter.settled != Some(true)
-        && (filter.state == Some(Standing::Indeterminate) || filter.verdict == Some(Verdict::Indeterminate));
+        && (filter.state == Some(Standing::Indeterminate)
+            || filter.verdict == Some(Verdict::Indeterminate)
+            || filter.awaiting == Some(Awaiting::Release));
     let undelivered = if is_about_doubt { app.undelivered_in_doubt(names.clone()).await? } else { 0 };
     let listing = Listing { app, names, filter, limit, after: query.after };
-    let is_audit = is_search && filter.settled == Some(true) && archived != Some(false);
+    // Overdue operations are never archived.
+    let is_audit = is_search && filter.settled == Some(true) && archived != Some(false) && !filter.is_overdue;
     let page = match lookup {
         Some(lookup) => listing.look_up(lookup).await?,
         None if is_audit => listing.audit().await?,

@@ -32,7 +32,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary(
                 "Declare that the data has gone back in time: hold all open work and begin the lookup period",
             )
-            .body::<ReleaseRequest>()
+            .body::<RestoreDeclaration>()
             .returns::<LostIntervalReport>()
             .example_body(r#"{"by":"on-call","reason":"the volume was rolled back"}"#),
         Route::delete(PATH, end)
@@ -46,11 +46,12 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Release the work that a restore left in doubt")
             .details(
                 "It can be repeated. `releasedOperations` omits undelivered messages. 409 \
-                 `provider_keys_changed` means that lookups would miss earlier effects.",
+                 `provider_keys_changed` means that lookups would miss earlier effects, and 409 \
+                 `precondition_failed` that the held work no longer has the `revision` that was sent.",
             )
             .body::<ReleaseRequest>()
             .returns::<IntervalReleased>()
-            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup"}"#),
+            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup","revision":"5f0c2a9e71d3b846"}"#),
     ]
 }
 
@@ -93,6 +94,8 @@ struct LookupPeriod {
 struct HeldWork {
     queue: String,
     group: String,
+    /// An opaque value that changes with the held work. Send it with the release.
+    revision: String,
     held_operations: u64,
     /// At most this many messages and timers will be held when they are delivered.
     undelivered_in_doubt: u64,
@@ -123,8 +126,8 @@ struct IntervalReleased {
 }
 
 envelope!(
-    /// Who declares or releases a lost interval, and why.
-    strict ReleaseRequest {
+    /// Who declares a lost interval, and why.
+    strict RestoreDeclaration {
         /// Who makes the decision.
         "by" by: Option<Text<'a>> [required] => {"minLength": 1},
         /// Why, in a short text without sensitive data.
@@ -132,12 +135,22 @@ envelope!(
     }
 );
 
-impl ReleaseRequest<'_> {
-    fn decision(&self) -> Result<(&str, &str), ApiError> {
-        given(&self.by).zip(given(&self.reason)).ok_or_else(|| {
-            ApiError::bad_request("by and reason are required: who makes this decision, and why")
-        })
+envelope!(
+    /// Who releases held work, and why.
+    strict ReleaseRequest {
+        /// Who makes the decision.
+        "by" by: Option<Text<'a>> [required] => {"minLength": 1},
+        /// Why, in a short text without sensitive data.
+        "reason" reason: Option<Text<'a>> [required] => {"minLength": 1},
+        /// The group's `revision` in `GET /api/v1/lost-interval`, or `none` if it was not listed. Nothing is released if its held
+        /// work has changed. The revisions of several shards can be joined with commas.
+        "revision" revision: Option<Text<'a>>,
     }
+);
+
+fn decision<'a>(by: Option<&'a str>, reason: Option<&'a str>) -> Result<(&'a str, &'a str), ApiError> {
+    by.zip(reason)
+        .ok_or_else(|| ApiError::bad_request("by and reason are required: who makes this decision, and why"))
 }
 
 async fn report(app: &App) -> Reply {
@@ -145,6 +158,7 @@ async fn report(app: &App) -> Reply {
     let groups = groups.iter().map(|held| HeldWork {
         queue: held.queue.to_string(),
         group: held.group.to_string(),
+        revision: held.revision(),
         held_operations: held.operations,
         undelivered_in_doubt: held.undelivered,
         may_be_renamed_from: held.predecessor.as_deref().map(str::to_owned),
@@ -171,8 +185,8 @@ async fn show(request: &mut Request) -> Reply {
 async fn declare(request: &mut Request) -> Reply {
     let received = request.json_body().await?;
     let app = &*request.app;
-    let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "declaration")?;
-    let (by, reason) = body.decision()?;
+    let body: RestoreDeclaration<'_> = parse(&received.bytes, app.config.limits.json_depth, "declaration")?;
+    let (by, reason) = decision(given(&body.by), given(&body.reason))?;
     app.declare_lost_interval(by, reason).await?;
     report(app).await
 }
@@ -186,8 +200,9 @@ async fn release(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (queue, group) = (request.param("queue")?, request.param("group")?);
     let body: ReleaseRequest<'_> = parse(&received.bytes, app.config.limits.json_depth, "release")?;
-    let (by, reason) = body.decision()?;
+    let (by, reason) = decision(given(&body.by), given(&body.reason))?;
+    let revision = body.revision.as_ref().and_then(Option::as_ref).map(Text::as_str);
     let Released { operations, without_message } =
-        app.release_lost_interval(queue, group, by, reason).await?;
+        app.release_lost_interval(queue, group, by, reason, revision).await?;
     Ok(json_value(&IntervalReleased { success: true, released_operations: operations, without_message }))
 }

@@ -44,7 +44,7 @@ pub(super) fn routes() -> Vec<Route> {
     ]
 }
 
-const LIST_EXAMPLE: &str = "queue=orders&group=billing&key=4711&state=acknowledged&verdict=complete&settled=true&archived=true&\
+const LIST_EXAMPLE: &str = "queue=orders&group=billing&key=4711&state=acknowledged&verdict=complete&settled=true&archived=true&overdue=false&\
     from=2026-11-01T00:00:00Z&to=2026-12-01T00:00:00Z&keys=true&after=0&limit=100";
 
 /// `GET /api/v1/operations/{id}`

@@ -25,6 +25,10 @@ pub(super) fn routes() -> Vec<Route> {
                  rejection does not stop the others. A step that is resent with the same `attemptId`, \
                  `reference` or `resultId` succeeds again. A rejected step gets 409 with the current \
                  `operation` and a `code`, and a reported result may still have been recorded.\n\n\
+                 An operator sends the `revision` of the record with `reconcile`, `found`, `terminate`, `reopen`, \
+                 `compensate`, `commit` and `conclude`. A rejection then changes nothing. The code is \
+                 `precondition_failed` if the operation has changed, also by an earlier copy of the same request. \
+                 A step that adds nothing to the record returns `unchanged`.\n\n\
                  What to do after a rejection, of this route or of a single step:\n\n\
                  - After `stale_fence`, `lease_ended` or `not_delivered`, stop and pop again.\n\n\
                  - After `not_reserved`, send `reserve`.\n\n\
@@ -124,7 +128,11 @@ pub(super) fn routes() -> Vec<Route> {
                  `reopen`, send the `attemptId` and `fence` that you checked, so that a late request \
                  gets `stale_attempt` or `stale_fence`. An identical `did_not_happen` or `reopen`, or \
                  one that names no attempt after 32 others, gets `repeated_decision`; name the attempt \
-                 or give a new `reason`.",
+                 or give a new `reason`.\n\n\
+                 With `revision`, `happened` also confirms an operation that shows no effect. If the operation has \
+                 another result, is terminated or has an open attempt, it gets `contrary_result` and records nothing; \
+                 send `found` if the result is real. Without `revision`, a result that contradicts the record is \
+                 rejected but kept under `anomalies`, and an operation that showed no effect becomes indeterminate.",
             )
             .partial_body::<EvidenceStep>(&["outcome", "reconciler"])
             .example_body(RECONCILE_EXAMPLE),
@@ -210,7 +218,7 @@ pub(super) fn routes() -> Vec<Route> {
             .details("It is rejected if the operation is conflicting or its group was deleted.")
             .partial_body::<EvidenceStep>(&["reason", "by"])
             .example_body(
-                r#"{"reason":"order renewed","by":"billing-ops","attemptId":"1","fence":4294967296}"#,
+                r#"{"reason":"order renewed","by":"billing-ops","attemptId":"1","fence":4294967296,"revision":"5f0c2a9e71d3b846"}"#,
             ),
     ]
 }
@@ -233,26 +241,25 @@ const DENY_EXAMPLE: &str = r#"{"ownerToken":"0193aaaa-0000-4000-8000-00000000000
 const UNKNOWN_EXAMPLE: &str = r#"{"ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,"attemptId":"charge-1",
     "reason":"no response"}"#;
 
-const RECONCILE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,
+const RECONCILE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,"revision":"5f0c2a9e71d3b846",
     "outcome":"happened","reconciler":"billing-ops","reason":"found by its key","resultId":"ch_4711",
     "source":"payments","observedAt":"2026-11-30T12:00:00Z"}"#;
 
-const COMMIT_EXAMPLE: &str = r#"{"resultId":"ch_4711","by":"billing-ops","reason":"marked as paid by hand"}"#;
+const COMMIT_EXAMPLE: &str = r#"{"resultId":"ch_4711","by":"billing-ops","reason":"marked as paid by hand","revision":"5f0c2a9e71d3b846"}"#;
 
 const LOOKUP_EXAMPLE: &str = r#"{"lookupId":"worker-7","seconds":30,"attemptSeconds":90,"requireLocalCommit":true,
     "requireFailureStep":true,"finished":false}"#;
 
 const FOUND_EXAMPLE: &str = r#"{"resultId":"ch_4711","source":"payments","observedAt":"2026-11-30T12:00:00Z",
-    "reconciler":"billing-ops","requireLocalCommit":true}"#;
+    "reconciler":"billing-ops","revision":"5f0c2a9e71d3b846","requireLocalCommit":true}"#;
 
 const HEARTBEAT_EXAMPLE: &str = r#"{"ownerToken":"0193aaaa-0000-4000-8000-000000000001","fence":4294967297,
     "attemptId":"charge-1","progress":"3 of 10 parts"}"#;
 
 const COMPENSATE_EXAMPLE: &str = r#"{"resultId":"re_4711","source":"payments","observedAt":"2026-11-30T12:00:00Z",
-    "by":"billing-ops","reason":"refunded"}"#;
+    "by":"billing-ops","reason":"refunded","revision":"5f0c2a9e71d3b846"}"#;
 
-const TERMINATE_EXAMPLE: &str =
-    r#"{"attemptId":"1","fence":4294967296,"reason":"order cancelled","by":"billing-ops"}"#;
+const TERMINATE_EXAMPLE: &str = r#"{"attemptId":"1","fence":4294967296,"revision":"5f0c2a9e71d3b846","reason":"order cancelled","by":"billing-ops"}"#;
 
 /// Takes the step that the last path segment names: 200 with the operation's record and the step's results.
 async fn take(request: &mut Request) -> Reply {

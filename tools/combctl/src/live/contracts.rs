@@ -187,7 +187,7 @@ impl Command {
             }
             Command::Release { key, reason, operator, confirm } => {
                 let body = json!({"by": operator.name(client)?, "reason": reason});
-                lost_interval::release(session, (&key.queue, &key.group, key.get(client)?), &body, *confirm)
+                lost_interval::release(session, (&key.queue, &key.group), || key.get(client), body, *confirm)
             }
             Command::DeclareRestore { reason, operator, confirm } => {
                 lost_interval::declare(session, &operator.name(client)?, reason, *confirm)

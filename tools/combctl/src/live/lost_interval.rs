@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan};
-use super::print::{self, Column, count, number, plain, rows, short};
+use super::print::{self, Column, count, number, plain, rows, short, text};
 use super::{Client, Route, Session, operations};
 use crate::failure::Failure;
 use crate::output::warn;
@@ -112,13 +112,10 @@ pub(super) fn end(session: &Session, confirm: Confirm) -> Result<bool, Failure> 
 /// The operations that were held last, which an earlier list is most likely to have lacked.
 fn held_operations(client: &Client, queue: &str, group: &str) -> Result<String, Failure> {
     let route = Route::api(&["operations"]).with("queue", queue).with("group", group);
-    let (route, mut newest) =
-        (route.with("state", "effect_indeterminate").with("keys", true), VecDeque::new());
+    let (route, mut newest) = (route.with("awaiting", "release").with("keys", true), VecDeque::new());
     operations::scan(client, &route, |operation| {
-        if operation["held"] == true {
-            newest.truncate(PREVIEW_ROWS - 1);
-            newest.push_front(operation.clone());
-        }
+        newest.truncate(PREVIEW_ROWS - 1);
+        newest.push_front(operation.clone());
         Ok(true)
     })?;
     Ok(format!(
@@ -128,14 +125,31 @@ fn held_operations(client: &Client, queue: &str, group: &str) -> Result<String, 
     ))
 }
 
-/// `affected` is the contract of the group.
+/// The revision of a group's held work on each shard that has its queue.
+fn revisions(client: &Client, queue: &str, group: &str) -> Result<String, Failure> {
+    let mut all = Vec::new();
+    for shard in client.shards(Some(queue), None)? {
+        let report: Value = shard.get(&route())?;
+        let own = rows(&report["groups"]).iter().find(|row| row["queue"] == queue && row["group"] == group);
+        all.push(own.map_or("none", |row| text(&row["revision"])).to_owned());
+    }
+    Ok(all.join(","))
+}
+
+/// `contract` reads the contract of the group.
 pub(super) fn release(
     session: &Session,
-    (queue, group, affected): (&str, &str, Value),
-    body: &Value,
+    (queue, group): (&str, &str),
+    contract: impl FnOnce() -> Result<Value, Failure>,
+    mut body: Value,
     confirm: Confirm,
 ) -> Result<bool, Failure> {
     let client = &session.client;
+    // The revision is read first, so that it cannot cover work that the plan lacks.
+    if confirm.previews() {
+        body["revision"] = revisions(client, queue, group)?.into();
+    }
+    let affected = contract()?;
     let (held, undelivered) = (number(&affected["heldOperations"]), number(&affected["undeliveredInDoubt"]));
     let handed_off = match affected["contract"]["commitBoundary"] == "pending_effect" {
         true => ", and all handed-off work that no relay has claimed since the restore",

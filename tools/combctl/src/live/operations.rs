@@ -68,10 +68,12 @@ pub(crate) enum Command {
     /// Record whether an effect happened, after checking with the provider.
     ///
     /// A filter needs `--queue`, `--group` or `--state`. In a text file, the result id follows after a space, tab,
-    /// comma or semicolon; JSON objects have `id` and optionally `attemptId`, `fence` and `resultId`. Decisions are
-    /// sent in batches of 100. An unknown id gives exit status 1.
+    /// comma or semicolon; JSON objects have `id` and optionally `revision`, `attemptId`, `fence` and `resultId`.
+    /// Decisions are sent in batches of 100. An unknown id gives exit status 1.
+    ///
+    /// A decision is rejected, and changes nothing, if the operation has changed since it was shown or saved.
     #[command(after_help = "\
-Exit status 1 means that an operation is still indeterminate, or that one of several decisions was rejected.
+Exit status 1 means that one of several decisions was rejected.
 
 Examples:
   combctl operations reconcile ID --outcome happened --result-id ch_4711
@@ -157,9 +159,13 @@ pub(crate) struct Filter {
     /// Only this verdict, such as complete, failed or double-effect.
     #[arg(long, value_parser = keyword)]
     verdict: Option<String>,
-    /// Only those that wait for this: local-commit, failure-step, or recheck (a lookup after a repeated attempt).
+    /// Only those that wait for this: local-commit, failure-step, release (after a restore), or recheck (a lookup after a
+    /// repeated attempt).
     #[arg(long, value_name = "STEP", value_parser = keyword)]
     awaiting: Option<String>,
+    /// Only those that have been unresolved for longer than their contract allows.
+    #[arg(long)]
+    overdue: bool,
     /// Only open operations.
     #[arg(long, conflicts_with_all = ["settled", "since", "before"])]
     open: bool,
@@ -198,6 +204,7 @@ impl Filter {
             .optional("state", &state)
             .optional("verdict", &self.verdict)
             .optional("awaiting", &self.awaiting)
+            .optional("overdue", &self.overdue.then_some(true))
             .optional("from", &self.since)
             .optional("to", &self.before)
     }
@@ -206,7 +213,7 @@ impl Filter {
         let allows = |word: &Option<String>| word.as_ref().is_none_or(|word| word.ends_with("indeterminate"));
         allows(&self.state)
             && allows(&self.verdict)
-            && self.awaiting.is_none()
+            && self.awaiting.as_ref().is_none_or(|step| step == "release")
             && self.settled() != Some(true)
     }
 
@@ -224,7 +231,7 @@ impl Filter {
         route: &Route,
         mut proceed: impl FnMut(&Value) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
-        if self.awaiting.is_some() && !self.open && !self.settled {
+        if (self.awaiting.is_some() || self.overdue) && !self.open && !self.settled {
             // Operations that wait for a step are not archived.
             return scan(client, route, proceed).map(drop);
         }
@@ -321,11 +328,18 @@ impl Compensate {
         let (operation, by) = (get(client, &id)?, self.operator.name(client)?);
         let owner = client.of(&operation);
         let action = format!("record compensation {:?} for operation {id} as {by:?}", self.result_id);
-        let body =
-            json!({"resultId": self.result_id, "source": self.source, "reason": self.reason, "by": by});
+        let body = json!({
+            "resultId": self.result_id, "source": self.source, "reason": self.reason, "by": by, "revision": operation["revision"],
+        });
         self.confirm.run(session, Plan { action, details: describe(&operation), affected: operation }, || {
             let response = owner.post(&Route::api(&["operations", &id, "compensate"]), body)?;
-            session.report(&response, format!("Recorded the compensation of operation {id}."))
+            let text = match response["unchanged"] == true {
+                true => {
+                    format!("Nothing was recorded, because operation {id} already has this compensation.")
+                }
+                false => format!("Recorded the compensation of operation {id}."),
+            };
+            session.report(&response, text)
         })
     }
 }

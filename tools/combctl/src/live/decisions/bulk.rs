@@ -102,7 +102,7 @@ impl Matching {
     }
 }
 
-/// The decision for one operation. It names the attempt and fence that the user checked, or else the current ones.
+/// The decision for one operation. It names the revision, attempt and fence that the user checked, or else the current ones.
 fn plan(operation: &Value, named: &Named) -> Value {
     let mut planned = json!({
         "id": operation["id"],
@@ -113,6 +113,7 @@ fn plan(operation: &Value, named: &Named) -> Value {
         "reason": operation["reason"],
         "attemptId": named.attempt.as_deref().or(operation["attempt"]["id"].as_str()),
         "fence": named.fence.or(operation["fence"].as_u64()),
+        "revision": named.revision.as_deref().or(operation["revision"].as_str()),
         "resultId": named.result_id,
     });
     for field in ["shard", "held", "decidedBy", "failureStepAt"] {
@@ -196,7 +197,7 @@ impl Selected {
         let plan = Plan {
             action: format!(
                 "{} {} as {by:?} and {}{caution}",
-                step.name,
+                step.verb(),
                 count(planned.len() as u64, "operation"),
                 step.effect
             ),
@@ -230,7 +231,8 @@ fn send(
     {
         progress.set(done as u64, planned.len() as u64);
         let steps = batch.iter().map(|planned| {
-            let own = ["attemptId", "fence", "resultId"].map(|field| (field, planned[field].clone()));
+            let own =
+                ["attemptId", "fence", "revision", "resultId"].map(|field| (field, planned[field].clone()));
             let address = [("operationId", planned["id"].clone()), ("step", step.name.into())];
             step.body(by, own.into_iter().chain(address))
         });
@@ -239,40 +241,40 @@ fn send(
             failure.note(format!("the last {} of {} have no result", planned.len() - done, planned.len()))
         })?;
         results.extend(
-            batch
-                .iter()
-                .enumerate()
-                .map(|(index, planned)| result(step, planned, &response["results"][index])),
+            batch.iter().enumerate().map(|(index, planned)| result(planned, &response["results"][index])),
         );
         done += batch.len();
     }
     Ok(())
 }
 
-fn result(step: &Step, planned: &Value, response: &Value) -> Value {
+fn result(planned: &Value, response: &Value) -> Value {
     let operation = &response["operation"];
-    let is_accepted = response["success"] == true;
-    let (code, error) = match step.contradiction(operation).filter(|_| is_accepted) {
-        Some(error) => (json!("contrary_result"), json!(error)),
-        None => (response["code"].clone(), response["error"].clone()),
-    };
+    let is_unchanged = operation["unchanged"] == true;
     json!({
         "id": planned["id"],
         "attemptId": planned["attemptId"],
         "fence": planned["fence"],
-        "applied": is_accepted && code.is_null(),
+        "applied": response["success"] == true && !is_unchanged,
+        "unchanged": is_unchanged,
         "state": operation["state"],
         "verdict": operation["verdict"],
-        "code": code,
-        "error": error,
+        "code": response["code"],
+        "error": response["error"],
     })
 }
 
-/// Prints the results, and returns whether all were applied.
+/// Prints the results, and returns whether none was rejected.
 fn report(session: &Session, step: &Step, results: &[Value]) -> Result<bool, Failure> {
-    let (applied, rejected): (Vec<_>, Vec<_>) = results.iter().partition(|result| result["applied"] == true);
+    let (applied, rest): (Vec<_>, Vec<_>) = results.iter().partition(|result| result["applied"] == true);
+    let (unchanged, rejected): (Vec<_>, Vec<_>) =
+        rest.into_iter().partition(|result| result["unchanged"] == true);
     let mut summary =
         format!("Applied {}; {} rejected.", count(applied.len() as u64, "decision"), rejected.len());
+    if !unchanged.is_empty() {
+        let operations = count(unchanged.len() as u64, "operation");
+        summary.push_str(&format!(" Nothing was recorded for {operations} that already had this decision."));
+    }
     let doubled = results.iter().filter(|result| result["verdict"] == "double_effect").count();
     if doubled > 0 {
         warn(&format!("the verdict of {} is double_effect", count(doubled as u64, "operation")));
@@ -282,8 +284,9 @@ fn report(session: &Session, step: &Step, results: &[Value]) -> Result<bool, Fai
             .push_str(" If their messages are dead letters, deliver them again with `combctl dlq replay`.");
     }
     // The rejected ones come last, next to the summary.
-    let ordered: Vec<Value> = applied.iter().chain(&rejected).map(|result| (*result).clone()).collect();
-    let response = json!({"applied": applied.len(), "rejected": rejected.len(), "results": results});
+    let ordered: Vec<Value> =
+        applied.iter().chain(&unchanged).chain(&rejected).map(|result| (*result).clone()).collect();
+    let response = json!({"applied": applied.len(), "unchanged": unchanged.len(), "rejected": rejected.len(), "results": results});
     print::result(session.output, &response, &[print::table(DECIDED, &ordered), summary])?;
     Ok(rejected.is_empty())
 }

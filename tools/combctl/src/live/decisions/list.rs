@@ -14,6 +14,7 @@ pub(super) struct Named {
     pub(super) id: uuid::Uuid,
     pub(super) attempt: Option<String>,
     pub(super) fence: Option<u64>,
+    pub(super) revision: Option<String>,
     pub(super) result_id: Option<String>,
     /// Whether the entry itself says that the effect happened.
     pub(super) happened: Option<bool>,
@@ -80,7 +81,7 @@ fn of_json(content: &str) -> Result<Vec<Named>, String> {
         for entry in entries {
             named.push(of_entry(entry).ok_or_else(|| {
                 format!(
-                    "entry {} must have an operation id as id; attemptId and resultId must be strings, and fence a number",
+                    "entry {} must have an operation id as id; attemptId, revision and resultId must be strings, and fence a number",
                     named.len() + 1
                 )
             })?);
@@ -98,6 +99,7 @@ fn of_entry(entry: &Value) -> Option<Named> {
         id: entry.as_str().unwrap_or(text(&entry["id"])).trim().parse().ok()?,
         attempt: optional(entry.get("attemptId").unwrap_or(&entry["attempt"]["id"]), string)?,
         fence: optional(&entry["fence"], Value::as_u64)?,
+        revision: optional(&entry["revision"], string)?,
         result_id: optional(entry.get("resultId").unwrap_or(&entry["result_id"]), string)?,
         happened: match plain(text(&entry["outcome"])).replace('-', "").as_str() {
             "happened" => Some(true),

@@ -25,7 +25,7 @@ struct Decision {
     #[arg(value_name = "ID", value_parser = operation_id)]
     ids: Vec<uuid::Uuid>,
     /// File with an operation id on each line, optionally followed by its result id; or the JSON of `list`, `export` or
-    /// a dry run, whose attempts and fences are kept. - reads standard input.
+    /// a dry run, whose revisions, attempts and fences are kept. - reads standard input.
     #[arg(short, long, conflicts_with = "ids", value_parser = crate::arguments::path())]
     file: Option<PathBuf>,
     /// The attempt that you checked; fails if there is a newer one [default: the latest]
@@ -109,6 +109,10 @@ pub(crate) struct Reconcile {
     /// With did-not-happen: end the operation in the same commit, so that no worker attempts it again.
     #[arg(long, requires = "reason")]
     terminate: bool,
+    /// With happened: record the result although the operation has another one, which makes it a double effect, or is
+    /// terminated or has an open attempt.
+    #[arg(long, conflicts_with_all = ["reason", "attempt", "matching"])]
+    contrary: bool,
     #[command(flatten)]
     decision: Decision,
 }
@@ -124,9 +128,14 @@ impl Reconcile {
             ("observedAt", self.observed_at.map(|time| time.to_string()).into()),
         ];
         let (outcome, effect) = match self.outcome {
+            Outcome::Happened if self.contrary => {
+                let effect =
+                    "record the result even if it contradicts the ledger; a second result is a double effect";
+                return self.decision.submit(session, &Step { name: "found", effect, fields });
+            }
             Outcome::Happened => ("happened", "record that the effect happened"),
-            Outcome::DidNotHappen if fields.iter().any(|(_, value)| !value.is_null()) => {
-                bail!("--result-id, --source and --observed-at need --outcome happened");
+            Outcome::DidNotHappen if self.contrary || fields.iter().any(|(_, value)| !value.is_null()) => {
+                bail!("--result-id, --source, --observed-at and --contrary need --outcome happened");
             }
             Outcome::DidNotHappen if self.terminate => {
                 ("did_not_happen", "record that the effect did not happen, and terminate it")
@@ -154,6 +163,11 @@ struct Step {
 }
 
 impl Step {
+    /// The name of the command.
+    fn verb(&self) -> &'static str {
+        if self.name == "found" { "reconcile" } else { self.name }
+    }
+
     fn field(&self, name: &str) -> Option<&Value> {
         self.fields.iter().find(|(key, value)| *key == name && !value.is_null()).map(|(_, value)| value)
     }
@@ -177,14 +191,17 @@ impl Step {
     }
 
     fn takes_result(&self) -> bool {
-        self.name == "commit" || self.field("outcome").is_some_and(|outcome| outcome == "happened")
+        matches!(self.name, "commit" | "found")
+            || self.field("outcome").is_some_and(|outcome| outcome == "happened")
     }
 
     /// The request for an operation, which has these fields of its own.
     fn body(&self, by: &str, own: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
-        // A commit is about the confirmed result, whichever attempt produced it.
-        let own = own.into_iter().filter(|(key, _)| self.name != "commit" || *key != "attemptId");
-        let by = (if self.name == "reconcile" { "reconciler" } else { "by" }, by.into());
+        // These steps are about a result, whichever attempt produced it.
+        let own = own.into_iter().filter(|(key, _)| {
+            !matches!((self.name, *key), ("commit" | "found", "attemptId") | ("found", "fence"))
+        });
+        let by = (if self.verb() == "reconcile" { "reconciler" } else { "by" }, by.into());
         let fields = self.fields.iter().cloned().chain([by]).chain(own).filter(|(_, value)| !value.is_null());
         fields.map(|(key, value)| (key.to_owned(), value)).collect::<Map<_, _>>().into()
     }
@@ -219,13 +236,6 @@ impl Step {
         }
         format!(". Warning: {warning}")
     }
-
-    /// Why an accepted step has left this operation undecided, if it has.
-    fn contradiction(&self, operation: &Value) -> Option<&'static str> {
-        (self.name == "reconcile" && operation["state"] == "effect_indeterminate").then_some(
-            "the result contradicts the ledger and was recorded as an anomaly; reconcile again to confirm it",
-        )
-    }
 }
 
 impl Decision {
@@ -244,7 +254,7 @@ impl Decision {
         selected.decide(session, step, &by, self.confirm)
     }
 
-    /// The request names the attempt and fence that the user saw, so that it cannot apply to a later attempt.
+    /// The request names the revision that the user saw, so that it cannot apply to an operation that has changed.
     fn submit_one(
         &self,
         session: &Session,
@@ -256,11 +266,12 @@ impl Decision {
         let client = &session.client.of(&operation);
         let by = self.operator.name(client)?;
         let attempt = self.attempt.as_deref().or(operation["attempt"]["id"].as_str());
-        let body = step.body(&by, [("attemptId", attempt.into()), ("fence", operation["fence"].clone())]);
+        let seen = ["fence", "revision"].map(|field| (field, operation[field].clone()));
+        let body = step.body(&by, seen.into_iter().chain([("attemptId", attempt.into())]));
         let needs_replay = step.name == "reopen" && !rows(&operation["deadLetters"]).is_empty();
         let caution = step.caution(std::slice::from_ref(&operation), self.confirm);
         let plan = Plan {
-            action: format!("{} operation {id} as {by:?} and {}{caution}", step.name, step.effect),
+            action: format!("{} operation {id} as {by:?} and {}{caution}", step.verb(), step.effect),
             details: describe(&operation),
             affected: operation,
         };
@@ -268,10 +279,17 @@ impl Decision {
             let response = match terminates {
                 true => reconcile_and_terminate(client, id, body),
                 false => client.post(&Route::api(&["operations", id, step.name]), body),
+            }?;
+            let state = plain(&response["state"]);
+            let mut text = match response["unchanged"] == true {
+                true => format!(
+                    "Nothing was recorded, because operation {id} already has this decision. It is {state}."
+                ),
+                false => format!("Operation {id} is now {state}."),
             };
-            let response = response.inspect_err(|_| warn_if_recorded(client, id, step.field("resultId")))?;
-            let contradiction = step.contradiction(&response).inspect(|text| warn(text));
-            let mut text = format!("Operation {id} is now {}.", plain(&response["state"]));
+            if response["verdict"] == "double_effect" {
+                text.push_str(" Its verdict is double_effect.");
+            }
             if response["localCommitRequired"] == true
                 && response["localCommittedAt"].is_null()
                 && response["state"] == "effect_confirmed"
@@ -284,7 +302,7 @@ impl Decision {
             if needs_replay {
                 text.push_str(" Its message is a dead letter; deliver it again with `combctl dlq replay`.");
             }
-            session.report(&response, text).map(|_| contradiction.is_none())
+            session.report(&response, text)
         })
     }
 }
@@ -297,16 +315,5 @@ fn reconcile_and_terminate(client: &Client, id: &str, mut reconcile: Value) -> R
     match response["success"] == true {
         true => get(client, id),
         false => Err(failure!("nothing was recorded: {}", plain(&response["error"]))),
-    }
-}
-
-/// The ledger keeps a result that it rejects, which the rejection does not say.
-fn warn_if_recorded(client: &Client, id: &str, result_id: Option<&Value>) {
-    if let Some(result_id) = result_id
-        && let Ok(operation) = get(client, id)
-        && rows(&operation["anomalies"]).iter().any(|anomaly| anomaly["resultId"] == *result_id)
-    {
-        let verdict = plain(&operation["verdict"]);
-        warn(&format!("the result is recorded as an anomaly, and the verdict is {verdict}"));
     }
 }

@@ -6,7 +6,7 @@ use testkit::desk::{Desk, Job};
 use super::Cli;
 
 /// Makes this many operations indeterminate. The first has the reason `timeout`, and the others `KeyError`.
-async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
+pub(super) async fn indeterminate(name: &str, count: usize) -> (Desk, Cli, Vec<Job>) {
     indeterminate_under(name, count, json!({})).await
 }
 

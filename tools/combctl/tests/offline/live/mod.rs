@@ -15,6 +15,7 @@ mod messages;
 mod migrate;
 mod moves;
 mod operations;
+mod overtaken;
 pub(crate) mod problems;
 mod releases;
 mod repeated_moves;

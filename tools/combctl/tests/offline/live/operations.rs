@@ -52,7 +52,9 @@ async fn an_unknown_outcome_is_listed_terminated_reopened_and_reconciled() {
         json!(["ch_1", "on-call"])
     );
     let second = format!("operations reconcile {id} --outcome happened --result-id ch_2 --by ann --yes");
-    cli.fails(&second, 2, "the verdict is double_effect");
+    cli.fails(&second, 2, "--contrary");
+    assert_eq!(desk.operation(id).await, operation);
+    assert!(cli.text(&format!("{second} --contrary")).contains("Its verdict is double_effect."));
 }
 
 #[tokio::test]
@@ -65,7 +67,6 @@ async fn operations_without_an_owner_are_paged_and_reconciled() {
     assert_eq!((operations.len(), cli.rows("operations list -q Q --limit 3").len()), (1010, 3));
     let id = operations[0]["id"].as_str().unwrap();
     let line = format!("operations reconcile {id} --outcome happened --result-id ch_1 --by on-call --yes");
-    cli.fails(&line, 1, "reconcile again");
     assert_eq!(cli.json(&line)["state"], "effect_confirmed");
     assert!(cli.text("queues delete Q --force --dry-run").contains("terminate 1010 open operations"));
     let exported = || {
