@@ -44,9 +44,15 @@ async fn decide(desk: &Desk, job: &Job, step: &str, body: Value) -> Value {
 
 /// Returns the code of a step that is rejected without a trace.
 async fn rejection(desk: &Desk, job: &Job, step: &str, body: Value) -> String {
-    let before = desk.operation(job.id()).await;
+    let record = async || {
+        let mut record = desk.operation(job.id()).await;
+        // Each read converts it from log time, so it varies by a millisecond.
+        record["ownedUntil"].take();
+        record
+    };
+    let before = record().await;
     let code = desk.refusal(job.id(), step, &body).await;
-    assert_eq!(desk.operation(job.id()).await, before);
+    assert_eq!(record().await, before);
     code
 }
 

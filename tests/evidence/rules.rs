@@ -231,7 +231,7 @@ async fn a_later_word_against_an_earlier_one_makes_the_effect_unknown_again() {
     desk.take(&job, "deny", json!({"attemptId": "a", "reason": "not in their list"})).await;
     let found = json!({"outcome": "happened", "reconciler": "audit", "resultId": "charge-1"});
     let response = desk.ask(job.id(), "reconcile", &found).await;
-    assert_eq!((response.status, &response.json()["code"]), (409, &json!("effect_unknown")));
+    assert_eq!((response.status.as_u16(), &response.json()["code"]), (409, &json!("effect_unknown")));
     let operation = desk.operation(job.id()).await;
     assert_eq!(operation["state"], "effect_indeterminate");
     assert_eq!(operation["anomalies"][0]["resultId"], "charge-1");

@@ -457,7 +457,7 @@ fn what_a_reconciler_found_is_kept_in_every_state_and_allows_no_other_attempt() 
                 let (reason, by) = because();
                 (Some(Rejection::Terminal), Some(Taking::Reopen { reason, by }))
             }
-            _ => (None, None),
+            _ => (Some(Rejection::ResultContested), None),
         };
         assert_eq!(world.standing(held.operation), state);
         let (reason, by) = because();

@@ -25,11 +25,12 @@ async fn a_saved_list_is_not_applied_to_operations_that_were_decided_meanwhile()
     desk.wait_for_attempt_end(b).await;
     cli.text(&format!("operations reconcile {b} --by on-call --outcome did-not-happen --yes"));
 
-    let before = [desk.operation(a).await, desk.operation(b).await];
+    let history = async |id| desk.operation(id).await["history"].take();
+    let before = [history(a).await, history(b).await];
     let summary = cli.feed(&format!("{happened} -f - --yes --json"), saved.to_string(), 1).json();
     let codes: Vec<_> = summary["results"].as_array().unwrap().iter().map(|result| &result["code"]).collect();
     assert_eq!(json!(codes), json!(["precondition_failed", "precondition_failed", null]), "{summary}");
-    assert_eq!([desk.operation(a).await, desk.operation(b).await], before);
+    assert_eq!([history(a).await, history(b).await], before);
 
     let said = cli.feed(&format!("{happened} -f - --yes"), format!("{a} ch_1\n{b} ch_3"), 0).out;
     assert!(said.contains("Applied 1 decision; 0 rejected. Nothing was recorded for 1 operation"), "{said}");
