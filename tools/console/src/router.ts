@@ -24,6 +24,7 @@ export const links = {
     isPlainSegment(name)
       ? withQuery(`/queues/${encodeURIComponent(name)}`, view)
       : withQuery("/queues", { name, ...view }),
+  ephemeral: (prefix?: string) => withQuery("/ephemeral", { prefix }),
   group: (queue: string, group: string) => withQuery("/consumers", { queue, group }),
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),

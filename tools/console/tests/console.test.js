@@ -88,7 +88,7 @@ test("a decision that a colleague has overtaken is rejected, and the operation c
   await signIn("/operations?search=order-4721");
   await follow("order-4721");
   await click("Reconcile");
-  await field("The effect did not happen").check();
+  await field("It did not happen, so try again").check();
   await field("Reason").fill("not in the dashboard");
   await daemon.call(`${new URL(page.url()).pathname.slice(1)}/terminate`, { by: "bob", reason: "cancelled" });
   await click("Record outcome");

@@ -58,19 +58,20 @@ function run([program = "", ...args] = /** @type {string[]} */ ([])) {
 
 /**
  * With `disk`, such as "24m", the data is on a file system of that size, which ends with the daemon. With `config`, that
- * file gives the data directory and the port.
+ * file gives the data directory and the port. `directory` names an existing data directory.
  */
 export async function startDaemon({
   authenticated = true,
   disk = "",
   config = "",
+  directory = "",
   key = randomBytes(32).toString("hex"),
   settings = /** @type {string[]} */ ([]),
 } = {}) {
   const home = mkdtempSync(join(tmpdir(), "comb-console-"));
   const secret = join(home, "secret");
   writeFileSync(secret, key, { mode: 0o600 });
-  const data = join(home, "data");
+  const data = directory || join(home, "data");
   const mount = `mkdir "$0" && mount -t tmpfs -o size=${disk} tmpfs "$0" && exec "$@"`;
   const start = (port = "0") =>
     run([

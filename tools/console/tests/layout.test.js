@@ -31,6 +31,7 @@ async function fill() {
   await batch("locks", acquire(long("lock"), long("owner")));
   await createStream(long("stream"));
   await daemon.call("ephemeral/push", { queue, partition, messages: [{ payload: 1 }] });
+  await daemon.call("lost-interval", { by: "alice", reason: "restored" });
 }
 await fill();
 
@@ -38,6 +39,7 @@ await fill();
 const VIEWS = {
   overview: ["/"],
   operations: ["/operations?view=open"],
+  "held work": ["/operations?view=held"],
   operation: [`/operations?search=${id}`, id],
   "dead letters": [`/dlq?queue=${queue}`],
   "dead letter": ["/dlq", id],

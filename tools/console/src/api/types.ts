@@ -104,7 +104,9 @@ export interface Policy {
   quotas: Record<string, number | null>;
   usage?: Record<string, number | null>;
   measuring: boolean;
-  rejections: number;
+  rejections?: number;
+  /** It also covers queues outside the token's scope, so its usage and their patterns are hidden. */
+  shared?: boolean;
 }
 
 /** The stored messages that a change of retention expires at once. */
@@ -253,8 +255,13 @@ export interface Operation {
   group: string;
   state: string;
   verdict: string;
+  revision: string;
   fence: number;
   attempts: number;
+  held?: boolean;
+  localCommitRequired?: boolean;
+  localCommittedAt?: string;
+  failureStepDue?: boolean;
   providerKey: string;
   contractVersion: number;
   requiredEffect?: string;
@@ -283,9 +290,23 @@ export interface OperationPage {
   unreadable?: number;
 }
 
+export interface HeldWork {
+  queue: string;
+  group: string;
+  revision: string;
+  heldOperations: number;
+  undeliveredInDoubt: number;
+  isNewContract: boolean;
+}
+
+export interface LostInterval {
+  groups: HeldWork[];
+}
+
 export interface Contract {
   evidence?: { source?: string | null; requireResultId?: boolean };
-  indeterminate?: { lookup?: string };
+  indeterminate?: { lookup?: string; owner?: string | null };
+  commitBoundary?: string;
 }
 
 export interface Statement {

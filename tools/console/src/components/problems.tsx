@@ -4,6 +4,7 @@ import type { Problem } from "../api/types";
 import { plural, sentence, words } from "../format";
 import { links } from "../router";
 import { usePermissions } from "../session";
+import { destination } from "./destinations";
 import { Notice } from "./layout";
 import { Badge, Text } from "./text";
 
@@ -12,23 +13,6 @@ const MAX_NOTICES = 3;
 
 /** These affect all traffic, so every page shows them. */
 export const isOutage = ({ code }: Problem) => ["not_ready", "storage_stalled", "disk_full"].includes(code);
-export const concernsStorage = ({ code }: Problem) =>
-  /^(disk|memory|storage|table|archive|remote|tiering|compression|corrupt)/.test(code);
-
-/** The page on which to continue, if the user may open one. */
-function destination(problem: Problem, seesNode: boolean): [label: string, href: string] | undefined {
-  const { code, queue, group } = problem;
-  if (code === "double_effect") return ["Review", links.operations({ view: "double", queue, group })];
-  if (code.startsWith("operations_")) return ["Reconcile", links.operations({ queue, group })];
-  if (code === "dead_letters") return ["Review errors", links.deadLetters({ queue, consumerGroup: group })];
-  if (code.startsWith("quota_")) return ["Inspect policies", "/policies"];
-  if (code.startsWith("schedule")) return ["Inspect schedules", links.schedules({ queue })];
-  if (code === "timers_late") return ["Inspect timers", links.timers(queue)];
-  if (queue) return group ? ["Inspect group", links.group(queue, group)] : ["Inspect queue", links.queue(queue)];
-  if (!seesNode) return undefined;
-  if (concernsStorage(problem) && !problem.member) return ["Inspect storage", "/storage"];
-  return problem.member || problem.runbook.includes("cluster") ? ["Inspect cluster", "/cluster"] : undefined;
-}
 
 /** Text in which `backticks` mark commands. */
 const Prose = ({ text }: { text: string }) => (
@@ -65,7 +49,7 @@ const Description = ({ problem }: { problem: Problem }) => (
 );
 
 export function ProblemRow({ problem }: { problem: Problem }) {
-  const [label, href] = destination(problem, usePermissions().node) ?? [];
+  const { label, href } = destination(problem, usePermissions().node) ?? {};
   return (
     <li>
       <Badge tone={TONES[problem.severity]}>{words(problem.code)}</Badge>

@@ -6,10 +6,11 @@ import { Action } from "../components/dialog";
 import { Card, Facts, Loaded, Notice, Page } from "../components/layout";
 import { Copy, Download } from "../components/payload";
 import { Code, GroupLink, Link, QueueLink, State, Text, Time, toneOf } from "../components/text";
-import { Decide, Reconcile } from "../dialogs/operation";
+import { awaitedStep, Decide, Reconcile } from "../dialogs/operation";
 import { plural, words } from "../format";
 import { links } from "../router";
 import { usePermissions } from "../session";
+import { OperationState } from "./operations";
 
 interface Details {
   operation: Operation;
@@ -38,6 +39,12 @@ async function load(id: string, signal: AbortSignal): Promise<Details> {
 function Decisions({ operation, statement }: Details) {
   const can = usePermissions();
   const { state, reconciler } = operation;
+  const awaited = awaitedStep(operation);
+  const recordStep = awaited && can.write && (
+    <Action label={awaited === "commit" ? "Record local commit" : "Record failure step"} kind="primary">
+      <Decide operation={operation} step={awaited} />
+    </Action>
+  );
   if (!can.reconcile || !can.actFor(reconciler)) {
     return state === "effect_indeterminate" ? (
       <span class="muted">
@@ -50,10 +57,13 @@ function Decisions({ operation, statement }: Details) {
         )}
         .
       </span>
-    ) : null;
+    ) : (
+      <>{recordStep}</>
+    );
   }
   return (
     <>
+      {recordStep}
       {RECONCILABLE.includes(state) && (
         <Action label="Reconcile" kind="primary">
           <Reconcile operation={operation} contract={statement.contract?.contract} />
@@ -67,6 +77,11 @@ function Decisions({ operation, statement }: Details) {
       {state === "terminal_failure" && (
         <Action label="Reopen">
           <Decide operation={operation} step="reopen" />
+        </Action>
+      )}
+      {!RECONCILABLE.includes(state) && state !== "conflicting" && (
+        <Action label="Record a result">
+          <Decide operation={operation} step="found" />
         </Action>
       )}
       {(state === "terminal_failure" || operation.verdict === "double_effect") && (
@@ -124,7 +139,7 @@ function RecordFacts({ operation }: { operation: Operation }) {
       of={{
         State: (
           <>
-            <State value={operation.state} />
+            <OperationState operation={operation} state={operation.state} />
             {operation.inLane && " in the review queue"}
           </>
         ),

@@ -2,24 +2,40 @@
 import { api, asError, get, type Params } from "../api/client";
 import { findNextPage, SCAN_MS } from "../api/paging";
 import { useResource } from "../api/resource";
-import type { Operation, OperationPage } from "../api/types";
+import type { HeldWork, LostInterval, Operation, OperationPage } from "../api/types";
+import { Action } from "../components/dialog";
 import { Field, Filters, QueueField } from "../components/forms";
 import { emptyPage, KeyPager } from "../components/keyed";
 import { Card, Empty, Loaded, Notice, Page, Tabs } from "../components/layout";
 import { PAGE_ROWS, Table, type Column } from "../components/table";
-import { Excerpt, Link, State, Text, Time } from "../components/text";
-import { count } from "../format";
+import { Badge, Excerpt, GroupLink, Link, QueueLink, State, Text, Time } from "../components/text";
+import { awaitedStep } from "../dialogs/operation";
+import { Release } from "../dialogs/release";
+import { count, plural } from "../format";
 import { links, params } from "../router";
+import { usePermissions } from "../session";
 
 const INBOX = {
   title: "Indeterminate",
   note: "check each with the provider, then reconcile it",
   query: { state: "effect_indeterminate" },
-  empty: "No operation is waiting for a decision.",
+  empty: "No operation is indeterminate.",
 };
 
 const VIEWS: Record<string, Omit<typeof INBOX, "query"> & { query: Params }> = {
   inbox: INBOX,
+  overdue: {
+    title: "Overdue",
+    note: "an outcome, a local commit or a failure step is missing for longer than the contract allows",
+    query: { overdue: true },
+    empty: "No operation is overdue.",
+  },
+  held: {
+    title: "Held",
+    note: "reconcile what happened or was cancelled in the lost interval, then release the rest",
+    query: { awaiting: "release" },
+    empty: "After a restore, a message in doubt is listed here once a worker has received it.",
+  },
   open: {
     title: "Open",
     note: "not yet settled",
@@ -46,9 +62,25 @@ const VIEWS: Record<string, Omit<typeof INBOX, "query"> & { query: Params }> = {
   },
 };
 
+const AWAITED = { commit: "Local commit missing", conclude: "Failure step missing" };
+
+/** The state of an operation, and what it waits for. */
+export function OperationState({ operation, state }: { operation: Operation; state: string }) {
+  const step = awaitedStep(operation);
+  const waitsFor = operation.held ? "Held" : step && AWAITED[step];
+  return (
+    <>
+      <State value={state} /> {waitsFor && <Badge tone="warn">{waitsFor}</Badge>}
+    </>
+  );
+}
+
 export const OPERATION_COLUMNS: Column<Operation>[] = [
   { title: "Key", cell: (row) => <Link href={links.operation(row.id)} text={row.key ?? row.id} /> },
-  { title: "State", cell: (row) => <State value={row.verdict === "double_effect" ? row.verdict : row.state} /> },
+  {
+    title: "State",
+    cell: (row) => <OperationState operation={row} state={row.verdict === "double_effect" ? row.verdict : row.state} />,
+  },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
   { title: "Group", cell: (row) => <Text value={row.group} /> },
   { title: "Result or reason", cell: (row) => <Excerpt value={row.evidence?.resultId ?? row.reason} /> },
@@ -95,10 +127,63 @@ export async function findOperations(text: string, filter: Params, signal: Abort
   return { ...found, next: null };
 }
 
+const HELD_COLUMNS: Column<HeldWork>[] = [
+  { title: "Queue", cell: (row) => <QueueLink name={row.queue} /> },
+  { title: "Group", cell: (row) => <GroupLink queue={row.queue} name={row.group} /> },
+  { title: "Held operations", right: true, cell: (row) => count(row.heldOperations) },
+  { title: "Undelivered, at most", right: true, cell: (row) => count(row.undeliveredInDoubt) },
+];
+
+const RELEASE_COLUMN: Column<HeldWork> = {
+  title: "Actions",
+  right: true,
+  cell: ({ queue, group }) => (
+    <Action label="Release" kind="danger">
+      <Release queue={queue} group={group} />
+    </Action>
+  ),
+};
+
+function HeldGroups({ groups }: { groups: HeldWork[] }) {
+  const can = usePermissions();
+  const mayRelease = can.admin && can.reconcile;
+  return (
+    <Card
+      title="Groups that await their release"
+      note={!mayRelease && "a release needs an admin token with the reconcile permission"}
+      actions={<a href={links.runbook("#work-is-held-after-a-restore")}>Runbook</a>}
+    >
+      <Table
+        rows={groups}
+        columns={mayRelease ? [...HELD_COLUMNS, RELEASE_COLUMN] : HELD_COLUMNS}
+        id={(row) => [row.queue, row.group]}
+        empty={<Empty title="No work is held" />}
+      />
+    </Card>
+  );
+}
+
+/** Messages in doubt have no operation until they are delivered, so no list of operations shows them. */
+function HeldAfterRestore({ queue, group, inFull }: { queue?: string; group?: string; inFull: boolean }) {
+  const report = useResource<LostInterval>(api(["lost-interval"]));
+  const matching = (all: HeldWork[] = []) =>
+    all.filter((row) => (!queue || row.queue === queue) && (!group || row.group === group));
+  if (inFull) return <Loaded from={report}>{({ groups }) => <HeldGroups groups={matching(groups)} />}</Loaded>;
+  const sum = (field: "heldOperations" | "undeliveredInDoubt") =>
+    matching(report.data?.groups).reduce((total, row) => total + row[field], 0);
+  const [held, undelivered] = [sum("heldOperations"), sum("undeliveredInDoubt")];
+  return held + undelivered > 0 ? (
+    <Notice tone="warn">
+      A restore has left {plural(held, "held operation")} and up to {plural(undelivered, "undelivered message")} in
+      doubt. <a href={links.operations({ view: "held", queue, group })}>Review held work →</a>
+    </Notice>
+  ) : null;
+}
+
 export function Operations() {
   const { search, queue, group, after, from, view: name = "inbox" } = params();
   const view = (Object.hasOwn(VIEWS, name) && VIEWS[name]) || INBOX;
-  const isArchive = view !== INBOX && name !== "open";
+  const isArchive = ["failed", "double", "settled"].includes(name);
   const load = async (_: string, signal: AbortSignal) => {
     if (search) return { ...(await findOperations(search, { queue, group }, signal)), nextPage: null };
     const query = { ...view.query, queue, group, from };
@@ -137,6 +222,7 @@ export function Operations() {
         tabs={tabs}
         href={(view) => links.operations({ view, queue, group })}
       />
+      <HeldAfterRestore queue={queue} group={group} inFull={!search && name === "held"} />
       <Card title={search ? "Search results" : view.title} note={search ? "open and settled operations" : view.note}>
         <Loaded from={page}>
           {({ operations, nextPage, warning, unreadable }) => (

@@ -11,10 +11,17 @@ import { bytes, count, plural, visible } from "../format";
 import { optionText, QUOTAS } from "../options";
 import { usePermissions } from "../session";
 
-function Quotas({ policy: { quotas, usage } }: { policy: Policy }) {
+function Quotas({ policy: { quotas, usage, shared } }: { policy: Policy }) {
   const rows = QUOTAS.flatMap(({ key, title, kind }) => {
     const [limit, used, format] = [quotas[key], usage?.[key], kind === "bytes" ? bytes : count];
     if (limit == null) return [];
+    if (shared)
+      return (
+        <li key={key}>
+          <span class="muted">{title}</span>
+          <span>{format(limit)} for all its queues</span>
+        </li>
+      );
     return (
       <li key={key}>
         <span class="muted">{title}</span>
@@ -29,7 +36,7 @@ function Quotas({ policy: { quotas, usage } }: { policy: Policy }) {
 }
 
 function PolicyCard({ policy }: { policy: Policy }) {
-  const { name, queues, priority, options, measuring, rejections } = policy;
+  const { name, queues, priority, options, measuring, rejections, shared } = policy;
   const forced = Object.entries(options).map(([option, value]) => (
     <p>
       <Code value={`${option}: ${optionText(option, value)}`} />
@@ -45,8 +52,9 @@ function PolicyCard({ policy }: { policy: Policy }) {
       </Action>
     </>
   );
+  const note = shared ? "shared with other queues, so its usage is hidden" : measuring && "measuring its usage…";
   return (
-    <Card title={visible(name)} note={measuring && "measuring its usage…"} actions={actions}>
+    <Card title={visible(name)} note={note} actions={actions}>
       <div class="split">
         <Facts
           of={{
@@ -57,7 +65,7 @@ function PolicyCard({ policy }: { policy: Policy }) {
             )),
             "Forced options": forced.length ? forced : "None",
             Priority: priority,
-            Rejected: rejections > 0 && plural(rejections, "request"),
+            Rejected: !!rejections && plural(rejections, "request"),
           }}
         />
         <Quotas policy={policy} />
@@ -68,7 +76,8 @@ function PolicyCard({ policy }: { policy: Policy }) {
 
 export function Policies() {
   const list = useResource<{ policies: Policy[] }>(api(["policies"]));
-  const create = usePermissions().policies && (
+  const can = usePermissions();
+  const create = can.policies && (
     <Action label="Create policy" kind="primary">
       <EditPolicy />
     </Action>
@@ -85,7 +94,9 @@ export function Policies() {
           policies.length ? (
             policies.map((policy) => <PolicyCard key={policy.name} policy={policy} />)
           ) : (
-            <Empty title="No policies">An administrator without a queue scope can create one.</Empty>
+            <Empty title={can.node ? "No policies" : "No policies apply to your queues"}>
+              An administrator without a queue scope can create one.
+            </Empty>
           )
         }
       </Loaded>

@@ -2,9 +2,10 @@
 import { useConsole } from "../api/resource";
 import type { FileSet, Point, Storage, StoredFile } from "../api/types";
 import { Chart } from "../components/chart";
+import { concernsStorage } from "../components/destinations";
 import { Bar, Card, Empty, Loaded, Page, Stat } from "../components/layout";
 import { MemoryUse } from "../components/memory";
-import { concernsStorage, isOutage, ProblemNotices } from "../components/problems";
+import { isOutage, ProblemNotices } from "../components/problems";
 import { PagedTable, Table, type Column } from "../components/table";
 import { Code, Time } from "../components/text";
 import { bytes, compact, count, DASH, milliseconds, plural, words } from "../format";
