@@ -310,6 +310,9 @@ for (const [index, [title, it]] of Object.entries(CASES).entries()) {
 /** The dialogs that have no object, or whose selection can only shrink. The tests below cover the latter. */
 const UNCONDITIONAL = ["Push a message", "Transfer leadership", "Replay dead letters", "Purge dead letters"];
 
+/** These need a ledger or a restore. decisions.test.js and restore.test.js change their objects behind them. */
+const ELSEWHERE = ["Reconcile operation", "Release held work"];
+
 test("every dialog has a case", () => {
   const root = join(import.meta.dirname, "../src");
   const files = readdirSync(root, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".tsx"));
@@ -317,7 +320,7 @@ test("every dialog has a case", () => {
   const titles = [...source.matchAll(/<Confirm(?:Seen)?\s+title="(.*?)"/g)].map((match) => match[1] ?? "");
   assert(titles.length > 20);
   assert.deepEqual(
-    titles.filter((title) => !(title in CASES) && !UNCONDITIONAL.includes(title)),
+    titles.filter((title) => !(title in CASES) && ![...UNCONDITIONAL, ...ELSEWHERE].includes(title)),
     [],
   );
 });

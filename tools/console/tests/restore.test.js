@@ -94,6 +94,8 @@ test("after a restore, no order is charged twice, and a cancelled one is not cha
   await eventually("the hold", async () => (await count(restored, "awaiting=release")) === 3);
   await confirm("Release", "nothing was released");
   assert.equal(await count(restored, "awaiting=release"), 3);
+  await click("Cancel");
+  await click("Release");
   await dialog().getByText("3 held operations and up to 0 undelivered messages").waitFor();
   await assertFits(page, "release");
   await click("Cancel");

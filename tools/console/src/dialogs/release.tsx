@@ -1,13 +1,12 @@
 // Releases the work that a restore has held. The request names the revision of the preview, so it covers nothing else.
-import { api, get, send } from "../api/client";
-import { useResource } from "../api/resource";
+import { api, ApiError, get, send, type Seen } from "../api/client";
 import type { Contract, LostInterval, OperationPage } from "../api/types";
-import { Confirm } from "../components/dialog";
 import { Field, type Values } from "../components/forms";
-import { Loaded, Notice } from "../components/layout";
+import { Notice } from "../components/layout";
 import { Code } from "../components/text";
 import { count, plural } from "../format";
 import { DecidedBy } from "./operation";
+import { ConfirmSeen } from "./seen";
 
 const PREVIEW_ROWS = 20;
 
@@ -16,20 +15,20 @@ interface Names {
   group: string;
 }
 
-async function loadPreview({ queue, group }: Names, signal: AbortSignal) {
+async function loadPreview({ queue, group }: Names) {
   // The revision is read first, so that it cannot cover work that the list lacks.
-  const { groups } = await get<LostInterval>(api(["lost-interval"]), signal);
+  const { groups } = await get<LostInterval>(api(["lost-interval"]));
   const held = groups.find((row) => row.queue === queue && row.group === group);
-  if (!held) throw new Error("This group has already been released.");
+  if (!held) throw new ApiError("This group has already been released.", 404);
   const query = { queue, group, awaiting: "release", keys: true, limit: PREVIEW_ROWS };
   const [{ operations }, { contract }] = await Promise.all([
-    get<OperationPage>(api(["operations"], query), signal),
-    get<{ contract: Contract }>(api(["contracts", queue, group]), signal),
+    get<OperationPage>(api(["operations"], query)),
+    get<{ contract: Contract }>(api(["contracts", queue, group])),
   ]);
-  return { ...held, operations, contract };
+  return { value: { ...held, operations, contract }, revision: held.revision };
 }
 
-type Previewed = Awaited<ReturnType<typeof loadPreview>>;
+type Previewed = Awaited<ReturnType<typeof loadPreview>>["value"];
 
 const Summary = ({ heldOperations, undeliveredInDoubt, contract }: Previewed) => (
   <Notice tone="info">
@@ -83,13 +82,11 @@ function Preview(preview: Previewed) {
 }
 
 export function Release({ queue, group }: Names) {
-  const load = (_: string, signal: AbortSignal) => loadPreview({ queue, group }, signal);
-  const preview = useResource(JSON.stringify([queue, group]), { load, poll: false });
-  const run = async ({ by, reason }: Values) => {
+  const run = async ({ by, reason }: Values, { revision }: Seen<Previewed>) => {
     const { releasedOperations, withoutMessage } = await send<{ releasedOperations: number; withoutMessage: number }>(
       "POST",
       api(["contracts", queue, group, "release"]),
-      { by: by?.trim(), reason: reason?.trim(), revision: preview.data?.revision },
+      { by: by?.trim(), reason: reason?.trim(), revision },
     );
     const lost = withoutMessage
       ? ` The push of ${plural(withoutMessage, "operation")} was lost; that work waits until you resend or replay it.`
@@ -97,18 +94,16 @@ export function Release({ queue, group }: Names) {
     return `Released ${plural(releasedOperations, "operation")} and all undelivered messages.${lost}`;
   };
   return (
-    <Confirm
-      title="Release held work"
-      verb="Release"
-      danger
-      disabled={!preview.data || !!preview.error}
-      summary={preview.data && <Summary {...preview.data} />}
-      run={run}
-    >
-      <p>
-        Group <Code value={group} /> of queue <Code value={queue} />
-      </p>
-      <Loaded from={preview}>{(data) => <Preview {...data} />}</Loaded>
-    </Confirm>
+    <ConfirmSeen title="Release held work" verb="Release" danger read={() => loadPreview({ queue, group })} run={run}>
+      {(preview) => (
+        <>
+          <p>
+            Group <Code value={group} /> of queue <Code value={queue} />
+          </p>
+          <Summary {...preview} />
+          <Preview {...preview} />
+        </>
+      )}
+    </ConfirmSeen>
   );
 }

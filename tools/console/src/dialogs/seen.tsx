@@ -19,7 +19,7 @@ interface Props<T> extends Omit<ConfirmProps, "run" | "children"> {
 
 function explained(cause: unknown): never {
   const error = asError(cause);
-  throw error.status === 412 ? new ApiError(`${error.message}. ${REOPEN}`, 412) : error;
+  throw error.code === "precondition_failed" ? new ApiError(`${error.message}. ${REOPEN}`, error.status) : error;
 }
 
 /** Reads its object once, when it opens. */
