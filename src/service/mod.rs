@@ -22,6 +22,7 @@ pub(crate) mod duplicates;
 pub(crate) mod ephemeral;
 pub(crate) mod error;
 pub(crate) mod evidence;
+pub(crate) mod fate;
 pub(crate) mod groups;
 pub(crate) mod headers;
 pub(crate) mod ignored;

@@ -12,7 +12,7 @@ use super::inflight::Priority;
 use super::{Error, Service, headers};
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::{Piece, Source};
-use crate::encryption::{KeyId, Keyring};
+use crate::encryption::{EncryptionError, KeyId, Keyring};
 use crate::format::DecodeError;
 use crate::format::entry::{self, Entry};
 use crate::format::headers::split_headers;
@@ -111,6 +111,37 @@ pub(crate) async fn one<T>(
 
 /// A piece, and its bytes or why they cannot be read.
 pub(crate) type Loaded = (Piece, Result<Bytes, Error>);
+
+/// How the payload of a row is stored.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Stored {
+    pub(crate) key: Option<KeyId>,
+    /// Why it was not decrypted. The row's payload is then null.
+    pub(crate) error: Option<EncryptionError>,
+}
+
+/// Calls `each` with every offset of a piece, and its decrypted entry if that can be read.
+pub(crate) fn rows(
+    keys: &Keyring,
+    (piece, loaded): &Loaded,
+    mut each: impl FnMut(u64, Option<&Message<'_>>, Stored),
+) {
+    let mut decryptor = keys.decryptor();
+    let mut next = piece.first.0;
+    if let Ok(bytes) = loaded {
+        // What is wrong with an entry was logged where it was found.
+        let _ = stored_entries(piece, bytes, |offset, entry| {
+            let payload = decryptor.payload(entry.id, entry.payload);
+            let stored = Stored { key: KeyId::of_payload(entry.payload), error: payload.err() };
+            let decrypted = Entry { payload: payload.unwrap_or_default(), ..entry.clone() };
+            Message::open(&decrypted, |message| each(offset, Some(message), stored));
+            next = offset + 1;
+        });
+    }
+    for offset in next..=piece.last.0 {
+        each(offset, None, Stored::default());
+    }
+}
 
 /// The bytes of every piece, each from the beginning of its run at least to its last wanted entry; of packed runs all. One that cannot
 /// be read leaves the others alone.

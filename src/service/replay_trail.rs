@@ -1,68 +1,69 @@
-//! Follows a message through the replays of its dead letters, to report where it is now (ADR 88).
+//! Collects what `fate` needs to know about messages: their operations, removed dead letters and replays (ADR 88).
 //!
 //! The broker says which groups had a dead letter of a message, and when it failed. The replay of that dead letter has the
 //! same payload, and its transaction id contains the time of the failure. Each replay that is found is examined in the same
 //! way. A replay is always newer than the message that failed, so the trail has no cycles.
+//!
+//! The messages of a page share their scans for replays. They are followed in the order of their first failures, so a scan
+//! that one has begun starts early enough for all later ones. A message is not read at all if its queue has no contract,
+//! and no dead letter that is as new as the message can have been removed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::evidence::lookup::REPLAY_PREFIX;
-use super::messages::{BrowseQuery, Message, Position, SearchStage, Status};
+use super::evidence::links::{Source, operations};
+use super::evidence::lookup::{REPLAY_PREFIX, Standing as OperationState};
+use super::fate::{Exit, Fate, Hop, MATCHED_BY_ID, REPLAYS_UNSEARCHED};
+use super::messages::{BrowseQuery, Message, Position, SearchStage, Slice, Status};
 use super::{Error, Service, read};
-use crate::broker::query::browse::removed_letters::{RemovedLetter, RemovedLetters};
-use crate::sorted::{SharedSort as _, SortedSet};
+use crate::broker::query::browse::removed_letters::{RemovedLetter, RemovedLetters, Suspect};
+use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
 use crate::types::{DeadLetterId, PartitionId, WallTime};
 
-/// Maximum replays in a trail, and candidates of one scan.
+/// Maximum replays of one message.
 const REPLAYS_MAX: usize = 256;
+
+/// Maximum candidates that all scans hold together.
+const CANDIDATES_MAX: usize = 16_384;
+
+/// A request stops searching after this long.
+const TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum stages after the first that the scans of a page read together. A stage covers about 1 MiB of messages.
+const PAGE_STAGES: usize = 16;
 
 /// The id of a dead letter and the time of its copy come from two readings of the clock within one step.
 const TOLERANCE_US: u64 = 1_000_000;
 
-const HISTORY_GONE: &str = "the record of removed dead letters from that time is gone, so a group shown as \
-    completed may have had a dead letter that was purged or replayed elsewhere";
-const MATCHED_BY_ID: &str = "a replay in another queue or partition was matched only by transaction id and \
-    payload, so it may belong to an identical message";
-const FAILURES_DROPPED: &str = "the queue keeps no dead letters, so a group shown as completed may have \
-    dropped the message after its last retry";
-const BEFORE_START: &str = "the message is older than the start of every consumer group, so it counts as \
-    completed although it may never have been delivered";
-
-/// A message, or one of its replays.
-pub(crate) struct Hop {
-    pub(crate) partition: PartitionId,
-    pub(crate) message: Message,
-    pub(crate) transaction_id: String,
-    /// The replay does not name its original, because a release before 0.4.0 stored it.
-    pub(crate) is_inferred: bool,
-    /// The groups whose dead letter was removed, each with the index of its replay if that was found.
-    exits: Vec<(Arc<str>, Option<usize>)>,
-}
-
-pub(crate) struct Trail {
-    /// The message itself comes first.
-    pub(crate) hops: Vec<Hop>,
-    /// False if a replay may have been missed, because of a limit or an unreadable message.
-    pub(crate) is_complete: bool,
-    /// What the stored data cannot establish about the outcome.
-    pub(crate) caveats: SortedSet<&'static str>,
-}
-
 /// What all replays of a message have in common.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Identity {
-    /// The transaction id of the push, if it is known.
-    original: Option<String>,
     payload: u128,
+    /// The hash of the transaction id of the push, if that is known.
+    original: Option<u128>,
 }
 
 impl Identity {
     fn of(entry: &read::Message<'_>) -> Identity {
-        let id = serde_json::from_slice::<String>(entry.original_id)
-            .unwrap_or_else(|_| entry.transaction_id.to_string());
-        Identity { original: letter_of(&id).is_none().then_some(id), payload: xxh3_128(entry.payload) }
+        let named = serde_json::from_slice::<String>(entry.original_id).ok();
+        let id = named.as_deref().unwrap_or(&entry.transaction_id);
+        Identity {
+            payload: xxh3_128(entry.payload),
+            original: letter_of(id).is_none().then(|| xxh3_128(id.as_bytes())),
+        }
+    }
+
+    fn may_equal(&self, other: &Identity) -> bool {
+        self.payload == other.payload && self.original.zip(other.original).is_none_or(|(one, two)| one == two)
+    }
+
+    /// Whether one of a set may equal it. `None` sorts before the other names of a payload.
+    fn is_among(&self, all: &SortedSet<Identity>) -> bool {
+        all.contains(self)
+            || all.range(Identity { original: None, ..*self }..).next().is_some_and(|it| it.may_equal(self))
     }
 }
 
@@ -71,262 +72,361 @@ fn letter_of(transaction_id: &str) -> Option<DeadLetterId> {
     Some(DeadLetterId(uuid::Uuid::try_parse(transaction_id.strip_prefix(REPLAY_PREFIX)?).ok()?.as_u128()))
 }
 
+#[derive(Clone, Copy)]
 struct Candidate {
     at: Position,
     letter: DeadLetterId,
-    failed: WallTime,
     identity: Identity,
 }
 
-impl Hop {
-    fn new(partition: PartitionId, message: Message) -> Hop {
-        Hop { partition, message, transaction_id: String::new(), is_inferred: false, exits: Vec::new() }
-    }
-
-    fn status_in(&self, group: &str) -> Option<Status> {
-        self.message.standing.status_in(group, self.message.offset)
-    }
-
-    pub(crate) fn was_replayed(&self) -> bool {
-        self.exits.iter().any(|(_, replay)| replay.is_some())
-    }
-
-    /// `None` if a dead letter was removed without a known replay, and nothing else is left to do.
-    pub(crate) fn status(&self) -> Option<Status> {
-        let is_lost = self.exits.iter().any(|(_, replay)| replay.is_none());
-        Some(self.message.status).filter(|status| *status != Status::Completed || !is_lost)
-    }
-}
-
-impl Trail {
-    /// The status among all hops that needs attention most. See [`Hop::status`].
-    pub(crate) fn status(&self) -> Option<Status> {
-        [Some(Status::DeadLetter), Some(Status::Processing), Some(Status::Pending), None]
-            .into_iter()
-            .find(|status| self.hops.iter().any(|hop| hop.status() == *status))
-            .unwrap_or(Some(Status::Completed))
-    }
-
-    /// Where the message is now for a group, and its status there. In a queue without that group, all groups count.
-    pub(crate) fn end_for(&self, group: &str) -> Option<(&Hop, Option<Status>)> {
-        let mut hop = self.hops.first()?;
-        loop {
-            let own = hop.status_in(group);
-            let status = own.unwrap_or(hop.message.status);
-            let exit = hop.exits.iter().find(|(name, _)| own.is_none() || **name == *group);
-            match exit.filter(|_| status == Status::Completed) {
-                None => return Some((hop, Some(status))),
-                Some((_, None)) => return Some((hop, None)),
-                Some((_, Some(replay))) => hop = self.hops.get(*replay)?,
-            }
-        }
-    }
-}
-
-/// Reads replays until a deadline.
-pub(crate) struct Tracker<'a> {
-    service: &'a Service,
-    deadline: Instant,
-    is_complete: bool,
-    is_thorough: bool,
-    caveats: SortedSet<&'static str>,
-}
-
-impl Tracker<'_> {
-    pub(crate) fn new(service: &Service, deadline: Instant) -> Tracker<'_> {
-        Tracker { service, deadline, is_complete: true, is_thorough: false, caveats: SortedSet::new() }
-    }
-
-    /// Whether to scan all queues even for a message that may never have failed. That is too slow for many results.
-    pub(crate) fn thorough(self, is_thorough: bool) -> Self {
-        Self { is_thorough, ..self }
-    }
-
-    /// The replays of the message that was pushed with this transaction id, oldest first, and whether those are all.
-    pub(crate) async fn replays_of(mut self, id: &str, query: &BrowseQuery) -> (Vec<Position>, bool) {
-        let mut found = self.scan(query, |it| it.identity.original.as_deref() == Some(id)).await;
-        found.shared_sort_by_key(|it| it.failed);
-        (found.into_iter().map(|it| it.at).collect(), self.is_complete)
-    }
-
-    pub(crate) async fn follow(mut self, partition: PartitionId, message: Message) -> Trail {
-        let (mut hops, mut index) = (vec![Hop::new(partition, message)], 0);
-        while index < hops.len() {
-            // An unreadable message must not hide what is known.
-            let extended = self.extend(&mut hops, index).await;
-            self.is_complete &= extended.is_ok();
-            index += 1;
-        }
-        Trail { hops, is_complete: self.is_complete, caveats: self.caveats }
-    }
-
-    /// Adds the replays of one hop.
-    async fn extend(&mut self, hops: &mut Vec<Hop>, index: usize) -> Result<(), Error> {
-        let Some(hop) = hops.get_mut(index) else { return Ok(()) };
-        let message = hop.message.clone();
-        if !message.options.dead_letters()
-            && message.standing.readers.iter().any(|it| hop.status_in(&it.group) == Some(Status::Completed))
-        {
-            self.caveats.insert(FAILURES_DROPPED);
-        }
-        let is_before_start = message.status == Status::Completed
-            && message.standing.first_start.is_some_and(|start| message.created < start);
-        if is_before_start {
-            self.caveats.insert(BEFORE_START);
-        }
-        let (identity, hash, id) = read::one(self.service, message.piece.clone(), |entry| {
-            hop.transaction_id = entry.transaction_id.to_string();
-            (Identity::of(entry), entry.hash, entry.id)
-        })
-        .await?;
-        hop.is_inferred = identity.original.is_none();
-        let task =
-            RemovedLetters { queue: Arc::clone(&message.queue), hash, id, logged: message.piece.run.logged };
-        for letter in self.service.run(task).await? {
-            let has_passed =
-                message.standing.status_in(&letter.group, message.offset) == Some(Status::Completed);
-            if letter.failed.is_none() && !has_passed {
-                continue;
-            }
-            let replay = self.find_replay(hops, (&message, &identity), &letter).await?;
-            if replay.is_none() && letter.failed.is_none() {
-                self.caveats.insert(HISTORY_GONE);
-            } else if let Some(hop) = hops.get_mut(index) {
-                hop.exits.push((letter.group, replay));
-            }
-        }
-        if is_before_start && self.is_thorough && hops.len() == 1 {
-            self.add_replay_of_deleted_group(hops, &message, &identity).await?;
-        }
-        Ok(())
-    }
-
+/// What leads from a hop to its replays.
+#[derive(Default)]
+struct Leads {
+    /// `None` if the message was not read or cannot be decrypted.
+    identity: Option<Identity>,
+    letters: Vec<RemovedLetter>,
     /// A deleted group leaves no record of its dead letters, so their replays are found only by a search.
-    async fn add_replay_of_deleted_group(
+    suspects_deleted_group: bool,
+}
+
+impl Leads {
+    /// When the first replay can have been made, if there can be any.
+    fn since(&self, hop: &Hop) -> Option<WallTime> {
+        let failures = self.letters.iter().map(|letter| letter.failed.unwrap_or(hop.slice.created));
+        failures.chain(self.suspects_deleted_group.then_some(hop.slice.created)).min()
+    }
+}
+
+/// A search for replays, which is continued when a message needs more of it.
+struct Scan {
+    query: BrowseQuery,
+    /// `None` at the end.
+    next: Option<Position>,
+    found: Vec<Candidate>,
+    /// A message could not be read.
+    has_gaps: bool,
+}
+
+impl Scan {
+    fn new(query: BrowseQuery) -> Scan {
+        Scan { query, next: Some(Position::default()), found: Vec::new(), has_gaps: false }
+    }
+
+    /// Reads the next stage, and keeps the replays that are wanted.
+    async fn advance(
         &mut self,
-        hops: &mut Vec<Hop>,
-        message: &Message,
-        identity: &Identity,
+        service: &Service,
+        is_wanted: &(dyn Fn(&Identity) -> bool + Sync),
     ) -> Result<(), Error> {
-        let (queue, partition) = (Some(message.queue.to_string()), Some(message.partition.to_string()));
-        let query = BrowseQuery { queue, partition, from: Some(message.created), ..BrowseQuery::default() };
-        let is_its_replay = |it: &Candidate| {
-            identity.original.is_some()
-                && it.identity.original == identity.original
-                && it.identity.payload == identity.payload
-        };
-        let first = self.scan(&query, is_its_replay).await.into_iter().min_by_key(|it| it.failed);
-        let Some(Candidate { at, .. }) = first else { return Ok(()) };
-        if let Some(replay) = self.service.message_at(at.partition, at.offset).await? {
-            let group = replay.standing.readers.first().map(|it| Arc::clone(&it.group));
-            hops.iter_mut().for_each(|hop| hop.exits.extend(group.clone().map(|group| (group, Some(1)))));
-            hops.push(Hop::new(at.partition, replay));
-        }
-        Ok(())
-    }
-
-    /// Adds the replay of a dead letter to `hops`, and returns its index.
-    async fn find_replay(
-        &mut self,
-        hops: &mut Vec<Hop>,
-        (message, identity): (&Message, &Identity),
-        letter: &RemovedLetter,
-    ) -> Result<Option<usize>, Error> {
-        let since = letter.failed.unwrap_or(message.created);
-        let anywhere = BrowseQuery { from: Some(since), ..BrowseQuery::default() };
-        let (queue, partition) = (Some(message.queue.to_string()), Some(message.partition.to_string()));
-        let at_home = BrowseQuery { queue, partition, ..anywhere.clone() };
-        let matches = |it: &Candidate| {
-            let names = it.identity.original.as_ref().zip(identity.original.as_ref());
-            it.identity.payload == identity.payload
-                && names.is_none_or(|(found, wanted)| found == wanted)
-                && match letter.failed {
-                    Some(failed) => failed.0.abs_diff(it.failed.0) <= TOLERANCE_US,
-                    None => letter.may_have_id(it.letter),
-                }
-        };
-        let anywhere = (self.is_thorough || letter.failed.is_some()).then_some(anywhere);
-        for query in [Some(at_home), anywhere].into_iter().flatten() {
-            // Without the time of the failure, a match elsewhere could be another message with the same id.
-            let is_guess = query.queue.is_none() && letter.failed.is_none();
-            let was_complete = self.is_complete;
-            let mut candidates = self.scan(&query, matches).await;
-            candidates
-                .retain(|it| !is_guess || (it.identity.original.is_some() && identity.original.is_some()));
-            candidates.shared_sort_by_key(|it| it.failed.0.abs_diff(since.0));
-            for Candidate { at, .. } in candidates {
-                let Some(replay) = self.service.message_at(at.partition, at.offset).await? else { continue };
-                let hop = Hop::new(at.partition, replay);
-                let needs_group = query.queue.is_some() || (is_guess && hop.message.queue == message.queue);
-                let is_for_others = needs_group && hop.status_in(&letter.group).is_none();
-                if is_for_others || hop.message.created <= since {
-                    continue;
-                }
-                if is_guess {
-                    self.caveats.insert(MATCHED_BY_ID);
-                }
-                match hops
-                    .iter()
-                    .position(|it| (it.partition, it.message.offset) == (at.partition, at.offset))
-                {
-                    // It is the replay of another group's dead letter.
-                    Some(_) if letter.failed.is_some() => {}
-                    Some(known) => return Ok(Some(known)),
-                    None if hops.len() > REPLAYS_MAX => self.is_complete = false,
-                    None => {
-                        self.is_complete = was_complete;
-                        hops.push(hop);
-                        return Ok(Some(hops.len() - 1));
-                    }
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// The replays that match. The first stage runs even after the deadline, so that every hop gets a chance.
-    async fn scan(&mut self, query: &BrowseQuery, matches: impl Fn(&Candidate) -> bool) -> Vec<Candidate> {
-        let (mut found, mut at) = (Vec::new(), Position::default());
-        // A scan that has found something leaves most of the time to the later hops.
-        let enough = Instant::now() + self.deadline.saturating_duration_since(Instant::now()) / 4;
-        while let Ok((candidates, next)) = self.read_stage(query, at).await {
-            found.extend(candidates.into_iter().filter(&matches));
-            let Some(next) = next else { return found };
-            if found.len() >= REPLAYS_MAX
-                || Instant::now() >= if found.is_empty() { self.deadline } else { enough }
-            {
-                break;
-            }
-            at = next;
-        }
-        self.is_complete = false;
-        found
-    }
-
-    async fn read_stage(
-        &mut self,
-        query: &BrowseQuery,
-        at: Position,
-    ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
-        let (service, mut replays) = (self.service, Vec::new());
-        let stage = service.search(SearchStage::of_replays(query.clone(), at)).await?;
+        let Some(at) = self.next.take() else { return Ok(()) };
+        let stage = service.search(SearchStage::of_replays(self.query.clone(), at)).await?;
         let (positions, pieces): (Vec<_>, Vec<_>) =
             stage.candidates.into_iter().filter_map(|(at, piece)| Some((at, piece?))).unzip();
         let _room = service.room(read::memory_bytes(service.keys(), pieces.iter())).await?;
         for (at, (piece, bytes)) in positions.into_iter().zip(read::load(pieces).await?) {
-            self.is_complete &= bytes.is_ok_and(|bytes| {
+            self.has_gaps |= !bytes.is_ok_and(|bytes| {
                 read::entries(service.keys(), &piece, &bytes, |_, entry| {
-                    let candidate = |letter| Candidate {
-                        at,
-                        letter,
-                        failed: letter.failure_time(),
-                        identity: Identity::of(entry),
-                    };
-                    replays.extend(letter_of(&entry.transaction_id).map(candidate));
+                    let candidate = |letter| Candidate { at, letter, identity: Identity::of(entry) };
+                    let candidate = letter_of(&entry.transaction_id).map(candidate);
+                    self.found.extend(candidate.filter(|it| is_wanted(&it.identity)));
                 })
                 .is_ok()
             });
         }
-        Ok((replays, stage.next))
+        self.next = stage.next;
+        Ok(())
     }
+}
+
+/// Finds the fates of messages within the limits of one request.
+pub(crate) struct Tracker<'a> {
+    service: &'a Service,
+    deadline: Instant,
+    stages_left: usize,
+    /// The searches that have met a limit or an unreadable message.
+    missed: usize,
+    /// The messages that are being followed, and the first failure of the current one.
+    wanted: SortedSet<Identity>,
+    since: WallTime,
+    /// The scans of single partitions, and under `None` that of all queues.
+    scans: SortedMap<Option<PartitionId>, Scan>,
+    candidates: usize,
+}
+
+impl Tracker<'_> {
+    pub(crate) fn new(service: &Service) -> Tracker<'_> {
+        Tracker {
+            service,
+            deadline: Instant::now() + TIME_MAX.min(service.patience() / 2),
+            stages_left: usize::MAX,
+            missed: 0,
+            wanted: SortedSet::new(),
+            since: WallTime(0),
+            scans: SortedMap::new(),
+            candidates: 0,
+        }
+    }
+
+    /// A list gives up sooner than a request for particular messages.
+    pub(crate) fn for_page(service: &Service) -> Tracker<'_> {
+        Tracker { stages_left: PAGE_STAGES, ..Tracker::new(service) }
+    }
+
+    pub(crate) fn is_late(&self) -> bool {
+        Instant::now() >= self.deadline
+    }
+
+    /// False if a replay may have been missed.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.missed == 0
+    }
+
+    /// The replays of the message that was pushed with this transaction id, oldest first.
+    pub(crate) async fn replays_of(&mut self, id: &str, query: &BrowseQuery) -> Vec<Position> {
+        let (original, mut scan) = (Some(xxh3_128(id.as_bytes())), Scan::new(query.clone()));
+        while scan.next.is_some() && scan.found.len() < REPLAYS_MAX && !self.is_late() {
+            scan.has_gaps |= scan.advance(self.service, &|it| it.original == original).await.is_err();
+        }
+        self.missed += usize::from(scan.next.is_some() || scan.has_gaps);
+        scan.found.shared_sort_by_key(|it| it.letter.failure_time());
+        scan.found.into_iter().map(|it| it.at).collect()
+    }
+
+    /// The fate of every message of these slices, in their order.
+    pub(crate) async fn fates(&mut self, slices: &[Arc<Slice>]) -> Result<Vec<Fate>, Error> {
+        let (hops, leads) = self.examine(slices, false).await?;
+        let mut failed: Vec<_> = (leads.into_iter())
+            .filter_map(|(index, leads)| Some((leads.since(hops.get(index)?)?, index, leads)))
+            .collect();
+        failed.shared_sort_by_key(|(since, index, _)| (*since, *index));
+        self.wanted = failed.iter().filter_map(|(.., leads)| leads.identity).collect();
+        (self.scans, self.candidates) = (SortedMap::new(), 0);
+        let mut fates: Vec<_> =
+            hops.into_iter().map(|message| Fate { message, replays: Vec::new() }).collect();
+        for (since, index, leads) in failed {
+            let Some(fate) = fates.get_mut(index) else { continue };
+            self.since = since;
+            Box::pin(self.follow(fate, leads)).await?;
+        }
+        Ok(fates)
+    }
+
+    /// A hop for each message. Those that had to be read have leads, under their index.
+    async fn examine(
+        &mut self,
+        slices: &[Arc<Slice>],
+        are_replays: bool,
+    ) -> Result<(Vec<Hop>, Vec<(usize, Leads)>), Error> {
+        let may_have_replay = |slice: &Slice| Some(slice.created) <= slice.standing.replays_until();
+        let has_operations = |slice: &Slice| {
+            slice.standing.has_contracts && slice.standing.readers.iter().any(|it| it.next > slice.first)
+        };
+        let (mut hops, mut unread, mut indexes) = (Vec::new(), Vec::new(), Vec::new());
+        for slice in slices {
+            let first = hops.len();
+            hops.extend(slice.offsets().map(|offset| Hop::new(slice, offset)));
+            if are_replays || may_have_replay(slice) || has_operations(slice) {
+                unread.push(slice);
+                indexes.extend(first..hops.len());
+            }
+        }
+        if unread.is_empty() {
+            return Ok((hops, Vec::new()));
+        }
+
+        let (service, pieces) = (self.service, Vec::from_iter(unread.iter().map(|it| it.piece.clone())));
+        let _room = service.room(read::memory_bytes(service.keys(), pieces.iter())).await?;
+        let loaded = read::load(pieces).await?;
+        let (mut all, mut suspects) = (Vec::new(), Vec::new());
+        for (slice, loaded) in unread.iter().zip(&loaded) {
+            read::rows(service.keys(), loaded, |_, entry, stored| {
+                let index = indexes.get(all.len()).copied().unwrap_or(usize::MAX);
+                let Some(hop) = hops.get_mut(index) else { return };
+                let decrypted = entry.filter(|_| stored.error.is_none());
+                let identity = decrypted.filter(|_| are_replays || may_have_replay(slice)).map(Identity::of);
+                hop.is_unreadable = (entry.is_none() && may_have_replay(slice))
+                    || (decrypted.is_none() && slice.standing.has_contracts);
+                if let Some(entry) = entry {
+                    if are_replays {
+                        hop.transaction_id = entry.transaction_id.to_string();
+                        hop.is_inferred = identity.is_some_and(|it| it.original.is_none());
+                    }
+                    if Some(slice.created) <= slice.standing.removals_until {
+                        // The piece of an expired message is its newest copy, which is younger than the others.
+                        let is_copy = slice.piece.run.partition != slice.partition_id;
+                        let logged = if is_copy { Default::default() } else { slice.piece.run.logged };
+                        let queue = Arc::clone(&slice.queue);
+                        suspects.push((all.len(), Suspect { queue, hash: entry.hash, id: entry.id, logged }));
+                    }
+                }
+                let suspects_deleted_group = slice.standing.has_marks
+                    && slice.standing.first_start.is_some_and(|start| slice.created < start)
+                    && slice.cursor_status(hop.offset) == Status::Completed;
+                all.push((index, Leads { identity, letters: Vec::new(), suspects_deleted_group }));
+            });
+        }
+
+        // A failed lookup makes its messages uncertain, and must not hide what is known about the others.
+        if unread.iter().any(|slice| has_operations(slice)) {
+            let sources = unread.iter().map(|it| Source {
+                queue: &it.queue,
+                group: None,
+                place: (it.partition_id, it.first),
+            });
+            let found = operations(service, &Vec::from_iter(sources), &loaded).await;
+            for (at, index) in indexes.iter().enumerate() {
+                let Some(hop) = hops.get_mut(*index).filter(|hop| hop.slice.standing.has_contracts) else {
+                    continue;
+                };
+                let views = found.iter().filter_map(|found| found.get(at)).flatten();
+                hop.operations =
+                    views.map(|it| (Arc::clone(&it.group), OperationState::of(&it.operation))).collect();
+                hop.is_unreadable |= found.is_err();
+            }
+        }
+        if !suspects.is_empty() {
+            let (places, suspects): (Vec<_>, Vec<_>) = suspects.into_iter().unzip();
+            let mut found = service.run(RemovedLetters::new(suspects)).await.unwrap_or_default().into_iter();
+            for place in places {
+                let Some((index, leads)) = all.get_mut(place) else { continue };
+                let Some(hop) = hops.get_mut(*index) else { continue };
+                let letters = found.next();
+                hop.is_unreadable |= letters.is_none();
+                leads.letters = letters.unwrap_or_default();
+                leads.letters.retain(|letter| letter.failed.is_some() || may_have_failed(hop, &letter.group));
+            }
+        }
+        Ok((hops, all))
+    }
+
+    /// Adds the replays of a message, and theirs in turn.
+    async fn follow(&mut self, fate: &mut Fate, leads: Leads) -> Result<(), Error> {
+        let mut open = vec![(0, leads)];
+        while let Some((index, leads)) = open.pop() {
+            let Some(slice) = fate.hop_mut(index).map(|hop| Arc::clone(&hop.slice)) else { continue };
+            let searches_blindly = leads.suspects_deleted_group && index == 0;
+            for letter in leads.letters.iter().map(Some).chain(searches_blindly.then_some(None)) {
+                if letter.is_none() && !fate.replays.is_empty() {
+                    break;
+                }
+                let missed = self.missed;
+                let found = self.find_replay(fate, &slice, leads.identity, letter).await;
+                let mut exit =
+                    letter.map(|it| Exit { group: Arc::clone(&it.group), replay: None, caveat: None });
+                if let Some((replay, is_guess)) = found {
+                    self.missed = missed;
+                    let recipient = replay.slice.standing.readers.first().map(|it| Arc::clone(&it.group));
+                    let known = position_of(fate, &replay.slice);
+                    let at = known.unwrap_or(1 + fate.replays.len());
+                    if known.is_none() {
+                        let (hops, leads) = self.examine(&[replay.slice], true).await?;
+                        fate.replays
+                            .extend(hops.into_iter().map(|hop| Hop { letter: replay.letter.clone(), ..hop }));
+                        open.extend(leads.into_iter().map(|(_, leads)| (at, leads)));
+                    }
+                    let group = exit.map(|exit| exit.group).or(recipient);
+                    exit = group.map(|group| Exit {
+                        group,
+                        replay: Some(at),
+                        caveat: is_guess.then_some(MATCHED_BY_ID),
+                    });
+                }
+                let Some((hop, exit)) = fate.hop_mut(index).zip(exit) else { continue };
+                match (exit.replay, letter.and_then(|letter| letter.failed)) {
+                    (Some(_), _) => hop.exits.push(exit),
+                    (None, Some(_)) => {
+                        hop.exits.push(Exit {
+                            caveat: (self.missed > missed).then_some(REPLAYS_UNSEARCHED),
+                            ..exit
+                        });
+                    }
+                    (None, None) => hop.forgotten.push(exit.group),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The replay of a dead letter, or without one that of any deleted group, and whether the match is a guess.
+    async fn find_replay(
+        &mut self,
+        fate: &Fate,
+        message: &Slice,
+        identity: Option<Identity>,
+        letter: Option<&RemovedLetter>,
+    ) -> Option<(Message, bool)> {
+        let Some(identity) = identity.filter(|_| fate.replays.len() < REPLAYS_MAX) else {
+            self.missed += 1;
+            return None;
+        };
+        let failed = letter.and_then(|letter| letter.failed);
+        let since = failed.unwrap_or(message.created);
+        for home in [Some(Some(message)), letter.map(|_| None)].into_iter().flatten() {
+            // Without the time of the failure, a match elsewhere could be another message with the same id.
+            let is_guess = home.is_none() && failed.is_none();
+            let needs_name = is_guess || letter.is_none();
+            let matches = |it: &Candidate| {
+                it.identity.may_equal(&identity)
+                    && (!needs_name || it.identity.original.and(identity.original).is_some())
+                    && letter.is_none_or(|letter| letter.may_have_id(it.letter))
+                    && failed
+                        .is_none_or(|failed| failed.0.abs_diff(it.letter.failure_time().0) <= TOLERANCE_US)
+            };
+            let mut seen = 0;
+            while let Some(unseen) = self.scan(home, seen).await {
+                seen += unseen.len();
+                let mut candidates: Vec<_> = unseen.iter().copied().filter(matches).collect();
+                candidates.shared_sort_by_key(|it| it.letter.failure_time().0.abs_diff(since.0));
+                for Candidate { at, .. } in candidates {
+                    let replay = self.service.message_at(at.partition, at.offset).await;
+                    self.missed += usize::from(replay.is_err());
+                    let Ok(Some(replay)) = replay else { continue };
+                    let needs_group = home.is_some() || (is_guess && replay.slice.queue == message.queue);
+                    let is_for_others = needs_group
+                        && letter.is_some_and(|it| replay.slice.standing.reader(&it.group).is_none());
+                    let is_taken = failed.is_some() && position_of(fate, &replay.slice).is_some();
+                    if !is_for_others && !is_taken && replay.slice.created > since {
+                        return Some((replay, is_guess));
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    /// The candidates after the first `seen` in the partition of a message, or else in all queues. `None` at the end.
+    async fn scan(&mut self, home: Option<&Slice>, seen: usize) -> Option<&[Candidate]> {
+        let Tracker { service, deadline, stages_left, missed, wanted, since, scans, candidates } = self;
+        let scan = scans.entry(home.map(|home| home.partition_id)).or_insert_with(|| {
+            let (queue, partition) = home.map(|it| (it.queue.to_string(), it.partition.to_string())).unzip();
+            Scan::new(BrowseQuery { queue, partition, from: Some(*since), ..BrowseQuery::default() })
+        });
+        while scan.found.len() <= seen {
+            let Some(next) = scan.next else {
+                *missed += usize::from(scan.has_gaps);
+                return None;
+            };
+            let cost = usize::from(next != Position::default());
+            if *stages_left < cost || *candidates >= CANDIDATES_MAX || Instant::now() >= *deadline {
+                *missed += 1;
+                return None;
+            }
+            *stages_left -= cost;
+            scan.has_gaps |= scan.advance(service, &|it| it.is_among(wanted)).await.is_err();
+            *candidates += scan.found.len().saturating_sub(seen);
+        }
+        scan.found.get(seen..)
+    }
+}
+
+/// Whether a group has passed a message, and no operation proves that it completed it.
+fn may_have_failed(hop: &Hop, group: &str) -> bool {
+    let standing = &hop.slice.standing;
+    standing.reader(group).is_some_and(|reader| standing.is_consumed_by(reader, hop.offset))
+        && hop.operation_of(group) != Some(OperationState::Acknowledged)
+}
+
+/// The index of a single message among the hops.
+fn position_of(fate: &Fate, message: &Slice) -> Option<usize> {
+    fate.hops().position(|hop| (hop.slice.partition_id, hop.offset) == (message.partition_id, message.first))
 }

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use super::Timers;
+use super::collisions::id_of;
+use super::{Timers, timer_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::broker::query::browse::BrowseQuery;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
 use crate::broker::state::rows::Row;
 use crate::format::row::Space;
-use crate::format::timer::row_key;
+use crate::format::timer::{Timer, row_key};
+use crate::types::IdHash;
 
 /// Rows or queues that one step visits.
 const STEP_ROWS: usize = 4096;
@@ -43,6 +46,64 @@ impl Task for ListTimers {
         let after = self.after.as_ref().map(|after| row_key(&self.queue, after));
         let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_deref()).take(self.limit);
         Ok(rows.map(|row| timers.pending(cx, row)).collect())
+    }
+}
+
+/// Finds the pending timers and delayed pushes whose message has a transaction id. The index of ids needs the partition,
+/// so this visits the rows instead.
+pub(crate) struct FindTimers {
+    query: BrowseQuery,
+    hash: IdHash,
+    last: Option<Row>,
+    found: Vec<Pending>,
+}
+
+impl FindTimers {
+    /// Of the query, the names, the times and the limit apply.
+    pub(crate) fn new(query: BrowseQuery, hash: IdHash) -> FindTimers {
+        FindTimers { query, hash, last: None, found: Vec::new() }
+    }
+
+    fn matches(&self, cx: &Staging<'_>, timer: &Timer<'_>) -> bool {
+        let BrowseQuery { partition, namespace, task, from, to, .. } = &self.query;
+        let fits = |asked: &Option<String>, known: &str| asked.as_ref().is_none_or(|asked| asked == known);
+        let has_labels = || match cx.state.queue_named(timer.queue) {
+            Some(queue) => fits(namespace, &queue.namespace) && fits(task, &queue.task),
+            None => namespace.is_none() && task.is_none(),
+        };
+        timer.recurrence.is_none()
+            && id_of(timer) == self.hash
+            && cx.sees(timer.queue)
+            && fits(partition, timer.partition)
+            && has_labels()
+            && from.is_none_or(|from| from <= timer.created)
+            && to.is_none_or(|to| timer.created <= to)
+    }
+}
+
+impl Task for FindTimers {
+    type Output = Vec<Pending>;
+    type Uses<'a> = &'a mut Timers;
+    const READ_ONLY: bool = true;
+
+    fn step(&mut self, cx: &mut Staging<'_>, timers: Self::Uses<'_>) -> Result<Vec<Pending>, Interrupt> {
+        let prefix = self.query.queue.as_ref().map_or_else(Vec::new, |queue| row_key(queue, ""));
+        let after = self.last.take();
+        let rows = cx.state.rows(Space::Timers).scan(&prefix, after.as_ref().map(Row::key));
+        for (visited, row) in rows.enumerate() {
+            if timer_of(row).is_some_and(|timer| self.matches(cx, &timer)) {
+                self.found.push(timers.pending(cx, row));
+            }
+            if self.found.len() >= self.query.limit as usize {
+                break;
+            }
+            // Decoding a row takes longer than counting it.
+            if visited == STEP_ROWS / 4 {
+                self.last = Some(row.clone());
+                return Err(Wait::Yield.into());
+            }
+        }
+        Ok(std::mem::take(&mut self.found))
     }
 }
 

@@ -8,8 +8,6 @@ use serde::Serialize;
 use super::parameters::parameters;
 use super::response::json_response;
 use crate::broker::protocol::pop::Piece;
-use crate::encryption::{EncryptionError, KeyId, Keyring};
-use crate::format::entry::Entry;
 use crate::http::wire::ApiError;
 use crate::http::wire::body::ResponseBody;
 use crate::service::Service;
@@ -19,6 +17,7 @@ use crate::service::inflight::account::grow;
 use crate::service::json::{put_json, put_payload, put_text, text_bytes};
 use crate::service::read;
 use crate::service::read::Loaded;
+pub(crate) use crate::service::read::{Stored, rows};
 
 /// Most rows of a page.
 pub(crate) const ROWS_MAX: u32 = 1000;
@@ -80,37 +79,6 @@ pub(crate) fn reserve_entry(out: &mut Vec<u8>, entry: &read::Message<'_>, extra:
     );
     if out.capacity() - out.len() < rest + 6 * id.len() {
         grow(out, rest + text_bytes(id));
-    }
-}
-
-/// How the payload of a row is stored.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Stored {
-    pub(crate) key: Option<KeyId>,
-    /// Why it was not decrypted. The row's payload is then null.
-    pub(crate) error: Option<EncryptionError>,
-}
-
-/// Calls `each` with every offset of a piece, and its decrypted entry if that can be read.
-pub(crate) fn rows(
-    keys: &Keyring,
-    (piece, loaded): &Loaded,
-    mut each: impl FnMut(u64, Option<&read::Message<'_>>, Stored),
-) {
-    let mut decryptor = keys.decryptor();
-    let mut next = piece.first.0;
-    if let Ok(bytes) = loaded {
-        // What is wrong with an entry was logged where it was found.
-        let _ = read::stored_entries(piece, bytes, |offset, entry| {
-            let payload = decryptor.payload(entry.id, entry.payload);
-            let stored = Stored { key: KeyId::of_payload(entry.payload), error: payload.err() };
-            let decrypted = Entry { payload: payload.unwrap_or_default(), ..entry.clone() };
-            read::Message::open(&decrypted, |message| each(offset, Some(message), stored));
-            next = offset + 1;
-        });
-    }
-    for offset in next..=piece.last.0 {
-        each(offset, None, Stored::default());
     }
 }
 

@@ -3,13 +3,25 @@
 use serde::Serialize;
 
 use super::PageInfo;
+use super::timers::TimerRow;
 use crate::broker::query::browse::Mode;
+use crate::broker::query::browse::standing::Status;
 use crate::encryption::KeyId;
 use crate::format::entry::Entry;
 use crate::service::configure::QueueSettings;
 use crate::service::controls::Diagnosis;
 use crate::service::evidence::model::OperationLink;
 use crate::service::json::schema::Timestamp;
+
+pub(crate) const STATUSES: [(&str, Status); 7] = [
+    ("pending", Status::Pending),
+    ("processing", Status::Processing),
+    ("completed", Status::Completed),
+    ("dead_letter", Status::DeadLetter),
+    ("dead_letter_removed", Status::DeadLetterRemoved),
+    ("terminated", Status::Terminated),
+    ("uncertain", Status::Uncertain),
+];
 
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -51,8 +63,19 @@ pub(crate) struct MessageFields<'a> {
     pub(crate) queue_path: String,
     pub(crate) namespace: &'a str,
     pub(crate) task: &'a str,
-    #[cfg_attr(test, schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"])))]
+    pub(crate) offset: u64,
+    /// The state that needs attention most, among all groups and the replays of its dead letters. A group that started
+    /// after the message does not count. `dead_letter_removed` means that it failed and no replay was found,
+    /// `terminated` that its operation ended in a terminal failure, and `uncertain` that it may not have been completed.
+    /// Comb keeps no record of seeks, earlier options or deleted groups. A message is therefore `completed` if a seek
+    /// skipped it, if it was dropped before the queue kept dead letters, or if only a deleted group lost it.
+    #[cfg_attr(test, schemars(extend("enum" = STATUSES.map(|(word, _)| word))))]
     pub(crate) status: &'static str,
+    /// The reasons why the status is not certain. For example, the queue keeps no dead letters, a group conflates, or
+    /// the space of removed dead letters was reclaimed. Replays are searched for up to five seconds, and in a list
+    /// through about 16 MiB of later messages.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) caveats: Vec<&'static str>,
     pub(crate) created_at: Timestamp,
     pub(crate) lease_expires_at: Option<Timestamp>,
     /// Parked operations that this message is waiting for.
@@ -121,18 +144,10 @@ pub(crate) struct MessageProgress<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) operations: Vec<OperationLink>,
     pub(crate) error_message: Option<String>,
-    pub(crate) offset: u64,
     pub(crate) consumer_groups: Vec<MessageReader<'a>>,
-    /// In a search: the replays of its dead letters. The status and the groups' states take them into account.
+    /// The replays of its dead letters. The status and the groups' states take them into account.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) replays: Vec<MessageReplay<'a>>,
-    /// In a search: the reasons why the status or a group's state is not certain. Once the space of a removed dead
-    /// letter is reclaimed, a purged message looks like a completed one, and replays in other queues are matched only
-    /// by transaction id and payload. A completed message is also uncertain in a queue that keeps no dead letters.
-    /// The state `dead_letter_removed` means that the message failed and no replay was found. Replays are followed
-    /// for up to five seconds per result.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) caveats: Vec<&'static str>,
 }
 
 /// A message that the replay of a dead letter has stored.
@@ -143,6 +158,7 @@ pub(crate) struct MessageReplay<'a> {
     pub(crate) transaction_id: &'a str,
     pub(crate) queue: &'a str,
     pub(crate) partition: &'a str,
+    pub(crate) partition_id: String,
     pub(crate) offset: u64,
     pub(crate) created_at: Timestamp,
     /// The status of a message, or `replayed` if a later replay continues it.
@@ -159,10 +175,15 @@ pub(crate) struct MessageReader<'a> {
     pub(crate) name: &'a str,
     pub(crate) group: &'a str,
     pub(crate) consumed: bool,
-    /// The message detail leaves out `completed`, which `consumed` implies.
-    #[cfg_attr(test, schemars(extend("enum" = ["pending", "processing", "completed", "dead_letter", "dead_letter_removed"])))]
+    /// Like the `status` of the message, for this group alone.
+    #[cfg_attr(test, schemars(extend("enum" = STATUSES.map(|(word, _)| word))))]
+    pub(crate) state: &'static str,
+    /// The reasons why the state is not certain.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) caveats: Vec<&'static str>,
+    /// The transaction id of the replay that the state refers to.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) state: Option<&'static str>,
+    pub(crate) replayed_as: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_letter_id: Option<String>,
     /// The state of the partition, unless the group has consumed the message.
@@ -197,18 +218,23 @@ impl From<Mode> for ConsumptionMode {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct MessagePageInfo {
+pub(crate) struct MessagePageInfo<'a> {
     pub(crate) mode: ConsumptionMode,
     /// Messages on this page.
     pub(crate) total: usize,
+    /// Present if the `status` filter stopped after about 10,000 messages with another status, or five seconds. Older
+    /// matches may be missing; narrow the list by partition or time. For `pending`, `processing` and `dead_letter`, it
+    /// continues without the messages that have that status only through a replay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) incomplete: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) search: Option<SearchProgress>,
+    pub(crate) search: Option<SearchProgress<'a>>,
 }
 
 /// How far a search by `transactionId` or `pointer` got.
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct SearchProgress {
+pub(crate) struct SearchProgress<'a> {
     /// Payloads read, or partitions checked for the transaction id.
     pub(crate) scanned: u64,
     /// Payloads that could not be read or decrypted.
@@ -220,6 +246,10 @@ pub(crate) struct SearchProgress {
     pub(crate) replays_incomplete: bool,
     /// The `cursor` that continues the search.
     pub(crate) next: Option<String>,
+    /// Up to `limit` pending timers and delayed pushes with the transaction id. Only the first page of a search
+    /// without `status` has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) timers: Vec<TimerRow<'a>>,
 }
 
 /// The result of recording a trace.

@@ -299,7 +299,7 @@ pub(crate) struct DeadLetter {
 pub(crate) struct MessagePage {
     messages: Vec<ListedMessage>,
     #[cfg_attr(test, serde(flatten))]
-    page: MessagePageInfo,
+    page: MessagePageInfo<'static>,
 }
 
 /// A stored message. `data` and `payload` are equal.

@@ -30,7 +30,8 @@ pub(crate) async fn differing(
         let Some(known) = service.run(MessageWork::new(partition, hash)).await? else {
             continue;
         };
-        let stored = match read::one(service, known.piece, |entry| entry.payload.to_vec()).await {
+        let stored = match read::one(service, known.slice.piece.clone(), |entry| entry.payload.to_vec()).await
+        {
             // With what is damaged nobody can compare; the log names it.
             Err(error) if error.is_internal() => continue,
             stored => stored?,

@@ -26,6 +26,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
         let Some(known) = service.run(MessageWork::new(partition, hash)).await? else {
             continue;
         };
+        let known = known.slice;
         let contract = match last_contract.take().filter(|(queue, _)| *queue == known.queue) {
             Some((_, contract)) => contract,
             None => {
@@ -37,8 +38,8 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
         if let Some(view) = &contract {
             let active = service.active_version((view.ids.0, view.changed)).await?;
             let mut asker = Asker::new(&active.version);
-            let intent = read::one(service, known.piece, |entry| {
-                let (offset, payload) = (known.offset, entry.payload);
+            let intent = read::one(service, known.piece.clone(), |entry| {
+                let (offset, payload) = (known.first, entry.payload);
                 asker.identify(&Asking { partition, offset, transaction_id: &transaction_id.into(), payload })
             });
             match intent.await {
@@ -50,7 +51,7 @@ pub(crate) async fn keep(service: &Service, group: &str, refused: Vec<(&str, Ack
                 }
             }
         }
-        last_contract = Some((known.queue, contract));
+        last_contract = Some((known.queue.clone(), contract));
     }
     if !steps.is_empty() {
         service.run(TakeSteps::new(steps)).await?;

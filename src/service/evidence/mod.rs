@@ -17,6 +17,7 @@ pub(crate) mod differing;
 mod hashing;
 mod identity;
 pub(super) mod late;
+pub(crate) mod links;
 pub(crate) mod lookup;
 pub(crate) mod lost_interval;
 pub(crate) mod model;

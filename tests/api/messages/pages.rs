@@ -108,7 +108,8 @@ async fn a_message_shows_how_far_every_group_got() {
         lane.api.pop(&format!("/queue/{}", lane.queue), &[("batch", "1"), ("autoAck", "true")]).await;
     let (partition, api) = (popped.partition_id.clone(), &lane.api);
     let detail = api.get(&path(&partition, "m1")).await.json();
-    let queue_mode = json!({"name": "__QUEUE_MODE__", "group": "__QUEUE_MODE__", "consumed": true, "leaseExpiresAt": null});
+    let queue_mode = json!({"name": "__QUEUE_MODE__", "group": "__QUEUE_MODE__", "consumed": true,
+        "state": "completed", "leaseExpiresAt": null});
     assert_eq!(detail["consumerGroups"], json!([queue_mode]));
     assert_eq!((&detail["status"], &detail["mode"]["type"]), (&json!("completed"), &json!("queue")));
     for (key, value) in [

@@ -35,7 +35,7 @@ fn acks_dedup_and_message_search_examine_few_copies_of_a_repeated_id() {
     assert!(bench.try_acks("latest", vec![item.clone()])[0].noop);
 
     let found = bench.run_task(MessageWork::new(partition, item.hash.unwrap()));
-    assert_eq!(found.unwrap().offset.0, 49_999);
+    assert_eq!(found.unwrap().slice.first.0, 49_999);
 
     bench.options("q", |change| change.options.dedup_window_seconds = Patch::Set(60));
     let again = bench.group_named("q", "p", &[1], &["x"]);

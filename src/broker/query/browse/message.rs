@@ -2,46 +2,27 @@
 
 use std::sync::Arc;
 
-use smol_str::SmolStr;
-
-use super::standing::{Standing, Status, standing_of};
-use crate::broker::protocol::pop::Piece;
+use super::Slice;
+use super::standing::{mark_at, standing_of};
 use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::query::dead_letters::list::copy_of;
 use crate::broker::query::dead_letters::reasons::Reasons;
 use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::broker::rules::create::dotted;
 use crate::broker::staging::Staging;
-use crate::broker::state::audiences::NOBODY;
 use crate::broker::state::letters::LetterKey;
 use crate::broker::state::{DeadLetter, State};
-use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions, WallTime};
+use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions};
 
 /// A message with everything that is known about it.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// Queue name.
-    pub queue: Arc<str>,
-    /// Namespace; from the queue's name if it has none.
-    pub namespace: String,
-    /// Task; likewise.
-    pub task: String,
+    /// The message alone. A namespace or task that the queue lacks is derived from its name.
+    pub slice: Arc<Slice>,
     /// Options of the queue.
     pub options: QueueOptions,
-    /// Partition name.
-    pub partition: SmolStr,
-    /// Its offset there.
-    pub offset: Offset,
-    /// When it was created.
-    pub created: WallTime,
-    /// What became of it.
-    pub status: Status,
-    /// How far groups got in the partition.
-    pub standing: Standing,
     /// The reason and the retries used of its newest dead letter.
     pub letter: Option<(Arc<str>, u32)>,
-    /// It, or its copy.
-    pub piece: Piece,
 }
 
 /// A message being looked for.
@@ -128,9 +109,8 @@ pub(in crate::broker) fn read_message(
         }
     };
     let mut standing = standing_of(cx, queue, partition)?;
-    if let Some((_, group)) = cx.state.audience_at(partition.id, offset).filter(|(_, group)| *group != NOBODY)
-    {
-        standing.restrict_to(group);
+    if let (Some(group), _) = mark_at(cx.state, partition.id, offset) {
+        standing = standing.under_mark(group);
     }
     let named =
         |letter: &DeadLetter| Some((Arc::clone(&cx.state.group_of_letters(letter.group)?.name), letter.id));
@@ -144,17 +124,17 @@ pub(in crate::broker) fn read_message(
     let (namespace, task) = dotted(&queue.name);
     let given =
         |label: &String, derived: &str| if label.is_empty() { derived.to_owned() } else { label.clone() };
-    Ok(Some(Message {
+    let slice = Slice {
         queue: Arc::clone(&queue.name),
         namespace: given(&queue.namespace, namespace),
         task: given(&queue.task, task),
-        options: queue.options.clone(),
         partition: partition.name.clone(),
-        offset,
+        partition_id: partition.id,
+        first: offset,
         created,
-        status: if letter.is_some() { Status::DeadLetter } else { standing.status(offset) },
-        standing,
-        letter,
         piece,
-    }))
+        standing: Arc::new(standing),
+        dead: letter.iter().map(|_| offset).collect(),
+    };
+    Ok(Some(Message { slice: Arc::new(slice), options: queue.options.clone(), letter }))
 }

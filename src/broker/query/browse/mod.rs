@@ -6,7 +6,8 @@
 //! Invariants:
 //! - Looking changes nothing, and payloads are not read here: a page says where its messages are.
 //! - One step looks at a bounded number of partitions and runs. A page looks up no more than `PageLimits` allows.
-//! - The messages of one partition in a page have a status of one instant, the page as a whole has not.
+//! - The messages of one slice have a status of one instant, the page as a whole has not.
+//! - A page with a status filter has every message that may have that status. `service::messages` removes the others.
 //!
 //! Must not: know how a page is shown.
 
@@ -23,7 +24,8 @@ use hashbrown::HashMap;
 use smol_str::SmolStr;
 
 use self::heads::{Head, Heads};
-use self::standing::{Standing, Status, standing_of};
+use self::removed_letters::last_removal;
+use self::standing::{Standing, Status, mark_at, standing_of};
 use super::survey::queues_with;
 use crate::broker::protocol::BrokerError;
 use crate::broker::protocol::pop::Piece;
@@ -75,6 +77,10 @@ pub struct BrowseQuery {
     pub limit: u32,
     /// Messages to pass over.
     pub offset: u64,
+    /// Continues a page below this message: its time, partition and offset.
+    pub below: Option<(WallTime, PartitionId, Offset)>,
+    /// Leaves out the messages that could have the status only through a replay.
+    pub ignores_replays: bool,
 }
 
 /// Consecutive messages of one run that belong to a page.
@@ -88,7 +94,13 @@ pub struct Slice {
     pub task: String,
     /// Partition name.
     pub partition: SmolStr,
-    /// The messages.
+    /// The partition.
+    pub partition_id: PartitionId,
+    /// The offset of the first message in it.
+    pub first: Offset,
+    /// When the messages were created.
+    pub created: WallTime,
+    /// The messages. For a single one that has expired, it is the copy in its dead letter.
     pub piece: Piece,
     /// How far groups got in the partition.
     pub standing: Arc<Standing>,
@@ -97,10 +109,15 @@ pub struct Slice {
 }
 
 impl Slice {
-    /// What became of one of the messages.
+    /// The offsets of the messages, oldest first.
+    pub fn offsets(&self) -> impl DoubleEndedIterator<Item = Offset> + use<> {
+        (self.first.0..=self.first.0 + (self.piece.last.0 - self.piece.first.0)).map(Offset)
+    }
+
+    /// What the cursors and the existing dead letters show of one of the messages.
     #[must_use]
-    pub fn status(&self, offset: Offset) -> Status {
-        if self.dead.contains(&offset) { Status::DeadLetter } else { self.standing.status(offset) }
+    pub fn cursor_status(&self, offset: Offset) -> Status {
+        if self.dead.contains(&offset) { Status::DeadLetter } else { self.standing.cursor_status(offset) }
     }
 }
 
@@ -122,6 +139,9 @@ pub struct MessagePage {
     pub mode: Mode,
     /// It ended early for its size.
     pub truncated: bool,
+    /// The part of the query's `offset` that the caller has to apply. Skipping stops at the first message that may
+    /// turn out to have another status.
+    pub unskipped: u64,
 }
 
 /// A page being made.
@@ -162,6 +182,8 @@ struct Next {
     high: Offset,
     /// The run that they are in. Nothing: there are none down to `low`, and there may be more below.
     run: Option<Run>,
+    /// They may turn out to have another status than the wanted one.
+    is_doubtful: bool,
 }
 
 impl BrowseWork {
@@ -187,10 +209,13 @@ pub(in crate::broker) fn browse(cx: &Staging<'_>, work: &mut BrowseWork) -> Resu
         // A clock that was set back does not hide what was pushed before.
         let now = cx.wall_of(cx.now).max(cx.state.last_stamp());
         let from = work.query.from.unwrap_or(WallTime(now.0.saturating_sub(WINDOW_US)));
-        work.window = (from, end_of_minute(work.query.to.unwrap_or(now)));
+        let to = work.query.below.map_or(end_of_minute(work.query.to.unwrap_or(now)), |(time, ..)| time);
+        work.window = (from, to);
         let BrowseQuery { queue, namespace, task, .. } = &work.query;
         work.queues = Some(queues_with(cx, queue.as_deref(), namespace.as_deref(), task.as_deref()));
     }
+    // An older standing would not know of a dead letter that has been removed since.
+    work.standings.clear();
     let mut left = UNITS_PER_STEP;
     while left > 0 {
         if work.is_merging {
@@ -277,8 +302,10 @@ fn collect_partition(cx: &Staging<'_>, work: &mut BrowseWork) -> usize {
     }
     let newest = partition.last_created.min(to);
     let is_last = partition.last_created <= to;
-    let below = is_last.then_some(partition.next);
-    let mut head = Head { newest, is_sure: is_last && work.query.status.is_none(), partition: id, below };
+    let resumed = work.query.below.filter(|(_, partition, _)| *partition == id).map(|(.., offset)| offset);
+    let below = resumed.or(is_last.then_some(partition.next));
+    let is_sure = is_last && resumed.is_none() && work.query.status.is_none();
+    let mut head = Head { newest, is_sure, partition: id, below };
     if !head.is_sure {
         cost += queue.groups.len();
         match next_messages(cx, work, queue, partition, &head) {
@@ -344,6 +371,9 @@ fn merge_head(cx: &Staging<'_>, work: &mut BrowseWork, head: &Head) -> Result<Op
         return Ok(Some(Head { newest: run.created, is_sure: true, below: Some(next.high), ..*head }));
     }
     let low = next.low.max(run.base);
+    if next.is_doubtful {
+        work.page.unskipped += std::mem::take(&mut work.left.0);
+    }
     take_slice(cx, work, queue, partition, &run, (low, next.high))?;
     let newest = if low > run.base { run.created } else { WallTime(run.created.0.saturating_sub(1)) };
     Ok(Some(Head { newest, is_sure: false, below: Some(low), ..*head }))
@@ -377,19 +407,23 @@ fn take_slice(
     let end = Offset(high.0 - std::mem::take(&mut work.left.0));
     let first = low.max(Offset(end.0.saturating_sub(work.left.1)));
     work.left.1 -= end.0 - first.0;
+    let (mark, _) = mark_at(cx.state, partition.id, first);
     work.page.slices.push(Slice {
         queue: Arc::clone(&queue.name),
         namespace: queue.namespace.clone(),
         task: queue.task.clone(),
         partition: partition.name.clone(),
+        partition_id: partition.id,
+        first,
+        created: run.created,
         piece: cx.piece(partition.id, run, first, Offset(end.0 - 1)),
-        standing,
+        standing: mark.map(|group| Arc::new(standing.under_mark(group))).unwrap_or(standing),
         dead: cx.state.dead_offsets(partition.id, first..end).into_iter().collect(),
     });
     Ok(())
 }
 
-/// The newest messages of a partition that are left and have the wanted status; nothing if there are none.
+/// The newest messages of a partition that are left and may have the wanted status; nothing if there are none.
 fn next_messages(
     cx: &Staging<'_>,
     work: &BrowseWork,
@@ -402,54 +436,84 @@ fn next_messages(
         None => cx.created_from(partition, WallTime(work.window.1.0 + 1))?,
     };
     let below = below.min(partition.next);
-    let (low, high) = match work.query.status {
-        _ if below <= partition.start => return Ok(None),
-        None => (partition.start, below),
-        Some(Status::DeadLetter) => match cx.state.last_dead(partition.id, partition.start, below) {
-            Some(dead) => (dead, dead.next()),
-            None => return Ok(None),
-        },
+    if below <= partition.start {
+        return Ok(None);
+    }
+    let has_replays = || {
+        !work.query.ignores_replays
+            && (cx.state.has_marks(partition.id) || last_removal(cx.state, queue).is_some())
+    };
+    let certain = |low, high| Next { low, high, run: None, is_doubtful: false };
+    let next = match work.query.status {
+        None => {
+            Some(certain(mark_at(cx.state, partition.id, Offset(below.0 - 1)).1.max(partition.start), below))
+        }
+        Some(Status::DeadLetter) if !has_replays() => {
+            cx.state.last_dead(partition.id, partition.start, below).map(|dead| certain(dead, dead.next()))
+        }
         Some(status) => {
             let standing = standing_in(cx, work, queue, partition)?;
-            match stretch_with(cx.state, partition, &standing, status, below) {
-                Some(stretch) => stretch,
-                None => return Ok(None),
-            }
+            stretch_with(cx, partition, &standing, (status, work.query.ignores_replays), below)
         }
     };
-    if low == high {
-        return Ok(Some(Next { low, high, run: None }));
+    match next {
+        Some(next) if next.low < next.high => {
+            let run = cx.run_before(partition, Offset(next.high.0 - 1))?;
+            Ok(run.map(|run| Next { run: Some(run), ..next }))
+        }
+        next => Ok(next),
     }
-    let run = cx.run_before(partition, Offset(high.0 - 1))?;
-    Ok(run.map(|run| Next { low, high, run: Some(run) }))
 }
 
-/// The newest messages below an offset that have a status. An empty stretch says how far was looked.
+/// An offset from which on all messages are newer than a time. It is too high if the exact one would need a lookup.
+fn newer_from(cx: &Staging<'_>, partition: &Partition, time: WallTime) -> Offset {
+    if time >= partition.last_created {
+        return partition.next;
+    }
+    cx.created_from(partition, WallTime(time.0 + 1)).unwrap_or_else(|lookup| match lookup {
+        Lookup::Created { end, .. } => end,
+        _ => partition.next,
+    })
+}
+
+/// The newest messages below an offset that may have a status. An empty stretch says how far was looked.
+///
+/// A message's real status is never less than the one that its cursors show. Where the two can differ, every message
+/// with a lesser status is therefore a candidate.
 fn stretch_with(
-    state: &State,
+    cx: &Staging<'_>,
     partition: &Partition,
     standing: &Standing,
-    status: Status,
+    (status, ignores_replays): (Status, bool),
     below: Offset,
-) -> Option<(Offset, Offset)> {
+) -> Option<Next> {
+    let certain_from =
+        standing.doubtful_until(status).map_or(Offset(0), |time| newer_from(cx, partition, time));
     let mut high = below;
     for _ in 0..STRETCHES_AT_ONCE {
         if high <= partition.start {
             return None;
         }
         let last = Offset(high.0 - 1);
-        let low = standing.same_down_to(last).max(partition.start);
-        if standing.status(last) != status {
-            high = low;
-            continue;
-        }
-        match state.last_dead(partition.id, low, high) {
-            None => return Some((low, high)),
+        let (mark, marked_from) = mark_at(cx.state, partition.id, last);
+        let marked = mark.map(|group| standing.under_mark(group));
+        let standing = marked.as_ref().unwrap_or(standing);
+        let floor = if last < certain_from { partition.start } else { certain_from.max(partition.start) };
+        let low = standing.same_down_to(last).max(marked_from).max(floor);
+        let is_doubtful = last < certain_from || (mark.is_some() && status <= Status::Uncertain);
+        let shown = standing.cursor_status(last);
+        let is_candidate = shown == status || (is_doubtful && shown < status && !ignores_replays);
+        let found = |low, high, is_doubtful| Some(Next { low, high, run: None, is_doubtful });
+        match cx.state.last_dead(partition.id, low, high) {
+            Some(dead) if status == Status::DeadLetter && (dead == last || !is_candidate) => {
+                return found(dead, dead.next(), false);
+            }
+            _ if !is_candidate => high = low,
             Some(dead) if dead == last => high = dead,
-            Some(dead) => return Some((dead.next(), high)),
+            dead => return found(dead.map_or(low, Offset::next), high, is_doubtful),
         }
     }
-    Some((high, high))
+    Some(Next { low: high, high, run: None, is_doubtful: false })
 }
 
 fn standing_in(

@@ -6,7 +6,7 @@ use crate::broker::protocol::step::{Interrupt, Wait};
 use crate::broker::rules::dead_letter::group_of_letter;
 use crate::broker::staging::Staging;
 use crate::broker::staging::task::Task;
-use crate::broker::state::{Group, Partition, State};
+use crate::broker::state::{Group, Partition, Queue, State};
 use crate::engine::machine::Machine;
 use crate::index::search::IdQuery;
 use crate::sorted::SharedSort as _;
@@ -14,6 +14,9 @@ use crate::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, Wa
 
 /// Copies with one transaction id that are examined in each group.
 const COPIES_MAX: usize = 256;
+
+/// Consumer groups that one step examines.
+const GROUPS_PER_STEP: usize = 256;
 
 pub(crate) struct RemovedLetter {
     pub(crate) group: Arc<str>,
@@ -30,18 +33,40 @@ impl RemovedLetter {
     }
 }
 
-/// Lists the newest removed dead letter of a message in each group.
-pub(crate) struct RemovedLetters {
+/// A message that may have failed.
+pub(crate) struct Suspect {
     pub(crate) queue: Arc<str>,
     pub(crate) hash: IdHash,
     pub(crate) id: MessageId,
     pub(crate) logged: LogTime,
 }
 
+/// For each message, lists its newest removed dead letter in each group.
+pub(crate) struct RemovedLetters {
+    messages: Vec<Suspect>,
+    found: Vec<Vec<RemovedLetter>>,
+}
+
+impl RemovedLetters {
+    pub(crate) fn new(messages: Vec<Suspect>) -> RemovedLetters {
+        RemovedLetters { messages, found: Vec::new() }
+    }
+}
+
 /// Whether a dead letter of this group may have been replayed or purged.
 pub(super) fn has_removed_letters(state: &State, group: &Group) -> bool {
     let copies = group.dead_letter_partition.map(|id| state.loaded(id));
     copies.is_some_and(|copies| copies.is_none_or(|copies| copies.next.0 > group.letters.into()))
+}
+
+/// The time of the newest failure among the groups of a queue that may have had a dead letter removed.
+pub(super) fn last_removal(state: &State, queue: &Queue) -> Option<WallTime> {
+    let groups = queue.groups.values().filter_map(|id| state.groups().get(id));
+    groups
+        .filter(|group| has_removed_letters(state, group))
+        .filter_map(|group| group.dead_letter_partition)
+        .map(|copies| state.loaded(copies).map_or(WallTime(u64::MAX), |copies| copies.last_created))
+        .max()
 }
 
 /// Whether the index still has every copy that was made since a time.
@@ -63,11 +88,25 @@ fn is_complete_since(state: &State, copies: &Partition, since: LogTime) -> bool 
 }
 
 impl Task for RemovedLetters {
-    type Output = Vec<RemovedLetter>;
+    type Output = Vec<Vec<RemovedLetter>>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
+        let mut cost = 0;
+        while let Some(message) = self.messages.get(self.found.len()) {
+            if cost >= GROUPS_PER_STEP {
+                return Err(Wait::Yield.into());
+            }
+            cost += 1 + cx.state.queue_named(&message.queue).map_or(0, |queue| queue.groups.len());
+            self.found.push(message.removed_letters(cx)?);
+        }
+        Ok(std::mem::take(&mut self.found))
+    }
+}
+
+impl Suspect {
+    fn removed_letters(&self, cx: &Staging<'_>) -> Result<Vec<RemovedLetter>, Interrupt> {
         let (state, mut removed, mut asked) = (&*cx.state, Vec::new(), Vec::new());
         let ids = state.queue_named(&self.queue).into_iter().flat_map(|queue| queue.groups.values());
         for group in

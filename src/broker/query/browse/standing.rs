@@ -3,28 +3,39 @@
 //! Messages are counted by `survey` in the same way: what the slowest group has not read is pending, or processing while
 //! a live lease is over it. A group that has not met the partition counts with the place where it would begin.
 //!
+//! A cursor passes a message in the same way whether it was completed, dropped or dead-lettered. `service::fate` tells
+//! these apart, from the facts that are collected here.
+//!
 //! Must not: change anything.
 
 use std::sync::Arc;
 
+use super::removed_letters::last_removal;
 use crate::broker::staging::Staging;
+use crate::broker::state::audiences::NOBODY;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::ledger::unresolved::Unresolved;
-use crate::broker::state::{Partition, Queue};
+use crate::broker::state::{Partition, Queue, State};
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
 use crate::sorted::SharedSort as _;
-use crate::types::{DeadLetterId, Offset, QUEUE_MODE_GROUP, WallTime};
+use crate::types::{DeadLetterId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
 
-/// What became of a message so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// What became of a message so far. Among several groups or replays, the greatest value applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
+    /// Every group read it.
+    Completed,
+    /// Every group has passed it, but the stored data does not show that they completed it.
+    Uncertain,
+    /// Its operation ended in a terminal failure.
+    Terminated,
+    /// Its dead letter was removed, and no replay was found.
+    DeadLetterRemoved,
     /// A group has yet to read it.
     Pending,
     /// A live lease is over it.
     Processing,
-    /// Every group read it.
-    Completed,
     /// A group gave it up, and nobody removed its dead letter.
     DeadLetter,
 }
@@ -38,6 +49,9 @@ pub struct Reader {
     pub next: Offset,
     /// Last offset and end of its live lease.
     pub lease: Option<(Offset, WallTime)>,
+    /// Its start, unless that is the first message.
+    pub(crate) start: Option<WallTime>,
+    pub(crate) is_conflating: bool,
 }
 
 impl Reader {
@@ -67,12 +81,24 @@ pub struct Standing {
     unresolved: Vec<Unresolved>,
     /// For a single message: its dead letters by group, oldest first.
     pub(crate) letters: Vec<(Arc<str>, DeadLetterId)>,
+    /// The messages below this offset have expired.
+    pub(crate) retained_from: Offset,
+    /// Newer messages have had no dead letter that was replayed or purged.
+    pub(crate) removals_until: Option<WallTime>,
+    /// A deleted group may have had a replay in the partition.
+    pub(crate) has_marks: bool,
+    /// The queue keeps no dead letters.
+    pub(crate) drops_failures: bool,
+    /// A group of the queue has or had a contract.
+    pub(crate) has_contracts: bool,
+    /// The messages were lost to corruption.
+    pub(crate) is_lost: bool,
 }
 
 impl Standing {
-    /// What became of a message, dead letters aside.
+    /// What the cursors show. `Completed` only means that all of them have passed the message.
     #[must_use]
-    pub fn status(&self, offset: Offset) -> Status {
+    pub fn cursor_status(&self, offset: Offset) -> Status {
         match self.leased_until(offset) {
             Some(_) => Status::Processing,
             None if offset < self.slowest && self.unresolved(offset).next().is_none() => Status::Completed,
@@ -97,17 +123,8 @@ impl Standing {
         reader.next > offset && self.unresolved(offset).all(|message| message.group != reader.group)
     }
 
-    /// The status of a single message in one group, if that group reads it.
-    pub(crate) fn status_in(&self, group: &str, offset: Offset) -> Option<Status> {
-        let reader = self.readers.iter().find(|reader| *reader.group == *group)?;
-        Some(
-            match (self.is_consumed_by(reader, offset), reader.leased_until(offset), self.letter_in(group)) {
-                (true, _, Some(_)) => Status::DeadLetter,
-                (true, _, None) => Status::Completed,
-                (false, Some(_), _) => Status::Processing,
-                (false, None, _) => Status::Pending,
-            },
-        )
+    pub(crate) fn reader(&self, group: &str) -> Option<&Reader> {
+        self.readers.iter().find(|reader| *reader.group == *group)
     }
 
     /// The newest dead letter of a single message in one group.
@@ -115,10 +132,32 @@ impl Standing {
         self.letters.iter().rfind(|(name, _)| **name == *group).map(|(_, id)| *id)
     }
 
-    /// Leaves out the other groups, for a message that was replayed to one group.
-    pub(super) fn restrict_to(&mut self, group: &str) {
-        self.readers.retain(|reader| *reader.group == *group);
-        self.slowest = self.readers.first().map_or(self.slowest, |reader| reader.next);
+    /// The standing of the messages under a mark: they are lost, or were replayed to one group.
+    pub(super) fn under_mark(&self, group: &str) -> Standing {
+        let mut marked = Standing { is_lost: group == NOBODY, ..self.clone() };
+        if !marked.is_lost {
+            marked.readers.retain(|reader| *reader.group == *group);
+            marked.slowest = marked.readers.first().map_or(self.slowest, |reader| reader.next);
+        }
+        marked
+    }
+
+    /// Newer messages have no replay.
+    pub(crate) fn replays_until(&self) -> Option<WallTime> {
+        self.removals_until.max(self.first_start.filter(|_| self.has_marks))
+    }
+
+    /// For newer messages without a mark, `cursor_status` decides whether they have this status.
+    pub(super) fn doubtful_until(&self, status: Status) -> Option<WallTime> {
+        let always = Some(WallTime(u64::MAX));
+        let hides_outcomes =
+            || self.drops_failures || self.has_contracts || self.readers.iter().any(|it| it.is_conflating);
+        match status {
+            Status::Completed | Status::Uncertain if hides_outcomes() => always,
+            Status::Completed | Status::Uncertain => self.removals_until.max(self.first_start),
+            Status::Terminated => always.filter(|_| self.has_contracts),
+            _ => self.replays_until(),
+        }
     }
 
     /// How many named groups are readers, and how many of them read a message.
@@ -140,6 +179,15 @@ impl Standing {
     }
 }
 
+/// The group in the mark of a message, if it has one, and the lowest offset down to which that stays the same.
+pub(super) fn mark_at(state: &State, partition: PartitionId, offset: Offset) -> (Option<&str>, Offset) {
+    match state.audiences(partition, Offset(0)..offset.next()).next_back() {
+        Some((range, group)) if offset < range.end => (Some(group), range.start),
+        Some((range, _)) => (None, range.end),
+        None => (None, Offset(0)),
+    }
+}
+
 /// How far the groups of a queue got in a partition.
 ///
 /// # Errors
@@ -149,7 +197,15 @@ pub(super) fn standing_of(
     queue: &Queue,
     partition: &Partition,
 ) -> Result<Standing, Lookup> {
-    let mut standing = Standing { slowest: cx.state.first_needed(queue, partition)?, ..Standing::default() };
+    let mut standing = Standing {
+        slowest: cx.state.first_needed(queue, partition)?,
+        retained_from: partition.start,
+        removals_until: last_removal(cx.state, queue),
+        has_marks: cx.state.has_marks(partition.id),
+        drops_failures: !queue.options.dead_letters(),
+        has_contracts: cx.state.versions(queue.id, WallTime(0), WallTime(u64::MAX)).next().is_some(),
+        ..Standing::default()
+    };
     let start_of = |consumer| match cx.state.describe(consumer)? {
         (_, StartPolicy::From(time)) => Some(time),
         (_, StartPolicy::All) => None,
@@ -164,7 +220,9 @@ pub(super) fn standing_of(
         }
         if is_reader && let Some((group, _)) = cx.state.describe(consumer) {
             let lease = live_lease(&cursor, cx.now).map(|lease| (lease.end, cx.wall_of(lease.expires)));
-            standing.readers.push(Reader { group, next: cursor.next, lease });
+            let registered = consumer.id().and_then(|id| cx.state.groups().get(&id));
+            let (start, is_conflating) = (start_of(consumer), registered.is_some_and(|it| it.conflating));
+            standing.readers.push(Reader { group, next: cursor.next, lease, start, is_conflating });
         }
     }
     standing.readers.shared_sort_by(|one, other| one.group.cmp(&other.group));
@@ -177,14 +235,15 @@ mod tests {
     use super::*;
 
     fn reader(next: u64, lease: Option<u64>) -> Reader {
-        Reader { group: "g".into(), next: Offset(next), lease: lease.map(|end| (Offset(end), WallTime(end))) }
+        let lease = lease.map(|end| (Offset(end), WallTime(end)));
+        Reader { group: "g".into(), next: Offset(next), lease, start: None, is_conflating: false }
     }
 
     #[test]
     fn every_message_of_a_stretch_has_the_same_status() {
         let readers = vec![reader(3, Some(5)), reader(8, None), reader(4, Some(11))];
         let standing = Standing { readers, slowest: Offset(3), ..Standing::default() };
-        let all: Vec<Status> = (0..15).map(|offset| standing.status(Offset(offset))).collect();
+        let all: Vec<Status> = (0..15).map(|offset| standing.cursor_status(Offset(offset))).collect();
         assert_eq!(all.iter().filter(|status| **status == Status::Completed).count(), 3);
         assert_eq!(all.iter().filter(|status| **status == Status::Processing).count(), 9);
         assert_eq!(standing.leased_until(Offset(5)), Some(WallTime(11)));

@@ -40,7 +40,7 @@ fn seen(page: &MessagePage) -> Vec<Seen> {
         for offset in (slice.piece.first.0..=slice.piece.last.0).rev() {
             assert!((run.base.0..run.end().0).contains(&offset));
             let (queue, partition) = (slice.queue.to_string(), slice.partition.to_string());
-            all.push((run.created.0, queue, partition, offset, slice.status(Offset(offset))));
+            all.push((run.created.0, queue, partition, offset, slice.cursor_status(Offset(offset))));
         }
     }
     all
@@ -162,6 +162,7 @@ fn queries() -> impl Strategy<Value = BrowseQuery> {
                 to: to.map(minute),
                 limit,
                 offset,
+                ..BrowseQuery::default()
             }
         })
 }
@@ -210,7 +211,8 @@ proptest! {
         }
         for query in queries {
             let page = browse(&mut bench, query.clone());
-            prop_assert_eq!(seen(&page), slowly(&bench, &times, &query), "{:?}", query);
+            let rest = BrowseQuery { offset: query.offset - page.unskipped, ..query };
+            prop_assert_eq!(seen(&page), slowly(&bench, &times, &rest), "{:?}", rest);
         }
         // The same rules count for the survey.
         let survey = bench.run_task(TakeSurvey::new(SurveyQuery::default()));

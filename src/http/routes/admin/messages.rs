@@ -1,5 +1,7 @@
 //! Messages looked at without being consumed: `GET /api/v1/messages` and `GET /api/v1/messages/{partition}/{transaction}`
 
+use std::sync::Arc;
+
 use hyper::header::HeaderValue;
 
 use super::search::{SearchQuery, search};
@@ -12,7 +14,7 @@ use crate::http::codec::parameters::{Time, parameters};
 use crate::http::codec::response::Reply;
 use crate::http::model::messages::{
     BusStatus, EntryFields, ListedMessageFields, MessageDetailFields, MessageFields, MessagePageInfo,
-    MessagePosition, MessageProgress, MessageReader, MessageReplay,
+    MessagePosition, MessageProgress, MessageReader, MessageReplay, STATUSES,
 };
 use crate::http::model::rendered::{MessageDetail, MessagePage};
 use crate::http::routes::evidence::links::message_operations;
@@ -20,13 +22,14 @@ use crate::http::routes::evidence::operations::unresolved;
 use crate::http::routing::{ApiError, Audit, Level, Limit, Request, Route, Scope};
 use crate::service::configure::QueueSettings;
 use crate::service::error::clip;
+use crate::service::fate::{Fate, Hop};
 use crate::service::inflight::account::grow;
 use crate::service::json::schema::Timestamp;
-use crate::service::messages::{BrowseQuery, Message, Mode, Reader, Slice, Standing, Status};
+use crate::service::messages::{BrowseQuery, Message, Mode, Reader, Status};
 use crate::service::names::{Reference, partition_reference};
 use crate::service::read;
-use crate::service::replay_trail::{Hop, Trail};
-use crate::types::{Offset, PartitionId};
+use crate::service::replay_trail::Tracker;
+use crate::types::Offset;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -36,7 +39,7 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("List or search messages without consuming them")
             .details(
                 "Messages are listed newest first, by default those of the last hour; `to` includes its \
-                 whole minute. `status` is `dead_letter` while the message has one. `total` is the \
+                 whole minute. A message has the same `status` here, in a search and in its detail. `total` is the \
                  length of the page, which ends early at `limits.page_bytes` with `x-comb-truncated: \
                  true`. A deep page can exceed `limits.page_lookups` and get 400. `busStatus` and \
                  `mode` count only named groups. A search is ordered by the creation of queue and \
@@ -60,6 +63,8 @@ pub(super) fn routes() -> Vec<Route> {
                 "It shows the newest message with that id, or its dead letter if the message has \
                  expired.",
             )
+            .query::<DetailQuery>()
+            .example_query("offset=17")
             .returns::<MessageDetail>(),
     ]
 }
@@ -72,13 +77,6 @@ const LIMIT_DEFAULT: i64 = 200;
 
 /// The keys under which a row shows its payload.
 const PAYLOAD: [&str; 2] = ["data", "payload"];
-
-const STATUSES: [(&str, Status); 4] = [
-    ("pending", Status::Pending),
-    ("processing", Status::Processing),
-    ("completed", Status::Completed),
-    ("dead_letter", Status::DeadLetter),
-];
 
 fn word(status: Status) -> &'static str {
     STATUSES.iter().find(|(_, known)| *known == status).map_or("", |(word, _)| word)
@@ -98,6 +96,11 @@ parameters!(ListQuery {
     /// Maximum number of rows, up to 1000. The default is 200.
     "limit" limit: Option<i64>,
     /// Number of rows to skip, up to `limits.page_offset`.
+    "offset" offset: Option<u64>,
+});
+
+parameters!(DetailQuery {
+    /// Selects among several messages with the transaction id: the one at this offset.
     "offset" offset: Option<u64>,
 });
 
@@ -134,12 +137,13 @@ async fn list(request: &mut Request) -> Reply {
         to: query.to.0,
         limit: u32::try_from(limit.max(1)).unwrap_or(u32::MAX).min(page::ROWS_MAX),
         offset,
+        ..BrowseQuery::default()
     };
     if searched.is_search() {
         return Box::pin(search(app, searched, asked)).await;
     }
-    let found = app.browse(asked).await?;
-    let pieces = found.slices.iter().map(|slice| slice.piece.clone()).collect();
+    let found = Box::pin(app.browse(asked)).await?;
+    let pieces = found.slices.iter().map(|(slice, _)| slice.piece.clone()).collect();
     // The rows of a piece are rendered apart and then copied in reverse order.
     let copies = PAYLOAD.len() as u64;
     let (loaded, room) = page::load(app, pieces, 2 * copies).await?;
@@ -147,16 +151,12 @@ async fn list(request: &mut Request) -> Reply {
         Vec::with_capacity(page::page_bytes(loaded.iter().map(|(piece, _)| piece), copies) as usize);
     out.extend_from_slice(b"{\"messages\":[");
     let mut total = 0;
-    for (slice, loaded) in found.slices.iter().zip(&loaded) {
-        let mut rows: Vec<Vec<u8>> = Vec::new();
+    for ((_, fates), loaded) in found.slices.iter().zip(&loaded) {
+        let (mut rows, mut fates) = (Vec::<Vec<u8>>::new(), fates.iter().peekable());
         page::rows(app.keys(), loaded, |offset, entry, stored| {
+            let Some(fate) = fates.next_if(|fate| fate.message().offset.0 == offset) else { return };
             let mut row = Vec::new();
-            page::put_message(
-                &mut row,
-                &fields(slice, Offset(offset), entry.map(|it| it.entry), stored),
-                &PAYLOAD,
-                entry,
-            );
+            page::put_message(&mut row, &listed(fate, entry.map(|it| it.entry), stored), &PAYLOAD, entry);
             rows.push(row);
         });
         grow(&mut out, rows.iter().map(|row| row.len() + 1).sum::<usize>() + 256);
@@ -168,47 +168,42 @@ async fn list(request: &mut Request) -> Reply {
             total += 1;
         }
     }
-    page::put_end(&mut out, &MessagePageInfo { mode: found.mode.into(), total, search: None });
+    page::put_end(
+        &mut out,
+        &MessagePageInfo { mode: found.mode.into(), total, incomplete: found.is_incomplete, search: None },
+    );
     let mut response = page::respond(out, room);
-    if found.truncated {
+    if found.is_truncated {
         response.headers_mut().insert("x-comb-truncated", HeaderValue::from_static("true"));
     }
     Ok(response)
 }
 
-fn fields<'a>(
-    slice: &'a Slice,
-    offset: Offset,
-    entry: Option<&Entry<'_>>,
-    stored: page::Stored,
-) -> ListedMessageFields<'a> {
-    let status = word(slice.status(offset));
-    let run = &slice.piece.run;
-    let message = MessageFields {
+fn fields(fate: &Fate) -> MessageFields<'_> {
+    let Hop { slice, offset, .. } = fate.message();
+    let status = fate.status();
+    MessageFields {
         entry: EntryFields::default(),
-        partition_id: run.partition.to_string(),
+        partition_id: slice.partition_id.to_string(),
         queue: &slice.queue,
         partition: &slice.partition,
         queue_path: format!("{}/{}", slice.queue, slice.partition),
         namespace: &slice.namespace,
         task: &slice.task,
-        status,
-        created_at: Timestamp(run.created),
-        lease_expires_at: slice.standing.leased_until(offset).map(Timestamp),
-        unresolved_operations: unresolved(&slice.standing, offset),
-    };
-    listed(message, &slice.standing, (run.base, offset), entry, stored)
+        offset: offset.0,
+        status: word(status),
+        caveats: if status == Status::Completed { Vec::new() } else { fate.caveats() },
+        created_at: Timestamp(slice.created),
+        lease_expires_at: slice.standing.leased_until(*offset).map(Timestamp),
+        unresolved_operations: unresolved(&slice.standing, *offset),
+    }
 }
 
-/// `base` is the first offset of the message's run.
-fn listed<'a>(
-    mut message: MessageFields<'a>,
-    standing: &Standing,
-    (base, offset): (Offset, Offset),
-    entry: Option<&Entry<'_>>,
-    stored: page::Stored,
-) -> ListedMessageFields<'a> {
-    let (consumed_by, groups) = standing.read_by(offset);
+fn listed<'a>(fate: &'a Fate, entry: Option<&Entry<'_>>, stored: page::Stored) -> ListedMessageFields<'a> {
+    let (Hop { slice, offset, .. }, mut message) = (fate.message(), fields(fate));
+    let (consumed_by, groups) = slice.standing.read_by(*offset);
+    // The piece is a copy if the message itself has been removed.
+    let base = if slice.piece.run.partition == slice.partition_id { slice.piece.run.base } else { *offset };
     message.entry = entry.map(|entry| EntryFields::new(entry, stored.key)).unwrap_or_default();
     ListedMessageFields {
         txn_hash: entry.map(|entry| format!("{:032x}", entry.hash.0)),
@@ -222,134 +217,87 @@ fn listed<'a>(
     }
 }
 
-fn found_fields(partition: PartitionId, found: &Message) -> MessageFields<'_> {
-    MessageFields {
-        entry: EntryFields::default(),
-        partition_id: partition.to_string(),
-        queue: &found.queue,
-        partition: &found.partition,
-        queue_path: format!("{}/{}", found.queue, found.partition),
-        namespace: &found.namespace,
-        task: &found.task,
-        status: word(found.status),
-        created_at: Timestamp(found.created),
-        lease_expires_at: found.standing.leased_until(found.offset).map(Timestamp),
-        unresolved_operations: unresolved(&found.standing, found.offset),
-    }
-}
-
 fn mode_of(found: &Message) -> Mode {
-    let queue_mode = found.standing.readers.iter().any(Reader::is_queue_mode);
-    Mode { queue_mode, groups: found.standing.readers.len() as u64 - u64::from(queue_mode) }
+    let readers = &found.slice.standing.readers;
+    let queue_mode = readers.iter().any(Reader::is_queue_mode);
+    Mode { queue_mode, groups: readers.len() as u64 - u64::from(queue_mode) }
 }
 
-/// What each consumer group has done with a message.
+/// What each consumer group has done with a message, or with the replay that it received last.
 async fn progress<'a>(
     app: &App,
-    partition: PartitionId,
-    found: &'a Message,
+    found: &Message,
+    fate: &'a Fate,
     loaded: &[read::Loaded],
 ) -> Result<MessageProgress<'a>, ApiError> {
-    let (standing, offset) = (&found.standing, found.offset);
-    let diagnoses = app
-        .diagnose(standing.readers.iter().map(|reader| (partition, reader.group.clone())).collect())
-        .await?;
-    let (retry_count, error) = match &found.letter {
+    let Hop { slice, offset, .. } = fate.message();
+    let ends: Vec<_> =
+        slice.standing.readers.iter().map(|it| (&it.group, fate.in_group(&it.group))).collect();
+    let cursors = ends.iter().map(|(group, (hop, _))| match hop.slice.standing.reader(group) {
+        Some(_) => (hop.slice.partition_id, Arc::clone(group)),
+        None => (slice.partition_id, Arc::clone(group)),
+    });
+    let diagnoses = app.diagnose(cursors.collect()).await?;
+    let letter = fate.replays().iter().rev().find_map(|hop| hop.letter.as_ref()).or(found.letter.as_ref());
+    let (retry_count, error) = match letter {
         Some((reason, retries)) => (*retries, Some(&**reason)),
         None => {
-            diagnoses.iter().filter_map(|diagnosis| diagnosis.failures_of(offset)).max().unwrap_or_default()
+            let own = ends
+                .iter()
+                .zip(&diagnoses)
+                .filter(|((group, (hop, _)), _)| hop.slice.standing.reader(group).is_some());
+            own.filter_map(|((_, (hop, _)), diagnosis)| diagnosis.failures_of(hop.offset))
+                .max()
+                .unwrap_or_default()
         }
     };
     let error_message = error.map(str::to_owned);
-    let operations = message_operations(app, &found.queue, (partition, offset), loaded).await?;
-    let groups = standing.readers.iter().zip(diagnoses).map(|(reader, diagnosis)| {
-        let (consumed, lease) = (standing.is_consumed_by(reader, offset), reader.leased_until(offset));
+    let groups = ends.into_iter().zip(diagnoses).map(|((group, (hop, outcome)), diagnosis)| {
+        let (standing, reader) = (&hop.slice.standing, hop.slice.standing.reader(group));
+        let consumed = !matches!(outcome.status, Status::Pending | Status::Processing);
+        let of_any_group = standing.letters.last().filter(|_| reader.is_none()).map(|(_, id)| *id);
         MessageReader {
-            name: &reader.group,
-            group: &reader.group,
+            name: group,
+            group,
             consumed,
-            state: standing.status_in(&reader.group, offset).map(word),
-            dead_letter_id: standing.letter_in(&reader.group).map(|id| id.text()),
-            delivery: (!consumed).then_some(diagnosis),
-            lease_expires_at: lease.map(Timestamp),
+            state: word(outcome.status),
+            caveats: outcome.caveat.into_iter().collect(),
+            replayed_as: Some(&*hop.transaction_id).filter(|id| !id.is_empty()),
+            dead_letter_id: standing.letter_in(group).or(of_any_group).map(|id| id.text()),
+            delivery: (!consumed && reader.is_some()).then_some(diagnosis),
+            lease_expires_at: reader.and_then(|reader| reader.leased_until(hop.offset)).map(Timestamp),
         }
     });
-    Ok(MessageProgress {
-        retry_count,
-        operations,
-        error_message,
-        offset: offset.0,
-        consumer_groups: groups.collect(),
-        replays: Vec::new(),
-        caveats: Vec::new(),
-    })
-}
-
-fn trail_word(status: Option<Status>) -> &'static str {
-    status.map_or("dead_letter_removed", word)
-}
-
-/// Replaces each group's progress with that of the replay that it received last.
-async fn add_replays<'a>(
-    app: &App,
-    progress: &mut MessageProgress<'a>,
-    trail: &'a Trail,
-) -> Result<(), ApiError> {
-    for group in progress.consumer_groups.iter_mut().filter(|group| group.consumed) {
-        let Some((Hop { partition, message, .. }, status)) = trail.end_for(group.name) else { continue };
-        let standing = &message.standing;
-        group.state = Some(trail_word(status));
-        group.consumed = !matches!(status, Some(Status::Pending | Status::Processing));
-        if status == Some(Status::DeadLetter) {
-            let letter = standing.letter_in(group.name).or(standing.letters.last().map(|(_, id)| *id));
-            group.dead_letter_id = letter.map(|id| id.text());
-        }
-        if !group.consumed
-            && let Some(reader) = standing.readers.iter().find(|it| *it.group == *group.name)
-        {
-            group.lease_expires_at = reader.leased_until(message.offset).map(Timestamp);
-            group.delivery = app.diagnose(vec![(*partition, reader.group.clone())]).await?.pop();
-        }
-    }
-    for hop @ Hop { message, .. } in trail.hops.iter().skip(1) {
-        if let Some((reason, retries)) = &message.letter {
-            (progress.error_message, progress.retry_count) = (Some(reason.to_string()), *retries);
-        }
-        let is_continued = hop.was_replayed() && message.status == Status::Completed;
-        progress.replays.push(MessageReplay {
-            transaction_id: &hop.transaction_id,
-            queue: &message.queue,
-            partition: &message.partition,
-            offset: message.offset.0,
-            created_at: Timestamp(message.created),
-            status: if is_continued { "replayed" } else { trail_word(hop.status()) },
-            inferred: hop.is_inferred,
-        });
-    }
-    Ok(())
+    let replays = fate.replays().iter().map(|hop| MessageReplay {
+        transaction_id: &hop.transaction_id,
+        queue: &hop.slice.queue,
+        partition: &hop.slice.partition,
+        partition_id: hop.slice.partition_id.to_string(),
+        offset: hop.offset.0,
+        created_at: Timestamp(hop.slice.created),
+        status: match hop.outcome().status {
+            Status::Completed if hop.was_replayed() => "replayed",
+            status => word(status),
+        },
+        inferred: hop.is_inferred,
+    });
+    let (consumer_groups, replays) = (groups.collect(), replays.collect());
+    let operations = message_operations(app, &slice.queue, (slice.partition_id, *offset), loaded).await?;
+    Ok(MessageProgress { retry_count, operations, error_message, consumer_groups, replays })
 }
 
 /// Appends a result of a search.
-pub(super) async fn put_found(app: &App, trail: &Trail, out: &mut Vec<u8>) -> Result<Mode, ApiError> {
-    let Some(&Hop { partition, message: ref found, .. }) = trail.hops.first() else {
-        return Ok(Mode::default());
-    };
-    let (loaded, _room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
-    let mut progress = progress(app, partition, found, &loaded).await?;
-    add_replays(app, &mut progress, trail).await?;
-    progress.caveats = trail.caveats.iter().copied().collect();
-    let mut progress = Some(progress);
-    // The piece is a copy if the message itself has been removed.
-    let base = if found.piece.run.partition == partition { found.piece.run.base } else { found.offset };
+pub(super) async fn put_found(
+    app: &App,
+    found: &Message,
+    fate: &Fate,
+    out: &mut Vec<u8>,
+) -> Result<Mode, ApiError> {
+    let (loaded, _room) = page::load(app, vec![found.slice.piece.clone()], PAYLOAD.len() as u64).await?;
+    let mut progress = Some(progress(app, found, fate, &loaded).await?);
     for loaded in &loaded {
         page::rows(app.keys(), loaded, |_, entry, stored| {
-            let listed = listed(
-                MessageFields { status: trail_word(trail.status()), ..found_fields(partition, found) },
-                &found.standing,
-                (base, found.offset),
-                entry.map(|it| it.entry),
-                stored,
-            );
+            let listed = listed(fate, entry.map(|it| it.entry), stored);
             let fields = ListedMessageFields { progress: progress.take(), ..listed };
             page::put_message(out, &fields, &PAYLOAD, entry);
         });
@@ -361,20 +309,24 @@ pub(super) async fn put_found(app: &App, trail: &Trail, out: &mut Vec<u8>) -> Re
 async fn detail(request: &mut Request) -> Reply {
     let app = &*request.app;
     let (partition, transaction) = (&request.param("partition")?, &request.param("transaction")?);
+    let DetailQuery { offset } = DetailQuery::read(&request.query()?)?;
     app.check_ready()?;
     let not_found = || ApiError::not_found("Message not found");
     let Reference::Id(id) = partition_reference(Some(partition)) else { return Err(not_found()) };
-    let found = app.message(id, transaction).await?.ok_or_else(not_found)?;
-    let (loaded, room) = page::load(app, vec![found.piece.clone()], PAYLOAD.len() as u64).await?;
+    let found = match offset {
+        Some(offset) => app.message_at(id, Offset(offset)).await?,
+        None => app.message(id, transaction).await?,
+    };
+    let found = found.ok_or_else(not_found)?;
+    let fates = Box::pin(Tracker::new(app).fates(std::slice::from_ref(&found.slice))).await?;
+    let fate = fates.first().ok_or_else(not_found)?;
+    let (loaded, room) = page::load(app, vec![found.slice.piece.clone()], PAYLOAD.len() as u64).await?;
     let mut fields = MessageDetailFields {
-        message: found_fields(id, &found),
-        progress: progress(app, id, &found, &loaded).await?,
-        queue_config: QueueSettings::new(&found.namespace, &found.task, &found.options),
+        message: fields(fate),
+        progress: progress(app, &found, fate, &loaded).await?,
+        queue_config: QueueSettings::new(&found.slice.namespace, &found.slice.task, &found.options),
         mode: mode_of(&found).into(),
     };
-    for group in &mut fields.progress.consumer_groups {
-        group.state.take_if(|state| *state == word(Status::Completed));
-    }
 
     let mut out = Vec::new();
     for (piece, bytes) in loaded {
@@ -384,6 +336,9 @@ async fn detail(request: &mut Request) -> Reply {
             fields.message.entry = EntryFields::new(entry, stored.key);
             page::put_message(&mut out, &fields, &PAYLOAD, Some(entry));
         })?;
+    }
+    if offset.is_some() && fields.message.entry.transaction_id.as_ref() != Some(transaction) {
+        return Err(not_found());
     }
     Ok(page::respond(out, room))
 }

@@ -1,9 +1,8 @@
 //! `GET /api/v1/messages` with `transactionId` or `pointer`: a bounded search that can be continued.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use hyper::StatusCode;
-use tokio::time::Instant;
 
 use super::messages::put_found;
 use crate::http::App;
@@ -11,6 +10,7 @@ use crate::http::codec::page;
 use crate::http::codec::parameters::{Verbatim, parameters};
 use crate::http::codec::response::{Reply, json_response};
 use crate::http::model::messages::{MessagePageInfo, SearchProgress};
+use crate::http::model::timers::TimerRow;
 use crate::http::routing::ApiError;
 use crate::service::evidence::canonical;
 use crate::service::inflight::account::grow;
@@ -23,8 +23,8 @@ use crate::types::{Offset, PartitionId, QueueId};
 const SCAN_DEFAULT: u64 = 100_000;
 const SCAN_MAX: u64 = 1_000_000;
 
-/// A request returns what it has found after this long.
-const TIME_MAX: Duration = Duration::from_secs(5);
+/// Matches whose fates are found together.
+const MATCHES_AT_ONCE: usize = 64;
 
 const POINTER_BYTES: usize = 1024;
 
@@ -92,18 +92,14 @@ fn has_value(payload: &[u8], (pointer, value): (&str, &str)) -> bool {
             && serde_json::from_str::<String>(json).is_ok_and(|text| text == value))
 }
 
-fn deadline(app: &App) -> Instant {
-    Instant::now() + TIME_MAX.min(app.patience() / 2)
-}
-
 struct Search<'a> {
     app: &'a App,
     query: BrowseQuery,
     field: (&'a str, &'a str),
-    is_by_id: bool,
     scan_limit: u64,
-    deadline: Instant,
-    progress: SearchProgress,
+    /// Started with the request. Each batch of matches gets a tracker of its own.
+    clock: Tracker<'a>,
+    progress: SearchProgress<'a>,
     mode: Mode,
     rows: usize,
     /// While the matches are replays: those that an earlier row lists.
@@ -141,44 +137,67 @@ impl Search<'_> {
         Ok((matches, unread))
     }
 
-    fn is_full(&self) -> bool {
+    fn has_no_space(&self) -> bool {
         self.rows >= self.query.limit as usize
-            || self.out.len() >= self.app.config.limits.page_bytes as usize
-            || Instant::now() >= self.deadline
+            || (self.rows > 0 && self.out.len() >= self.app.config.limits.page_bytes as usize)
+    }
+
+    fn is_full(&self) -> bool {
+        self.has_no_space() || self.clock.is_late()
     }
 
     /// Adds the matches that pass the other filters. Returns the first one that the page has no space for.
     async fn render(&mut self, matches: Vec<Position>) -> Result<Option<Position>, ApiError> {
-        for (index, at) in matches.into_iter().enumerate() {
-            if index > 0 && self.is_full() {
-                return Ok(Some(at));
+        let (BrowseQuery { status, from, to, limit, .. }, first) = (self.query.clone(), matches.first());
+        for batch in matches.chunks(MATCHES_AT_ONCE.min(limit as usize)) {
+            if batch.first() != first && self.is_full() {
+                return Ok(batch.first().copied());
             }
-            let Some(found) = self.app.message_at(at.partition, at.offset).await? else { continue };
-            let BrowseQuery { status, from, to, .. } = self.query;
-            if from.is_some_and(|from| found.created < from)
-                || to.is_some_and(|to| to < found.created)
-                || self.listed.as_ref().is_some_and(|listed| listed.contains(&(at.partition, at.offset)))
-            {
-                continue;
-            }
-            // A payload search lists the replays as results of their own.
-            let tracker = Tracker::new(self.app, deadline(self.app)).thorough(self.is_by_id);
-            let trail = tracker.follow(at.partition, found).await;
-            self.progress.replays_incomplete |= !trail.is_complete;
-            if let Some(listed) = &mut self.listed {
-                listed.extend(trail.hops.iter().map(|hop| (hop.partition, hop.message.offset)));
-            }
-            if status.is_none() || status == trail.status() {
-                if self.rows > 0 {
-                    grow(&mut self.out, 1);
-                    self.out.push(b',');
+            let (mut found, mut rest, mut bytes) = (Vec::new(), None, 0);
+            for at in batch {
+                if !found.is_empty() && bytes >= u64::from(self.app.config.limits.page_bytes) {
+                    rest = Some(*at);
+                    break;
                 }
-                let mode = put_found(self.app, &trail, &mut self.out).await?;
-                self.mode = Mode {
-                    queue_mode: self.mode.queue_mode || mode.queue_mode,
-                    groups: self.mode.groups.max(mode.groups),
+                let message = self.app.message_at(at.partition, at.offset).await?;
+                let Some(message) = message.filter(|it| {
+                    from.is_none_or(|from| from <= it.slice.created)
+                        && to.is_none_or(|to| it.slice.created <= to)
+                }) else {
+                    continue;
                 };
-                self.rows += 1;
+                bytes += message.slice.piece.run.read_bytes();
+                found.push((*at, message));
+            }
+            let slices: Vec<_> = found.iter().map(|(_, message)| Arc::clone(&message.slice)).collect();
+            let mut tracker = Tracker::new(self.app);
+            let fates = tracker.fates(&slices).await?;
+            self.progress.replays_incomplete |= !tracker.is_complete();
+            for ((at, message), fate) in found.iter().zip(&fates) {
+                if self.has_no_space() {
+                    return Ok(Some(*at));
+                }
+                if let Some(listed) = &mut self.listed {
+                    if listed.contains(&(at.partition, at.offset)) {
+                        continue;
+                    }
+                    listed.extend(fate.hops().map(|hop| (hop.slice.partition_id, hop.offset)));
+                }
+                if status.is_none_or(|status| status == fate.status()) {
+                    if self.rows > 0 {
+                        grow(&mut self.out, 1);
+                        self.out.push(b',');
+                    }
+                    let mode = put_found(self.app, message, fate, &mut self.out).await?;
+                    self.mode = Mode {
+                        queue_mode: self.mode.queue_mode || mode.queue_mode,
+                        groups: self.mode.groups.max(mode.groups),
+                    };
+                    self.rows += 1;
+                }
+            }
+            if rest.is_some() {
+                return Ok(rest);
             }
         }
         Ok(None)
@@ -190,21 +209,27 @@ pub(super) async fn search(app: &App, asked: SearchQuery<'_>, mut query: BrowseQ
         return Err(ApiError::bad_request("a search does not take offset; continue it with cursor"));
     }
     query.to = query.to.map(end_of_minute);
+    let (field, start) = (asked.field()?, asked.start()?);
+    let hash = asked.transaction_id.map(|id| app.id_hash(id)).transpose()?;
+    // Timers come first, so that one that fires during the search is found as a message.
+    let timers = match hash.filter(|_| asked.cursor.is_none_or(str::is_empty) && query.status.is_none()) {
+        Some(hash) => app.timers_with_id(query.clone(), hash).await?,
+        None => Vec::new(),
+    };
+    let timers = timers.iter().map(TimerRow::new).collect::<Result<_, _>>()?;
     let mut search = Search {
         app,
         query,
-        field: asked.field()?,
-        is_by_id: asked.transaction_id.is_some(),
+        field,
         scan_limit: asked.scan_limit.unwrap_or(SCAN_DEFAULT).clamp(1, SCAN_MAX),
-        deadline: deadline(app),
-        progress: SearchProgress::default(),
+        clock: Tracker::new(app),
+        progress: SearchProgress { timers, ..SearchProgress::default() },
         mode: Mode::default(),
         rows: 0,
         listed: None,
         out: b"{\"messages\":[".to_vec(),
     };
-    let hash = asked.transaction_id.map(|id| app.id_hash(id)).transpose()?;
-    let mut next = Some(asked.start()?);
+    let mut next = Some(start);
     while let Some(at) = next {
         let stage = app.search(SearchStage::new(search.query.clone(), hash, at)).await?;
         search.progress.scanned += stage.probed;
@@ -216,15 +241,19 @@ pub(super) async fn search(app: &App, asked: SearchQuery<'_>, mut query: BrowseQ
     }
     // The original may have expired, or be outside the filters, while a replay of it is stored.
     if let Some(id) = asked.transaction_id.filter(|_| next.is_none() && search.rows == 0) {
-        let (replays, is_complete) = Tracker::new(app, deadline(app)).replays_of(id, &search.query).await;
+        let mut tracker = Tracker::new(app);
+        let replays = tracker.replays_of(id, &search.query).await;
         search.listed = Some(Vec::new());
         let omitted = search.render(replays).await?;
-        search.progress.replays_incomplete |= !is_complete || omitted.is_some();
+        search.progress.replays_incomplete |= !tracker.is_complete() || omitted.is_some();
     }
     let Search { mut out, mut progress, mode, rows, .. } = search;
     progress.complete = next.is_none();
     progress.next = next.map(|at| format!("{}-{}-{}", at.queue, at.partition, at.offset));
-    grow(&mut out, 512);
-    page::put_end(&mut out, &MessagePageInfo { mode: mode.into(), total: rows, search: Some(progress) });
+    grow(&mut out, 512 + 1024 * progress.timers.len());
+    page::put_end(
+        &mut out,
+        &MessagePageInfo { mode: mode.into(), total: rows, incomplete: false, search: Some(progress) },
+    );
     Ok(json_response(StatusCode::OK, out))
 }

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::input::{name, time};
 use super::print::{self, Column, Listing, Paging, count, number, plain, rows, short};
-use super::{Client, Route, Session, queues, timers};
+use super::{Route, Session, queues};
 use crate::failure::Failure;
 use crate::output::warn;
 
@@ -22,6 +22,15 @@ const MESSAGE: &[Column] = &[
     ("status", "/status", plain),
     ("payload", "/payload", plain),
     ("headers", "/headers", plain),
+];
+
+const TIMER: &[Column] = &[
+    ("transaction id", "/transactionId", plain),
+    ("queue", "/queue", plain),
+    ("partition", "/partition", plain),
+    ("status", "/status", plain),
+    ("delayed until", "/deliverAt", plain),
+    ("timer key", "/timerKey", plain),
 ];
 
 const GROUPS: &[Column] = &[
@@ -75,21 +84,6 @@ struct Page {
     search: Value,
 }
 
-/// A cursor also passes a message whose operation was terminated in the review queue, which is not a completion.
-fn mark_terminated(message: &mut Value) {
-    let links = rows(&message["operations"]).iter().filter(|link| link["state"] == "terminal_failure");
-    let terminated: Vec<Value> = links.map(|link| link["group"].clone()).collect();
-    let mark = |state: Option<&mut Value>| {
-        state
-            .into_iter()
-            .filter(|state| **state == "completed")
-            .for_each(|state| *state = "terminated".into());
-    };
-    mark(message.get_mut("status").filter(|_| !terminated.is_empty()));
-    let groups = message.get_mut("consumerGroups").and_then(Value::as_array_mut).into_iter().flatten();
-    groups.filter(|group| terminated.contains(&group["name"])).for_each(|group| mark(group.get_mut("state")));
-}
-
 /// A message, each group's state, and the commands that show more.
 fn describe(json: &RawValue) -> String {
     // Fields are parsed one by one, so that the payload's numbers and nesting stay as they are.
@@ -100,18 +94,18 @@ fn describe(json: &RawValue) -> String {
         _ => (name, serde_json::from_str(json.get()).unwrap_or_default()),
     };
     let mut message: Value = fields.into_iter().map(parse).collect();
-    mark_terminated(&mut message);
     if message["payloadAvailable"] == false {
         message["payload"] = "(cannot be read or decrypted; see `combctl status`)".into();
     }
-    let caveats: Vec<String> = rows(&message["caveats"]).iter().map(plain).collect();
-    if !caveats.is_empty()
-        && let Some(Value::String(status)) = message.get_mut("status")
-    {
-        status.push_str(" (uncertain)");
-    }
-    let notes = caveats.iter().map(|caveat| format!("Uncertain: {caveat}.\n"));
     let groups = rows(&message["consumerGroups"]);
+    let of_groups = groups.iter().flat_map(|group| {
+        let own = rows(&group["caveats"]).iter().filter(|caveat| !rows(&message["caveats"]).contains(caveat));
+        own.map(|caveat| format!("Uncertain for {}: {}.\n", plain(&group["name"]), plain(caveat)))
+    });
+    let notes = rows(&message["caveats"])
+        .iter()
+        .map(|caveat| format!("Uncertain: {}.\n", plain(caveat)))
+        .chain(of_groups);
     let letters = groups.iter().filter(|group| group["deadLetterId"].is_string()).map(|group| {
         let [name, id] = [&group["name"], &group["deadLetterId"]].map(plain);
         format!("Dead letter of {name}: combctl dlq show {id}\n")
@@ -142,24 +136,6 @@ fn describe(json: &RawValue) -> String {
 }
 
 impl Find {
-    /// Names the delayed pushes with the id, and returns whether there are any.
-    fn report_delayed(&self, client: &Client) -> bool {
-        let mut delayed =
-            timers::delayed(client, self.queue.as_deref(), &self.value).unwrap_or_else(|failure| {
-                warn(&format!("delayed messages were not searched: {failure}"));
-                Vec::new()
-            });
-        delayed.retain(|timer| self.partition.as_ref().is_none_or(|name| timer["partition"] == **name));
-        for timer in &delayed {
-            let [queue, partition, due] = ["queue", "partition", "deliverAt"].map(|field| &timer[field]);
-            warn(&format!(
-                "this message is delayed until {}, and then enters partition {partition} of queue {queue}; see `combctl timers list`",
-                plain(due)
-            ));
-        }
-        !delayed.is_empty()
-    }
-
     pub(super) fn run(&self, Session { client, output }: &Session) -> Result<bool, Failure> {
         let client = &client.skipping();
         let route = Route::api(&["messages"])
@@ -178,12 +154,19 @@ impl Find {
             let page: Page = client.get(&route.optional("cursor", &cursor).with("scanLimit", left))?;
             let search = page.search;
             lacks_replays |= search["replaysIncomplete"] == true;
-            for message in &page.messages {
-                if !listing.add(Value::Null, message)? {
+            let timers = rows(&search["timers"]).iter().map(|timer| {
+                let mut timer = timer.clone();
+                (timer["transactionId"], timer["status"]) = (timer["txn"].clone(), "scheduled".into());
+                (timer.to_string(), (!output.is_json).then(|| print::summary(TIMER, &timer)))
+            });
+            let messages =
+                page.messages.iter().map(|it| (it.to_string(), (!output.is_json).then(|| describe(it))));
+            for (json, text) in timers.chain(messages) {
+                if !listing.add(Value::Null, json)? {
                     break 'search false;
                 }
-                if !output.is_json {
-                    output.text(&format!("{}{}", if found > 0 { "\n" } else { "" }, describe(message)))?;
+                if let Some(text) = text {
+                    output.text(&format!("{}{text}", if found > 0 { "\n" } else { "" }))?;
                 }
                 found += 1;
             }
@@ -200,17 +183,12 @@ impl Find {
             }
             return Err(missing.note("only the other shards were searched"));
         }
-        if found == 0 && self.pointer.is_none() && self.report_delayed(client) {
-            return if output.is_json { listing.finish().map(|_| false) } else { Ok(false) };
-        }
         if let Some(queue) = self.queue.as_ref().filter(|_| found == 0) {
             queues::require(client, queue)?;
         }
         listing.finish()?;
         if found == 0 && !output.is_json {
-            warn(
-                "timers are listed by `combctl timers list`, and expired messages in a review queue by `combctl operations find`",
-            );
+            warn("expired messages in a review queue are listed by `combctl operations find`");
         }
         if unreadable > 0 {
             warn(&format!(

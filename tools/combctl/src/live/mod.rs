@@ -153,6 +153,8 @@ Examples:
     Tail(messages::Selection),
     /// Find messages by transaction id or payload, and show what each group did with them.
     #[command(after_help = "\
+A search by id also finds pending timers and delayed messages, with the status `scheduled`.
+
 Exit status: 0 found, 1 not found.
 
 Examples:

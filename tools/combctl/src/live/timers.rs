@@ -261,16 +261,6 @@ fn each(client: &Client, queue: &str, prefix: &str) -> impl Iterator<Item = Resu
     )
 }
 
-/// The delayed pushes with a transaction id, in one queue or in all that have timers.
-pub(super) fn delayed(client: &Client, queue: Option<&str>, id: &str) -> Result<Vec<Value>, Failure> {
-    let queues = match queue {
-        Some(queue) => vec![json!({"queue": queue})],
-        None => record::all(client, Route::api(&["resources", "timers"]))?,
-    };
-    let prefix = delayed_key(id, None);
-    queues.iter().flat_map(|row| each(client, text(&row["queue"]), &prefix)).collect()
-}
-
 /// Cancels a delayed push.
 fn withdraw(
     session: &Session,

@@ -113,7 +113,7 @@ fn normalize(key: &str, value: &Value) -> Value {
             "an id".into()
         }
         // See "caveats" above.
-        Value::String(text) if text == "dead_letter_removed" => "completed".into(),
+        Value::String(text) if text == "dead_letter_removed" || text == "uncertain" => "completed".into(),
         // Whether a group has workers is guessed from its last pop and from the leases in memory.
         Value::String(text) if text == "no_worker" => "ready".into(),
         Value::String(text) if key == "error" => {

@@ -108,7 +108,7 @@ fn list(key: &str, parts: &Parts<'_>) -> Value {
         };
     }
     let is_changes = all.iter().all(|(_, row)| row.get("from").is_some());
-    if key == "partitions" && !is_changes {
+    if ["partitions", "timers"].contains(&key) && !is_changes {
         return all.iter().map(with_shard).collect();
     }
     let mut alike: BTreeMap<_, Parts<'_>> = BTreeMap::new();

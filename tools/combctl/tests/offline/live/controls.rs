@@ -53,5 +53,8 @@ async fn find_says_that_a_queue_without_dead_letters_may_have_dropped_the_messag
     assert!(!cli.text("find 4711 -q Q").contains("uncertain"));
     lane.settle(&popped, &[("4711", "failed")]).await;
     let text = cli.text("find 4711 -q Q");
-    assert!(text.contains("completed (uncertain)") && text.contains("keeps no dead letters"), "{text}");
+    assert!(
+        text.contains("uncertain") && !text.contains("completed") && text.contains("keeps no dead letters"),
+        "{text}"
+    );
 }

@@ -8,6 +8,7 @@ mod controls;
 mod cut_exports;
 mod decisions;
 mod dispatch;
+mod fates;
 mod in_force;
 mod limits;
 mod memory;

@@ -202,7 +202,7 @@ fn a_copy_counts_what_it_leaves_behind_and_find_names_a_delayed_message() {
         assert!(said.error.contains("1 group limit") && !said.error.contains("timer"), "{said:?}");
         assert_eq!(said.lines()[1]["transactionId"], "later");
     }
-    cli.fails("find later", 1, "is delayed until");
+    assert!(cli.text("find later").contains("delayed until"));
 }
 
 #[tokio::test]
