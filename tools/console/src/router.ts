@@ -29,6 +29,21 @@ export const links = {
   operation: (id: string) => `/operations/${encodeURIComponent(id)}`,
   operations: (filter: Params) => withQuery("/operations", filter),
   messages: (filter: Params) => withQuery("/messages", filter),
+  /** The offset selects among several messages with one transaction id. */
+  message: (of: {
+    queue: string;
+    partition?: string;
+    partitionId: string;
+    transactionId: string | null;
+    offset: number;
+  }) =>
+    withQuery("/messages", {
+      queue: of.queue,
+      partition: of.partition,
+      partitionId: of.partitionId,
+      message: of.transactionId,
+      at: of.offset,
+    }),
   find: (filter: Params) => withQuery("/find", filter),
   timers: (queue?: string) => withQuery("/timers", { queue }),
   schedules: (filter: Params) => withQuery("/schedules", filter),

@@ -186,8 +186,10 @@ export interface Point {
 export interface MessageGroup {
   name: string;
   consumed: boolean;
-  /** Can be absent if the group completed the message. */
-  state?: string;
+  state: string;
+  caveats?: string[];
+  /** The transaction id of the replay that the state refers to. */
+  replayedAs?: string;
   deadLetterId?: string;
   delivery?: Diagnosis;
 }
@@ -199,7 +201,13 @@ export interface Message {
   transactionId: string | null;
   createdAt: string;
   status: string;
-  offset?: number;
+  /** Why the status is not certain. */
+  caveats?: string[];
+  replays?: Pick<
+    Message,
+    "queue" | "partition" | "partitionId" | "transactionId" | "offset" | "createdAt" | "status"
+  >[];
+  offset: number;
   producerSub: string | null;
   headers?: Record<string, string>;
   errorMessage?: string | null;

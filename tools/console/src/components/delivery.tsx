@@ -2,7 +2,7 @@
 import type { Diagnosis, Message, MessageGroup } from "../api/types";
 import { plural, visible, words } from "../format";
 import { links } from "../router";
-import { Badge, Code, GroupLink, State, Text, Time, type Tone } from "./text";
+import { Badge, Code, GroupLink, Link, State, Text, Time, type Tone } from "./text";
 
 const REASONS: Record<string, [Tone, string?]> = {
   caught_up: ["good"],
@@ -57,17 +57,44 @@ export function Explanation({ of }: { of: Diagnosis }) {
   );
 }
 
+const Caveats = ({ of = [] }: { of?: string[] }) => (
+  <>
+    {of.map((caveat) => (
+      <p class="muted">{caveat.replace(/^./, (first) => first.toUpperCase())}.</p>
+    ))}
+  </>
+);
+
+/** The status of a message, and why it is not certain. */
+export const MessageStatus = ({ message }: { message: Message }) => (
+  <>
+    <State value={message.status} />
+    <Caveats of={message.caveats} />
+  </>
+);
+
+/** The replays of a message's dead letters, or nothing if it has none. */
+export const replaysOf = ({ replays }: Message) =>
+  replays?.map((replay) => (
+    <p>
+      <Link href={links.message(replay)} text={`${replay.queue}/${replay.partition}, offset ${replay.offset}`} />{" "}
+      <State value={replay.status} /> <Time value={replay.createdAt} />
+    </p>
+  ));
+
 function GroupState({ message, group }: { message: Message; group: MessageGroup }) {
-  const { queue, transactionId, offset = 0 } = message;
+  const replay = message.replays?.find(({ transactionId }) => transactionId === group.replayedAs);
+  const { queue, transactionId, offset } = replay ?? message;
   const operation = message.operations?.find((operation) => operation.group === group.name);
   const delivery = group.consumed ? null : group.delivery;
   return (
     <li>
       <div class="actions">
         <strong>
-          <GroupLink queue={queue} name={group.name} />
+          <GroupLink queue={message.queue} name={group.name} />
         </strong>
-        <State value={group.state ?? "completed"} />
+        <State value={group.state} />
+        {replay && <span class="muted">after a replay</span>}
         {delivery && <Reason of={delivery} />}
         {group.deadLetterId && (
           <a href={links.deadLetters({ queue, transactionId, letter: group.deadLetterId, message: transactionId })}>
@@ -78,6 +105,7 @@ function GroupState({ message, group }: { message: Message; group: MessageGroup 
           <a href={links.operation(operation.operationId)}>Operation: {words(operation.state).toLowerCase()} →</a>
         )}
       </div>
+      <Caveats of={group.caveats?.filter((caveat) => !message.caveats?.includes(caveat))} />
       {delivery && (
         <>
           <p class="muted">

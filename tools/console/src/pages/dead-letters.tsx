@@ -114,7 +114,7 @@ function Details({ letter }: { letter: DeadLetter }) {
             Error: <Code value={letter.errorMessage || NO_ERROR} />,
             Message: (
               <Link
-                href={links.messages({ queue, partition, partitionId, message: transactionId })}
+                href={links.message({ queue, partition, partitionId, transactionId, offset: letter.offset })}
                 text={transactionId}
               />
             ),

@@ -3,7 +3,7 @@ import { api, getMessages, type Params } from "../api/client";
 import { findNextPage } from "../api/paging";
 import { useResource } from "../api/resource";
 import type { DeadLetter, Message } from "../api/types";
-import { GroupStates } from "../components/delivery";
+import { GroupStates, MessageStatus, replaysOf } from "../components/delivery";
 import { AgeField, Field, Filters, QueueField } from "../components/forms";
 import { KeyPager } from "../components/keyed";
 import { Card, Empty, Facts, Loaded, Notice, Page, Tabs } from "../components/layout";
@@ -14,26 +14,30 @@ import { plural } from "../format";
 import { links, params } from "../router";
 import { letterColumns } from "./dead-letters";
 import { findOperations, OPERATION_COLUMNS } from "./operations";
+import { FoundTimers, type Timer } from "./timers";
 
 const TABS = { id: "By transaction id", payload: "By payload" };
 
 interface Matches {
   messages: Message[];
-  search: { scanned: number; unreadable: number; complete: boolean; next: string | null };
+  search: {
+    scanned: number;
+    unreadable: number;
+    complete: boolean;
+    next: string | null;
+    replaysIncomplete?: boolean;
+    timers?: Timer[];
+  };
 }
 
 function Match({ message }: { message: Message }) {
-  const { queue, partition, partitionId, transactionId } = message;
+  const { queue, partition, transactionId } = message;
   return (
     <article class="split">
       <Facts
         of={{
-          "Transaction id": (
-            <Link
-              href={links.messages({ queue, partition, partitionId, message: transactionId })}
-              text={transactionId}
-            />
-          ),
+          "Transaction id": <Link href={links.message(message)} text={transactionId} />,
+          Status: <MessageStatus message={message} />,
           Queue: <QueueLink name={queue} />,
           Partition: (
             <>
@@ -42,6 +46,7 @@ function Match({ message }: { message: Message }) {
           ),
           Pushed: <Time value={message.createdAt} />,
           Payload: <Preview source={message.source} />,
+          Replays: replaysOf(message),
         }}
       />
       <GroupStates message={message} />
@@ -93,7 +98,16 @@ function Messages({ query }: { query: Params }) {
                 The result is incomplete: {plural(search.unreadable, "payload")} could not be read or decrypted.
               </Notice>
             )}
-            {messages.length ? messages.map((message) => <Match message={message} />) : empty}
+            {search.replaysIncomplete && (
+              <Notice tone="warn">Not all replays could be searched, so a message may be elsewhere by now.</Notice>
+            )}
+            {search.timers && (
+              <>
+                <Notice tone="info">Scheduled: a message with this id enters its queue when it is due.</Notice>
+                <FoundTimers timers={search.timers} />
+              </>
+            )}
+            {messages.length ? messages.map((message) => <Match message={message} />) : !search.timers && empty}
             <KeyPager next={nextPage} param="cursor" />
           </>
         )}

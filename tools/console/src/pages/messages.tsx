@@ -2,10 +2,10 @@
 import { api, getMessages } from "../api/client";
 import { useResource, type Resource } from "../api/resource";
 import type { Message, Summary } from "../api/types";
-import { GroupStates } from "../components/delivery";
+import { GroupStates, MessageStatus, replaysOf } from "../components/delivery";
 import { Action, Modal } from "../components/dialog";
 import { Field, Filters, QueueField, Select } from "../components/forms";
-import { Card, Empty, Facts, Loaded, Page } from "../components/layout";
+import { Card, Empty, Facts, Loaded, Notice, Page } from "../components/layout";
 import { Payload, Preview } from "../components/payload";
 import { PAGE_ROWS, pageOffset, Pager, Table, type Column } from "../components/table";
 import { Code, Link, PartitionLink, QueueLink, State, Text, Time } from "../components/text";
@@ -23,18 +23,31 @@ const STATUSES = {
   processing: "Processing",
   completed: "Completed",
   dead_letter: "Dead letter",
+  dead_letter_removed: "Dead letter removed",
+  terminated: "Terminated",
+  uncertain: "Uncertain",
 };
 
 const COLUMNS: Column<Message>[] = [
   {
     title: "Transaction id",
     cell: (row) => (
-      <Link href={here({ partitionId: row.partitionId, message: row.transactionId })} text={row.transactionId} />
+      <Link
+        href={here({ partitionId: row.partitionId, message: row.transactionId, at: row.offset })}
+        text={row.transactionId}
+      />
     ),
   },
   { title: "Queue", cell: (row) => <Text value={row.queue} /> },
   { title: "Partition", cell: (row) => <Text value={row.partition} /> },
-  { title: "Status", cell: (row) => <State value={row.status} /> },
+  {
+    title: "Status",
+    cell: (row) => (
+      <span title={row.caveats?.join("; ")}>
+        <State value={row.status} />
+      </span>
+    ),
+  },
   { title: "Payload", cell: (row) => <Preview source={row.source} /> },
   { title: "Pushed", right: true, cell: (row) => <Time value={row.createdAt} /> },
 ];
@@ -43,7 +56,10 @@ function Results() {
   const { queue, partition, status, from = new Date(0).toISOString(), to } = params();
   // The route reports no total, so one extra row shows whether there is another page.
   const url = api(["messages"], { queue, partition, status, from, to, offset: pageOffset(), limit: PAGE_ROWS + 1 });
-  const page = useResource<{ messages: Message[]; truncated: boolean }>(url, { load: getMessages, poll: false });
+  const page = useResource<{ messages: Message[]; truncated: boolean; incomplete?: boolean }>(url, {
+    load: getMessages,
+    poll: false,
+  });
   const empty = pageOffset() ? (
     <Empty title="No more messages" />
   ) : (
@@ -63,13 +79,19 @@ function Results() {
       }
     >
       <Loaded from={page}>
-        {({ messages, truncated }) => (
+        {({ messages, truncated, incomplete }) => (
           <>
+            {incomplete && (
+              <Notice tone="warn">
+                The status filter reached its limit, so older matches may be missing. Choose a partition, or an earlier
+                time under To.
+              </Notice>
+            )}
             <Table
               rows={messages.slice(0, PAGE_ROWS)}
               columns={COLUMNS}
-              id={(row) => [row.partitionId, row.transactionId, row.createdAt]}
-              empty={empty}
+              id={(row) => [row.partitionId, row.offset]}
+              empty={incomplete ? <Empty title="No matches so far" /> : empty}
             />
             <Pager shown={Math.min(messages.length, PAGE_ROWS)} more={truncated || messages.length > PAGE_ROWS} />
           </>
@@ -82,6 +104,7 @@ function Results() {
 function Details({ message }: { message: Message }) {
   const can = usePermissions();
   const { queue, partition, transactionId, source, headers } = message;
+  const failed = message.replays?.findLast((replay) => replay.status === "dead_letter") ?? message;
   return (
     <div class="split">
       <Payload source={source} headers={headers} />
@@ -89,15 +112,19 @@ function Details({ message }: { message: Message }) {
         <Facts
           of={{
             "Transaction id": <Code value={transactionId} />,
-            Status: <State value={message.status} />,
+            Status: <MessageStatus message={message} />,
             Queue: <QueueLink name={queue} />,
             Partition: <PartitionLink queue={queue} name={partition} />,
             Offset: message.offset,
             Pushed: <Time value={message.createdAt} utc />,
             Producer: message.producerSub && <Text value={message.producerSub} />,
             "Dead letter": message.status === "dead_letter" && (
-              <Link href={links.deadLetters({ queue, transactionId })} text={message.errorMessage || "Show"} />
+              <Link
+                href={links.deadLetters({ queue: failed.queue, transactionId: failed.transactionId })}
+                text={message.errorMessage || "Show"}
+              />
             ),
+            Replays: replaysOf(message),
             Groups: <GroupStates message={message} />,
           }}
         />
@@ -111,20 +138,20 @@ function Details({ message }: { message: Message }) {
   );
 }
 
-function Drawer({ partitionId, id }: { partitionId: string; id: string }) {
-  const message = useResource<Message>(`${partitionId}/${id}`, {
-    load: (_, signal) => getMessages(api(["messages", partitionId, id]), signal),
+function Drawer({ partitionId, id, offset }: { partitionId: string; id: string; offset?: string }) {
+  const message = useResource<Message>(JSON.stringify([partitionId, id, offset]), {
+    load: (_, signal) => getMessages(api(["messages", partitionId, id], { offset }), signal),
     poll: false,
   });
   return (
-    <Modal title="Message" drawer onClose={() => navigate(here({ partitionId: null, message: null }))}>
+    <Modal title="Message" drawer onClose={() => navigate(here({ partitionId: null, message: null, at: null }))}>
       <Loaded from={message}>{(data) => <Details message={data} />}</Loaded>
     </Modal>
   );
 }
 
 export function Messages({ summary }: { summary: Resource<Summary> }) {
-  const { queue, partition, partitionId, message } = params();
+  const { queue, partition, partitionId, message, at } = params();
   return (
     <Page title="Messages" note="Browsing does not consume or lease messages.">
       <Filters>
@@ -149,7 +176,7 @@ export function Messages({ summary }: { summary: Resource<Summary> }) {
           }
         </Loaded>
       )}
-      {partitionId && message && <Drawer partitionId={partitionId} id={message} />}
+      {partitionId && message && <Drawer partitionId={partitionId} id={message} offset={at} />}
     </Page>
   );
 }

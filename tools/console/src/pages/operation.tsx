@@ -159,9 +159,9 @@ function RecordFacts({ operation }: { operation: Operation }) {
         Queue: <QueueLink name={queue} />,
         Group: <GroupLink queue={queue} name={group} />,
         Messages: messages.length
-          ? messages.map(({ partitionId, transactionId }) => (
+          ? messages.map((message) => (
               <p>
-                <Link href={links.messages({ queue, partitionId, message: transactionId })} text={transactionId} />
+                <Link href={links.message({ ...message, queue })} text={message.transactionId} />
               </p>
             ))
           : "No longer retained",

@@ -1,19 +1,20 @@
 // Pending timers, by destination queue.
+import type { ComponentChildren } from "preact";
 import { api, get, see, send, withQuery, type Seen } from "../api/client";
 import { useResource } from "../api/resource";
 import { Action, Modal } from "../components/dialog";
 import { Field, Filters } from "../components/forms";
 import { KeyedList } from "../components/keyed";
-import { Empty, Facts, Loaded, Page } from "../components/layout";
+import { Card, Empty, Facts, Loaded, Page } from "../components/layout";
 import { Payload } from "../components/payload";
-import type { Column } from "../components/table";
+import { PAGE_ROWS, Table, type Column } from "../components/table";
 import { Badge, Code, Link, Text, Time } from "../components/text";
 import { ConfirmSeen } from "../dialogs/seen";
 import { count } from "../format";
-import { here, navigate, params } from "../router";
+import { here, links, navigate, params } from "../router";
 import { usePermissions } from "../session";
 
-interface Timer {
+export interface Timer {
   queue: string;
   timerKey: string;
   partition: string;
@@ -41,13 +42,41 @@ const QUEUES: Column<{ queue: string; timers: number }>[] = [
   { title: "Pending timers", right: true, cell: (row) => count(row.timers) },
 ];
 
-const TIMERS: Column<Timer>[] = [
-  { title: "Timer key", cell: (row) => <Link href={here({ key: row.timerKey })} text={row.timerKey} /> },
+const timerColumns = (href: (timer: Timer) => string): Column<Timer>[] => [
+  { title: "Timer key", cell: (row) => <Link href={href(row)} text={row.timerKey} /> },
   { title: "Partition", cell: (row) => <Text value={row.partition} /> },
   { title: "Transaction id", cell: (row) => <Code value={row.txn} /> },
   { title: "Status", cell: (row) => (row.lastError ? <Badge tone="warn">Delayed</Badge> : <Badge>Scheduled</Badge>) },
   { title: "Due", right: true, cell: (row) => <Time value={row.deliverAt} /> },
 ];
+
+export const FoundTimers = ({ timers }: { timers: Timer[] }) => (
+  <Table
+    rows={timers}
+    columns={[
+      ...timerColumns(({ queue, timerKey, txn }) => withQuery("/timers", { queue, prefix: txn, key: timerKey })),
+      { title: "Queue", cell: (row) => <Text value={row.queue} /> },
+    ]}
+    id={(row) => [row.queue, row.timerKey]}
+  />
+);
+
+/** The timers with a transaction id. Without any, it shows `empty`, or else nothing. */
+function WithId({ id, queue, empty }: { id: string; queue?: string; empty?: ComponentChildren }) {
+  const found = useResource<{ search: { timers?: Timer[] } }>(
+    api(["messages"], { queue, transactionId: id, limit: PAGE_ROWS }),
+    { poll: false },
+  );
+  return (
+    <Loaded from={found}>
+      {({ search: { timers } }) =>
+        (timers ?? empty) && (
+          <Card title="With this transaction id">{timers ? <FoundTimers timers={timers} /> : empty}</Card>
+        )
+      }
+    </Loaded>
+  );
+}
 
 const decode = (base64: string) =>
   new TextDecoder().decode(Uint8Array.from(atob(base64), (byte) => byte.charCodeAt(0)));
@@ -125,11 +154,24 @@ function Drawer({ queue, name }: { queue: string; name: string }) {
 }
 
 export function Timers() {
-  const { queue, prefix, key } = params();
+  const { queue, prefix, key, id } = params();
   const empty = <Empty title="No pending timers found">A timer is removed when it fires.</Empty>;
   if (!queue)
     return (
       <Page title="Timers" note="Messages that are scheduled to be pushed later.">
+        <Filters>
+          <Field label="Transaction id" name="id" />
+        </Filters>
+        {id && (
+          <WithId
+            id={id}
+            empty={
+              <Empty title="No pending timer has this id">
+                It may have fired. <a href={links.find({ id })}>Find the message →</a>
+              </Empty>
+            }
+          />
+        )}
         <KeyedList
           title="Timers by queue"
           from={{ url: api(["resources", "timers"]), field: "queues" }}
@@ -142,14 +184,15 @@ export function Timers() {
   return (
     <Page title={queue} note={<a href="/timers">← All timers</a>}>
       <Filters keep={{ queue }}>
-        <Field label="Timer key starts with" name="prefix" />
+        <Field label="Transaction id, or key starts with" name="prefix" />
       </Filters>
+      {prefix && <WithId id={prefix} queue={queue} />}
       <KeyedList
         title="Pending timers"
         from={{ url: api(["timers", queue]), field: "rows", filter: { prefix } }}
-        columns={TIMERS}
+        columns={timerColumns((row) => here({ key: row.timerKey }))}
         id={(row) => row.timerKey}
-        empty={empty}
+        empty={prefix ? <Empty title="No timer key starts with this text" /> : empty}
       />
       {key && <Drawer queue={queue} name={key} />}
     </Page>
