@@ -53,7 +53,7 @@ function Partitions({ detail }: { detail: QueueDetail }) {
   );
 }
 
-function Options({ detail: { queue, options, effectiveOptions } }: { detail: QueueDetail }) {
+function Options({ detail: { queue, effectiveOptions } }: { detail: QueueDetail }) {
   const can = usePermissions();
   const preview = useResource(queue.name, {
     load: (queue, signal) =>
