@@ -11,6 +11,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use super::ephemeral::LazyEphemeral;
+use super::error::PRECONDITION_FAILED;
 use super::groups::Seek;
 use super::queues::{Mode, SurveyQuery};
 use super::{Error, Service};
@@ -59,15 +60,15 @@ impl Revision {
         let numbers: Option<Vec<u64>> = seen.split('-').map(|part| part.parse().ok()).collect();
         let parts = numbers.as_deref().and_then(<[u64]>::split_first);
         let Some((digest, counts)) = parts.filter(|(_, counts)| counts.len() == self.counts.len()) else {
-            let text = "Comb-Revision must be ? or the value that a read of the same object has returned";
-            return Err(Error::bad_request(text));
+            let text = "Comb-Revision is not a revision of this object; nothing was changed, so read it again with `Comb-Revision: ?`";
+            return Err(Error::conflict(PRECONDITION_FAILED, text));
         };
         if let Some(((now, what), seen)) = self.counts.iter().zip(counts).find(|((now, _), seen)| now > seen)
         {
             let text = format!(
                 "the number of {what} that this affects has grown from {seen} to {now}; nothing was changed, so review it again"
             );
-            return Err(Error::conflict(super::error::PRECONDITION_FAILED, text));
+            return Err(Error::conflict(PRECONDITION_FAILED, text));
         }
         if *digest == self.digest { Ok(()) } else { Err(BrokerError::Changed(noun).into()) }
     }

@@ -330,7 +330,7 @@ async fn no_route_ignores_a_misspelled_name() {
                 if parameter["in"] == "path" {
                     let text = if example.is_null() { "0193aaaa-0000-4000-8000-000000000001" } else { &text };
                     target = target.replace(&format!("{{{name}}}"), text);
-                } else if !example.is_null() {
+                } else if parameter["in"] == "query" && !example.is_null() {
                     query += &format!("{name}={text}&");
                     wrong = name.to_uppercase();
                 }

@@ -123,8 +123,9 @@ async fn every_change_that_takes_a_revision_has_a_case() {
     let document = ok(&Lane::new("revision"), "GET /openapi.json").await;
     let operations =
         document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap());
-    let conditional =
-        operations.filter(|(_, it)| it["responses"]["412"].is_object() && it["x-comb-level"] != "read-only");
+    let conditional = operations.filter(|(_, it)| {
+        it["parameters"].to_string().contains("Comb-Revision") && it["x-comb-level"] != "read-only"
+    });
     let declared: BTreeSet<_> = conditional.map(|(_, it)| it["operationId"].as_str().unwrap()).collect();
     assert_eq!(declared, CASES.iter().map(|case| case[0]).collect());
 }
@@ -178,18 +179,18 @@ async fn the_progress_of_workers_and_schedules_fails_no_change() {
 async fn a_revision_is_never_ignored() {
     let lane = started().await;
     let seen = revision(&lane, PARTITION).await;
-    for (request, revision) in [
-        (DELETE_PARTITION, ""),
-        (DELETE_PARTITION, "\"7\""),
-        ("DELETE resources/queues/$Q", &seen),
-        ("DELETE dlq?queue=$Q", &seen),
-        ("DELETE consumer-groups/$G", &seen),
-        (r#"POST configure/batch {"queues":[{"queue":"$Q"}]}"#, &seen),
-        (PUSH, &seen),
+    for (request, revision, expected) in [
+        (DELETE_PARTITION, "", 412),
+        (DELETE_PARTITION, "\"7\"", 412),
+        ("DELETE resources/queues/$Q", &seen, 412),
+        ("DELETE dlq?queue=$Q", &seen, 400),
+        ("DELETE consumer-groups/$G", &seen, 400),
+        (r#"POST configure/batch {"queues":[{"queue":"$Q"}]}"#, &seen, 400),
+        (PUSH, &seen, 400),
     ] {
         let (status, body, _) = call(&lane, request, Some(revision)).await;
         assert!(
-            status == 400 && body.to_string().to_lowercase().contains("comb-revision"),
+            status == expected && body.to_string().to_lowercase().contains("comb-revision"),
             "{request}: {body}"
         );
     }

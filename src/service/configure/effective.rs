@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn every_option_has_a_value() {
         let schema = QueueSettings::json_schema(&mut SchemaGenerator::default());
-        let mut names: Vec<_> = schema.get("properties").unwrap().as_object().unwrap().keys().collect();
+        let mut names: Vec<_> =
+            schema.get("properties").and_then(Value::as_object).expect("an object").keys().collect();
         names.sort();
         let effective = effective_options("", "", &QueueOptions::configured());
         assert_eq!(Vec::from_iter(effective.keys()), names);
@@ -192,7 +193,7 @@ mod tests {
         for (change, name, value, applies) in cases {
             let mut options = QueueOptions::configured();
             change(&mut options);
-            let option = effective_options("", "", &options).remove(name).unwrap();
+            let option = effective_options("", "", &options).remove(name).expect("a known option");
             assert_eq!((option.value, option.applies), (value, applies), "{name} of {options:?}");
         }
     }

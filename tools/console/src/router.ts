@@ -1,6 +1,6 @@
 // Navigation. The URL holds the page, its filters and the selected item, so that every view can be linked.
 import { useLayoutEffect, useState } from "preact/hooks";
-import { isPlainSegment, withQuery, type Params } from "./api/client";
+import { isPlainSegment, withQuery, type Params } from "./api/paths";
 
 export const params = (): Record<string, string | undefined> =>
   Object.fromEntries(new URLSearchParams(location.search));

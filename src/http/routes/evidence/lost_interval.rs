@@ -46,12 +46,12 @@ pub(super) fn routes() -> Vec<Route> {
             .summary("Release the work that a restore left in doubt")
             .details(
                 "It can be repeated. `releasedOperations` omits undelivered messages. 409 \
-                 `provider_keys_changed` means that lookups would miss earlier effects, and 409 \
+                 `provider_keys_changed` means that lookups would miss earlier effects, and 412 \
                  `precondition_failed` that the held work no longer has the `revision` that was sent.",
             )
             .body::<ReleaseRequest>()
             .returns::<IntervalReleased>()
-            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup","revision":"5f0c2a9e71d3b846"}"#),
+            .example_body(r#"{"by":"billing-ops","reason":"no charges since the backup","revision":null}"#),
     ]
 }
 

@@ -26,7 +26,7 @@ pub(super) fn routes() -> Vec<Route> {
                  `reference` or `resultId` succeeds again. A rejected step gets 409 with the current \
                  `operation` and a `code`, and a reported result may still have been recorded.\n\n\
                  An operator sends the `revision` of the record with `reconcile`, `found`, `terminate`, `reopen`, \
-                 `compensate`, `commit` and `conclude`. A rejection then changes nothing. The code is \
+                 `compensate`, `commit` and `conclude`. A rejection then changes nothing. It is 412 \
                  `precondition_failed` if the operation has changed, also by an earlier copy of the same request. \
                  A step that adds nothing to the record returns `unchanged`.\n\n\
                  What to do after a rejection, of this route or of a single step:\n\n\

@@ -170,11 +170,11 @@ const BODY_ERRORS: [(u16, &str, &str); 3] = [
     ),
 ];
 
-/// The further error of a route that takes `Comb-Revision`.
+/// The further error of a route that takes a revision, in `Comb-Revision` or in its body.
 const REVISION_ERRORS: [(u16, &str, &str); 1] = [(
     412,
     "PreconditionFailed",
-    "The object has changed since the `Comb-Revision` of the request. Nothing was changed.\n\n\
+    "The object has changed since the revision that the request names. Nothing was changed.\n\n\
      The code is `precondition_failed`. Read the object again, and decide again.",
 )];
 
@@ -239,7 +239,8 @@ impl Schemas {
 
     fn responses(&mut self, route: &Route) -> Map<String, Value> {
         let errors = ERRORS.iter().chain(BODY_ERRORS.iter().filter(|_| route.method != "GET"));
-        let errors = errors.chain(REVISION_ERRORS.iter().filter(|_| route.target.is_some()));
+        let takes_revision = route.target.is_some() || route.example_body.contains(r#""revision""#);
+        let errors = errors.chain(REVISION_ERRORS.iter().filter(|_| takes_revision));
         let mut responses: Map<_, _> = errors
             .map(|(status, name, _)| {
                 (status.to_string(), json!({"$ref": format!("#/components/responses/{name}")}))

@@ -48,7 +48,7 @@ pub(super) fn of(route: &Route, generator: &mut SchemaGenerator) -> Vec<Value> {
             required: false,
             description: "`?` asks for the revision of the object. A revision makes the request conditional."
                 .into(),
-            schema: json_schema!({"type": "string", "pattern": "^(\\?|[0-9]+(-[0-9]+)*)$"}),
+            schema: json_schema!({"type": "string"}),
             example: Some("?".into()),
         })
     });
