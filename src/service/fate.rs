@@ -4,7 +4,7 @@
 //! operation says otherwise, or the group can pass messages without completing them and without leaving a trace. In that
 //! case the status is `Uncertain`, with the reason. `replay_trail` collects the facts.
 //!
-//! Seeks, earlier options of the queue and the history of deleted groups are not stored, so they cannot be considered.
+//! Seeks and the history of deleted groups are not stored, so they cannot be considered.
 
 use std::sync::Arc;
 
@@ -19,8 +19,7 @@ pub(super) const MATCHED_BY_ID: &str = "a replay in another queue or partition w
     transaction id and payload, so it may belong to an identical message";
 pub(super) const REPLAYS_UNSEARCHED: &str =
     "not all replays could be searched, so the message may have been replayed";
-const FAILURES_DROPPED: &str =
-    "the queue keeps no dead letters, so the message may have been dropped after its last retry";
+const FAILURES_DROPPED: &str = "the queue keeps no dead letters, or kept none then, so the message may have been dropped after its last retry";
 const BEFORE_START: &str =
     "the message is older than the start of the group, so it may never have been delivered to it";
 const NO_RECIPIENT: &str = "no existing consumer group was due to receive the message, so it may never have \
@@ -104,7 +103,7 @@ impl Hop {
             (self.is_unreadable, UNREADABLE),
             (self.forgotten.contains(&reader.group), HISTORY_GONE),
             (self.offset < standing.retained_from, EXPIRED),
-            (standing.drops_failures, FAILURES_DROPPED),
+            (standing.dropped_until.is_some_and(|until| self.slice.created < until), FAILURES_DROPPED),
             (reader.is_conflating && self.offset.next() < reader.next, CONFLATED),
             (reader.start.is_some_and(|start| self.slice.created < start), BEFORE_START),
         ]

@@ -15,12 +15,12 @@ use crate::engine::machine::Machine;
 use crate::format::alike::Batch;
 use crate::format::attribute::controls::FailureHistory;
 use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Audience, Isolation, Postponed, Retries, Suspects};
+use crate::format::attribute::policy::{Audience, DroppedUntil, Isolation, Postponed, Retries, Suspects};
 use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
 use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
 use crate::format::ledger::LedgerDelta;
 use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
-use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId};
+use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId, QueueId};
 
 /// Marks of expired messages that one step removes.
 const PRUNED_PER_STEP: usize = 256;
@@ -46,7 +46,19 @@ impl Staging<'_> {
                 }
                 self.stage_one(delta);
             }
+            Delta::Queue(def) => self.stage_options(def.queue, delta),
             _ => self.stage_one(delta),
+        }
+    }
+
+    /// Stages the options of a queue, and records the end of a time without dead letters.
+    /// That record has under 32 bytes, which the callers' reserve of several `DELTA_BYTES` covers.
+    fn stage_options(&mut self, queue: QueueId, delta: &Delta<'_>) {
+        let drops = |cx: &Self| cx.state.queues().get(&queue).is_some_and(|it| !it.options.dead_letters());
+        let dropped = drops(self);
+        self.stage_one(delta);
+        if dropped && !drops(self) && self.state.allows_format(7) {
+            self.set_attribute(Owner::Queue(queue), DroppedUntil(self.moment()));
         }
     }
 

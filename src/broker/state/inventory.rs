@@ -219,7 +219,7 @@ mod tests {
 
     fn attributes(part: QueuePart) -> &'static str {
         match part {
-            QueuePart::Messages => "keyChange firstOffset copyProgress",
+            QueuePart::Messages => "keyChange firstOffset copyProgress droppedUntil",
             QueuePart::Options => {
                 "queuePolicy dispatchOptions completedBytes partitionIdle ownOptions keyRequired suspendedExpiry"
             }

@@ -47,6 +47,7 @@ const KINDS: &[AttributeKind] = &[
     AttributeKind::of::<policy::Audience>(2),
     AttributeKind::of::<policy::Postponed>(7),
     AttributeKind::of::<policy::Suspects>(7),
+    AttributeKind::of::<policy::DroppedUntil>(7),
     AttributeKind::of::<lost_interval::LostInterval>(2),
     AttributeKind::of::<lost_interval::RestoredTimers>(3),
     AttributeKind::of::<lost_interval::LookupPeriod>(6),

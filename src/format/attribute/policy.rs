@@ -90,6 +90,12 @@ pub(crate) struct Suspects {
 
 attribute!(Suspects = 69, "suspects" { end });
 
+/// A queue kept no dead letters until this time, so an older message may have been dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DroppedUntil(pub(crate) WallTime);
+
+attribute!(DroppedUntil = 119, "droppedUntil" { 0 });
+
 /// Restricts consecutive replayed messages to one consumer group. The id in the attribute's key is their first offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Audience {

@@ -67,8 +67,8 @@ pub(crate) struct MessageFields<'a> {
     /// The state that needs attention most, among all groups and the replays of its dead letters. A group that started
     /// after the message does not count. `dead_letter_removed` means that it failed and no replay was found,
     /// `terminated` that its operation ended in a terminal failure, and `uncertain` that it may not have been completed.
-    /// Comb keeps no record of seeks, earlier options or deleted groups. A message is therefore `completed` if a seek
-    /// skipped it, if it was dropped before the queue kept dead letters, or if only a deleted group lost it.
+    /// Comb keeps no record of seeks or deleted groups. A message is therefore `completed` if a seek
+    /// skipped it, or if only a deleted group lost it.
     #[cfg_attr(test, schemars(extend("enum" = STATUSES.map(|(word, _)| word))))]
     pub(crate) status: &'static str,
     /// The reasons why the status is not certain. For example, the queue keeps no dead letters, a group conflates, or

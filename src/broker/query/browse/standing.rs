@@ -16,6 +16,8 @@ use crate::broker::state::audiences::NOBODY;
 use crate::broker::state::cursors::live_lease;
 use crate::broker::state::ledger::unresolved::Unresolved;
 use crate::broker::state::{Partition, Queue, State};
+use crate::format::attribute::Owner;
+use crate::format::attribute::policy::DroppedUntil;
 use crate::format::delta::StartPolicy;
 use crate::index::Lookup;
 use crate::sorted::SharedSort as _;
@@ -87,8 +89,8 @@ pub struct Standing {
     pub(crate) removals_until: Option<WallTime>,
     /// A deleted group may have had a replay in the partition.
     pub(crate) has_marks: bool,
-    /// The queue keeps no dead letters.
-    pub(crate) drops_failures: bool,
+    /// Messages up to this time were stored before or while the queue kept no dead letters.
+    pub(crate) dropped_until: Option<WallTime>,
     /// A group of the queue has or had a contract.
     pub(crate) has_contracts: bool,
     /// The messages were lost to corruption.
@@ -150,11 +152,12 @@ impl Standing {
     /// For newer messages without a mark, `cursor_status` decides whether they have this status.
     pub(super) fn doubtful_until(&self, status: Status) -> Option<WallTime> {
         let always = Some(WallTime(u64::MAX));
-        let hides_outcomes =
-            || self.drops_failures || self.has_contracts || self.readers.iter().any(|it| it.is_conflating);
+        let hides_outcomes = || self.has_contracts || self.readers.iter().any(|it| it.is_conflating);
         match status {
             Status::Completed | Status::Uncertain if hides_outcomes() => always,
-            Status::Completed | Status::Uncertain => self.removals_until.max(self.first_start),
+            Status::Completed | Status::Uncertain => {
+                self.removals_until.max(self.first_start).max(self.dropped_until)
+            }
             Status::Terminated => always.filter(|_| self.has_contracts),
             _ => self.replays_until(),
         }
@@ -202,7 +205,10 @@ pub(super) fn standing_of(
         retained_from: partition.start,
         removals_until: last_removal(cx.state, queue),
         has_marks: cx.state.has_marks(partition.id),
-        drops_failures: !queue.options.dead_letters(),
+        dropped_until: match queue.options.dead_letters() {
+            true => cx.state.attributes().get::<DroppedUntil>(Owner::Queue(queue.id)).map(|it| it.0),
+            false => Some(WallTime(u64::MAX)),
+        },
         has_contracts: cx.state.versions(queue.id, WallTime(0), WallTime(u64::MAX)).next().is_some(),
         ..Standing::default()
     };

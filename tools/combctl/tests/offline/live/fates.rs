@@ -456,3 +456,22 @@ async fn an_id_finds_pending_timers_and_an_offset_selects_only_its_own_message()
         assert_eq!(lane.api.get(&path).await.status, status, "{offset}");
     }
 }
+
+#[tokio::test]
+async fn a_dropped_message_stays_uncertain_after_dead_letters_are_turned_on() {
+    let lane = Lane::on(Arc::new(Daemon::start(&[])), "dropped");
+    lane.configure(json!({"deadLetterQueue": false, "dlqAfterMaxRetries": false, "retryLimit": 0})).await;
+    lane.push(&["dropped"]).await;
+    lane.settle(&lane.pop(1).await, &[("dropped", "failed")]).await;
+    lane.configure(json!({"deadLetterQueue": true})).await;
+    lane.push(&["done"]).await;
+    lane.complete(&lane.pop(1).await).await;
+    lane.api.daemon.kill();
+    lane.api.daemon.restart_in_place();
+    // The pooled connections have ended with the daemon.
+    let lane = Lane { api: testkit::api::Api::of(Arc::clone(&lane.api.daemon)), ..lane };
+    for (status, id) in [("uncertain", "dropped"), ("completed", "done")] {
+        let found = rows(&lane, &format!("status={status}")).await;
+        assert_eq!(found.iter().map(|row| &row["transactionId"]).collect::<Vec<_>>(), [id]);
+    }
+}
