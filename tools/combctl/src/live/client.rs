@@ -235,7 +235,7 @@ impl Client {
             request = request.header(revisions::HEADER, revision);
         }
         let request = request
-            .body(Full::new(body))
+            .body(Full::new(body.clone()))
             .map_err(|error| NoResponse { failure: Failure::Plain(error.to_string()), is_sent: false })?;
         let exchange = async {
             let (head, body) =
@@ -255,7 +255,9 @@ impl Client {
             Err(NoResponse { failure: Failure::Unavailable { code: Code::NoResponse, text }, is_sent: true })
         });
         if let (Some(_), Ok(response)) = (revision, &result) {
-            self.revisions.note(shard, response);
+            let (request, shard) = ((method.clone(), route.clone(), body), shard.map(str::to_owned));
+            self.revisions
+                .note(revisions::Read { pool: pool.clone(), url: url.to_owned(), shard, request }, response);
         }
         result.inspect_err(|_| self.releases.forget(url))
     }
@@ -435,9 +437,7 @@ impl Client {
             (403, _) => Failure::Denied(message).note("use a token that permits this command and queue"),
             (_, "no_such_route") => rejected(message).note(format!("check the URL {}", self.url)),
             (_, "skips_messages") => rejected(message).note("to terminate their operations, add --skip"),
-            (_, "precondition_failed") => {
-                rejected(message).note("repeat the command, or add --yes to skip the preview")
-            }
+            (_, "precondition_failed") => rejected(message).note("repeat the command"),
             (_, "operations_open") => rejected(message).note("see `combctl operations list`"),
             (404, _) if body["error"].is_string() => Failure::NotFound(message),
             (413, _) => Failure::TooLarge(message),

@@ -70,6 +70,20 @@ impl Confirm {
         self.watch(client, || client.get(route));
     }
 
+    /// For a change without a single object in the daemon. Call it after the confirmation, with what the plan was based on.
+    pub(super) fn recheck<T: PartialEq>(
+        self,
+        seen: &T,
+        read: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<(), Failure> {
+        if !self.yes && read()? != *seen {
+            bail!(
+                "what the prompt showed has changed meanwhile, so nothing was changed (precondition_failed); repeat the command"
+            );
+        }
+        Ok(())
+    }
+
     /// Calls `apply` unless this is a dry run or the user declines.
     pub(super) fn run(
         self,
@@ -80,7 +94,7 @@ impl Confirm {
         let prefix = if session.client.map().is_some() { "the sharded deployment of " } else { "" };
         self.run_on(&format!("{prefix}{}", session.client.url), session.output, plan, || {
             if !self.yes {
-                session.client.revisions.confirm();
+                session.client.revisions.confirm(&session.client)?;
             }
             apply()
         })

@@ -178,12 +178,11 @@ impl Command {
                 let affected = key.get(client)?;
                 require_settled(number(&affected["openOperations"]))?;
                 let action = format!("end the contract of {key}, so that its acks no longer need evidence");
-                confirm.delete(
-                    session,
-                    Plan { action, details: heading(&affected), affected },
-                    &key.route(),
-                    format!("Ended the contract of {key}."),
-                )
+                let seen = affected["contract"].clone();
+                confirm.run(session, Plan { action, details: heading(&affected), affected }, || {
+                    confirm.recheck(&seen, || Ok(key.get(client)?["contract"].take()))?;
+                    session.report(&client.delete(&key.route())?, format!("Ended the contract of {key}."))
+                })
             }
             Command::Release { key, reason, operator, confirm } => {
                 let body = json!({"by": operator.name(client)?, "reason": reason});
@@ -213,7 +212,9 @@ fn set(session: &Session, key: &Key, edits: &Edits, confirm: Confirm) -> Result<
         details: edits::table(&changes),
         affected: json!({"queue": key.queue, "group": key.group, "changes": changes}),
     };
-    confirm.only_if(!is_new && !changes.is_empty()).run(session, plan, || {
+    let confirm = confirm.only_if(!is_new && !changes.is_empty());
+    confirm.run(session, plan, || {
+        confirm.recheck(old, || Ok(key.get(&session.client)?["contract"].take()))?;
         let response = session.client.put(&key.route(), contract)?;
         let text = format!("The contract of {key} is at version {}.", response["version"]);
         print::result(session.output, &response, &[text, gaps(&response)])

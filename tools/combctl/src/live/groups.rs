@@ -355,13 +355,20 @@ impl Affected {
         path.extend(action);
         Ok(Affected { groups, contracts, route: Route::api(&path), place })
     }
+
+    /// What tells these groups from others with the name.
+    fn identity(&self) -> Value {
+        let groups = self.groups.iter().map(|row| json!([row["queueName"], row["subscriptionCreatedAt"]]));
+        groups.chain(self.contracts.iter().map(|row| row["contract"].clone())).collect()
+    }
 }
 
 impl Rename {
     fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (Rename { group, new_name, queue, confirm }, client) = (self, &session.client);
-        let Affected { groups, contracts, route, place } =
-            Affected::find(client, queue.as_deref(), group, Some("rename"))?;
+        let find = || Affected::find(client, queue.as_deref(), group, Some("rename"));
+        let affected = find()?;
+        let (seen, Affected { groups, contracts, route, place }) = (affected.identity(), affected);
         let plan = Plan {
             action: format!(
                 "rename group {group:?} to {new_name:?} in {place}, with {}; its consumers must be stopped",
@@ -371,6 +378,7 @@ impl Rename {
             affected: json!({"groups": groups, "contracts": contracts}),
         };
         confirm.run(session, plan, || {
+            confirm.recheck(&seen, || Ok(find()?.identity()))?;
             let response = client.post(&route, json!({"name": new_name}))?;
             let text = format!("Renamed group {group:?} to {new_name:?} in {place}.");
             session.report(&response, text)
@@ -434,7 +442,8 @@ fn delete(
     if let Some(queue) = queue {
         confirm.watch_route(client, &Route::api(&["consumer-groups", group, "queues", queue, "limits"]));
     }
-    let Affected { groups, contracts, route, place } = Affected::find(client, queue, group, None)?;
+    let affected = Affected::find(client, queue, group, None)?;
+    let (seen, Affected { groups, contracts, route, place }) = (affected.identity(), affected);
     if groups.iter().any(|row| number(&row["waitingWorkers"]) > 0) {
         crate::output::warn(&format!(
             "group {group:?} has running workers, which register it again at once and can repeat all retained \
@@ -461,10 +470,11 @@ fn delete(
         details: preview(LIST, &groups, groups.len()),
         affected: json!({"groups": groups, "contracts": contracts}),
     };
-    confirm.delete(
-        session,
-        plan,
-        &route.with("force", force),
-        format!("Deleted group {group:?} from {place}."),
-    )
+    confirm.run(session, plan, || {
+        confirm.recheck(&seen, || Ok(Affected::find(client, queue, group, None)?.identity()))?;
+        session.report(
+            &client.delete(&route.with("force", force))?,
+            format!("Deleted group {group:?} from {place}."),
+        )
+    })
 }

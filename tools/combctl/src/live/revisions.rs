@@ -1,7 +1,8 @@
 //! Makes a confirmed change apply only to what its prompt showed.
 //!
 //! A command reads the revision of its object before it builds the plan. If the user then confirms a prompt, the change
-//! carries that revision, and the daemon rejects it if the object has changed. Each shard has its own revision.
+//! carries that revision, and the daemon rejects it if the object has changed. Each shard has its own revision, so
+//! the reads are repeated first: a change must not reach one shard and then be rejected by the next.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,10 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, Response};
 
+use super::client::Pool;
+use super::{Client, Route};
+use crate::failure::Failure;
+
 pub(super) const HEADER: &str = "comb-revision";
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -17,6 +22,7 @@ enum Phase {
     #[default]
     Idle,
     Reading,
+    Checking,
     Confirmed,
 }
 
@@ -27,7 +33,16 @@ pub(super) struct Revisions(Mutex<State>);
 #[derive(Default)]
 struct State {
     phase: Phase,
-    by_shard: HashMap<String, HeaderValue>,
+    by_shard: HashMap<String, (HeaderValue, Read)>,
+}
+
+/// The request that has returned a revision.
+#[derive(Clone)]
+pub(super) struct Read {
+    pub(super) pool: Pool,
+    pub(super) url: String,
+    pub(super) shard: Option<String>,
+    pub(super) request: (Method, Route, Bytes),
 }
 
 /// The shard's id in a `Comb-Shard` header. It is empty for a daemon without shards.
@@ -48,28 +63,41 @@ impl Revisions {
         result
     }
 
-    /// Makes the next change on each shard conditional.
-    pub(super) fn confirm(&self) {
+    /// Makes the next change on each shard conditional. It fails if one of several shards would reject it.
+    pub(super) fn confirm(&self, client: &Client) -> Result<(), Failure> {
+        let reads: Vec<Read> = self.lock().by_shard.values().map(|(_, read)| read.clone()).collect();
+        self.lock().phase = Phase::Checking;
+        for Read { pool, url, shard, request: (method, route, body) } in
+            reads.iter().filter(|_| reads.len() > 1)
+        {
+            // Any other failure is left to the change, which can try further URLs.
+            let response = client.exchange(pool, url, shard.as_deref(), (method, route, body.clone()));
+            if let Some(rejection) = response.ok().filter(|it| it.status() == 412) {
+                return Err(client.rejection(&rejection));
+            }
+        }
         self.lock().phase = Phase::Confirmed;
+        Ok(())
     }
 
     /// The header for a request.
     pub(super) fn header(&self, shard: Option<&str>, method: &Method) -> Option<HeaderValue> {
         let state = self.lock();
         match state.phase {
+            Phase::Idle => None,
             Phase::Reading => Some(HeaderValue::from_static("?")),
-            Phase::Confirmed if method != Method::GET => state.by_shard.get(shard_id(shard)).cloned(),
-            _ => None,
+            Phase::Confirmed if method == Method::GET => None,
+            Phase::Checking | Phase::Confirmed => Some(state.by_shard.get(shard_id(shard))?.0.clone()),
         }
     }
 
     /// Takes note of the response to a request that had the header.
-    pub(super) fn note(&self, shard: Option<&str>, response: &Response<Bytes>) {
-        let mut state = self.lock();
+    pub(super) fn note(&self, read: Read, response: &Response<Bytes>) {
+        let (mut state, shard) = (self.lock(), shard_id(read.shard.as_deref()).to_owned());
         match response.headers().get(HEADER) {
-            Some(revision) => drop(state.by_shard.insert(shard_id(shard).to_owned(), revision.clone())),
+            Some(revision) => drop(state.by_shard.insert(shard, (revision.clone(), read))),
             None if state.phase == Phase::Confirmed && response.status().is_success() => {
-                state.by_shard.remove(shard_id(shard));
+                state.by_shard.remove(&shard);
             }
             None => {}
         }

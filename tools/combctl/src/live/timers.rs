@@ -1,5 +1,6 @@
 //! `combctl timers`
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -224,10 +225,14 @@ impl Schedule {
         let (timer, payload) = (&self.timer, self.payload.read()?);
         let current = found(timer.get(&session.client))?;
         let confirm = self.confirm.only_if(current.is_some());
+        let seen = current.as_ref().map(|timer| timer["messageId"].clone());
         confirm.run(
             session,
             timer.plan(if current.is_some() { "replace" } else { "schedule" }, current),
             || {
+                confirm.recheck(&seen, || {
+                    Ok(found(timer.get(&session.client))?.map(|mut it| it["messageId"].take()))
+                })?;
                 let until = |at: Timestamp| Duration::try_from(at.duration_since(Timestamp::now())).ok();
                 let delay = self.delay.or(self.at.and_then(until)).unwrap_or_default();
                 let operation = json!({
@@ -316,9 +321,11 @@ fn withdraw(
 }
 
 fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confirm) -> Result<bool, Failure> {
-    let (mut keys, mut sample) = (Vec::new(), Vec::new());
-    for timer in record::each(&session.client, Route::api(&["timers", queue]).optional("prefix", prefix)) {
+    let (mut keys, mut sample, mut seen) = (Vec::new(), Vec::new(), HashMap::new());
+    let pending = || each(&session.client, queue, prefix.as_deref().unwrap_or_default());
+    for timer in pending() {
         let timer = timer?;
+        seen.insert(text(&timer["timerKey"]).to_owned(), text(&timer["messageId"]).to_owned());
         keys.push((shard_of(&timer), text(&timer["timerKey"]).to_owned()));
         sample.extend((sample.len() < PREVIEW_ROWS).then_some(timer));
     }
@@ -328,7 +335,12 @@ fn purge(session: &Session, queue: &str, prefix: &Option<String>, confirm: Confi
         details: preview(LIST, &sample, keys.len()),
         affected: json!({"timers": total, "sample": sample}),
     };
-    confirm.only_if(total > 0).run(session, plan, || {
+    let confirm = confirm.only_if(total > 0);
+    confirm.run(session, plan, || {
+        // Timers may fire and be added during the prompt, but a listed one must not have been replaced.
+        let is_replaced =
+            |timer: Value| seen.get(text(&timer["timerKey"])).is_some_and(|id| timer["messageId"] != *id);
+        confirm.recheck(&false, || pending().try_fold(false, |any, timer| Ok(is_replaced(timer?) || any)))?;
         let mut cancelled = 0;
         for (client, batch) in session.client.batches(keys, OPERATIONS_PER_REQUEST) {
             let operations = batch.iter().map(|key| json!({"op": "cancel", "queue": queue, "timerKey": key}));

@@ -182,7 +182,9 @@ fn warn_once(warning: &str) {
 fn apply(session: &Session, planner: &Planner<'_>, confirm: Confirm) -> Result<bool, Failure> {
     let planned = planner.plan()?;
     planned.warnings.iter().for_each(|warning| warn_once(warning));
+    let confirm = confirm.only_if(planned.changes.iter().any(|change| change.destructive));
     confirmed(session, confirm, &planned, || {
+        confirm.recheck(&planned.differences(), || Ok(planner.plan()?.differences()))?;
         send(&session.client, &planned)?;
         report(session, "Applied", &planned)
     })

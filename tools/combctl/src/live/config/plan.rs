@@ -60,6 +60,11 @@ pub(super) struct Planned {
 }
 
 impl Planned {
+    /// The items and values that change, without the counts, which grow with time.
+    pub(super) fn differences(&self) -> Value {
+        self.changes.iter().map(|change| json!([change.item, change.action, change.values])).collect()
+    }
+
     /// The messages that all changes expire; null if the daemon does not count them.
     pub(super) fn expiring(&self) -> Value {
         let counted = || {

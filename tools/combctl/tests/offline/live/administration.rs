@@ -279,6 +279,32 @@ async fn a_prompt_confirms_nothing_that_has_changed_behind_it() {
             "groups seek g --queue $QUEUE --to-end",
             "groups seek g --queue Q --to-start --yes",
         ),
+        (
+            "groups seek Q --queue Q --to-end --create --yes",
+            "groups delete $QUEUE",
+            "contracts set Q Q requiredEffect=a",
+        ),
+        (
+            "groups seek Q --queue Q --to-end --create --yes",
+            "groups rename $QUEUE $QUEUE.2",
+            "contracts set Q Q requiredEffect=a",
+        ),
+        (
+            "contracts set Q g requiredEffect=a",
+            "contracts delete $QUEUE g",
+            "contracts set Q g requiredEffect=b --yes",
+        ),
+        (
+            "contracts set Q g requiredEffect=a",
+            "contracts set $QUEUE g requiredEffect=c",
+            "contracts set Q g requiredEffect=b --yes",
+        ),
+        ("timers schedule Q k 1 --delay 1h", "timers purge $QUEUE", "timers schedule Q k 2 --delay 1h --yes"),
+        (
+            "timers schedule Q k 1 --delay 1h",
+            "timers schedule $QUEUE k 3 --delay 1h",
+            "timers schedule Q k 2 --delay 1h --yes",
+        ),
     ] {
         let cli = Cli::of(&Lane::with("prompt", &["a"]).await);
         cli.text(prepare);
@@ -299,6 +325,33 @@ async fn a_prompt_to_skip_the_backlog_spares_later_messages() {
         confirm(&Cli::of(&lane), &command, async { drop(lane.push(&["c"]).await) }, "y").await;
     assert!(code == 0 && prompt.contains("skipping 1 message"), "{prompt}");
     assert_eq!(lane.ids().await, ["c"]);
+}
+
+#[tokio::test]
+#[ignore = "needs script from util-linux"]
+async fn a_prompt_for_a_file_does_not_revert_a_change_behind_it() {
+    let cli = Cli::of(&Lane::with("prompt", &["a"]).await);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("[queues.{}]\nmaxWaitTimeSeconds = 9000\n", cli.queue)).unwrap();
+    let command = format!("config apply {}", file.path().display());
+    let (_, code, output) =
+        confirm(&cli, &command, async { drop(cli.text("queues configure Q retryLimit=9")) }, "y").await;
+    assert!(code == 2 && output.contains("precondition_failed"), "{code} {output}");
+    assert_eq!(confirm(&cli, &command, async {}, "y").await.1, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs script from util-linux"]
+async fn a_prompt_changes_no_shard_if_one_has_changed_behind_it() {
+    let (cli, _lanes) = super::sharded::deploy().await;
+    let push = |partition| drop(cli.text(&format!("push orders 1 --partition {partition}p")));
+    (0..8).for_each(push);
+    for partition in 0..8 {
+        let (_, code, output) = confirm(&cli, "queues delete orders", async { push(partition) }, "y").await;
+        assert!(code == 2 && output.contains("precondition_failed"), "{code} {output}");
+        assert_eq!(cli.json("queues show orders")["totals"]["total"], 9 + partition);
+    }
+    assert_eq!(confirm(&cli, "queues delete orders", async {}, "y").await.1, 0);
 }
 
 /// Runs a command in a terminal, and replies to its prompt after `meanwhile`. Returns the prompt, the exit status and
