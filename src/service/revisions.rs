@@ -11,10 +11,10 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use super::ephemeral::LazyEphemeral;
-use super::error::PRECONDITION_FAILED;
+use super::error::{CROSS_SHARD, PRECONDITION_FAILED};
 use super::groups::Seek;
 use super::queues::{Mode, SurveyQuery};
-use super::{Error, Service};
+use super::{Error, ErrorKind, Service};
 use crate::broker::protocol::BrokerError;
 pub(crate) use crate::broker::revisions::Object;
 use crate::broker::revisions::{Precondition, ReadDigest, digest_of};
@@ -114,6 +114,22 @@ impl Service {
             }
         };
         Ok(Revision { digest, counts })
+    }
+
+    /// Rejects a target of which this shard has only a part. It is for clients that do not address the shards one by one.
+    pub(crate) fn check_whole(&self, target: &Target) -> Result<(), Error> {
+        let is_part = match target {
+            Target::Stored(Object::Queue(queue) | Object::Options(queue) | Object::Group { queue, .. })
+            | Target::Seek(Seek { queue, partition: None, .. }) => {
+                self.check_pinned(queue, "it").is_err_and(|error| error.code() == CROSS_SHARD)
+            }
+            Target::Stored(Object::Policy(_)) => {
+                self.status.shard.membership().is_some_and(|own| own.assignment.map.shards.len() > 1)
+            }
+            _ => false,
+        };
+        let text = "this concerns several shards, and would change only this one; use combctl, which changes all of them";
+        if is_part { Err(Error::new(ErrorKind::Unprocessable, CROSS_SHARD, text)) } else { Ok(()) }
     }
 
     /// Fails unless the target is as it was at the revision `seen`, and makes `change` check that again.

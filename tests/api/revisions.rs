@@ -183,6 +183,7 @@ async fn a_revision_is_never_ignored() {
         (DELETE_PARTITION, "", 412),
         (DELETE_PARTITION, "\"7\"", 412),
         ("DELETE resources/queues/$Q", &seen, 412),
+        (DELETE_PARTITION, "?", 400),
         ("DELETE dlq?queue=$Q", &seen, 400),
         ("DELETE consumer-groups/$G", &seen, 400),
         (r#"POST configure/batch {"queues":[{"queue":"$Q"}]}"#, &seen, 400),

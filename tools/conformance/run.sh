@@ -15,8 +15,11 @@ claims='{"sub": "billing-ops", "role": "admin", "reconcile": True, "exp": int(ti
 TOKEN="$("$python" -c "import jwt, time; print(jwt.encode($claims, input()))" <secret)"
 "$python" "$root/tools/conformance/populate.py" "$url" >variables
 . ./variables
+# A random Comb-Revision would end each request before the rest of it is examined. tests/api/revisions.rs covers the header.
+curl --silent --show-error --fail "$url/openapi.json" |
+    jq '.paths[][].parameters |= map(select(.name != "Comb-Revision"))' >openapi.json
 run() {
-    timeout 600 venv/bin/schemathesis --config-file "$root/tools/conformance/schemathesis.toml" run "$url/openapi.json" "$@"
+    timeout 600 venv/bin/schemathesis --config-file "$root/tools/conformance/schemathesis.toml" run openapi.json --url "$url" "$@"
 }
 # Deletions come last, so that the other requests find the sample data.
 run --exclude-method DELETE "$@"

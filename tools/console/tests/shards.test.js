@@ -1,7 +1,8 @@
 // The console of a shard.
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { daemon, follow, page, see, signIn, visit } from "./user.js";
+import { startDaemon } from "./daemon.js";
+import { click, daemon, dialog, follow, page, see, signIn, visit } from "./user.js";
 
 test("a shard is named on every page, and links to the others unless it is inactive", async () => {
   const others = page.getByRole("navigation", { name: "Other shards" });
@@ -37,4 +38,23 @@ test("a shard is named on every page, and links to the others unless it is inact
   await visit("/dlq");
   await page.getByRole("alert").getByText("Shard 0 is inactive").waitFor();
   assert.equal(await others.count(), 0);
+});
+
+test("an action on a whole spread queue is rejected, because it would reach only this shard", async (context) => {
+  const own = await startDaemon({ authenticated: false });
+  context.after(() => own.stop());
+  const id = /"id":"(.*?)"/.exec(await own.call("shards"))?.[1];
+  const shards = [
+    { id, urls: [own.url] },
+    { id: "other", urls: ["http://127.0.0.1:1"] },
+  ];
+  const rules = [{ prefix: "shop.", shards: [0, 1] }];
+  await own.call("shards", { shard: 0, map: { deployment: "shop", version: 1, shards, rules } }, "PUT");
+  for (const queue of ["shop.orders", "pinned"]) await own.call("configure", { queue });
+  for (const [queue, text] of Object.entries({ "shop.orders": "use combctl", pinned: "This permanently deletes" })) {
+    await page.goto(`${own.url}/queues/${queue}`);
+    await click("Delete queue");
+    await see(text);
+    assert.equal(await dialog().getByRole("button", { name: "Delete" }).isDisabled(), queue !== "pinned");
+  }
 });

@@ -19,7 +19,7 @@ interface Effect {
 }
 
 export const expiry = ({ messages, unread, complete }: Expiring) =>
-  `It permanently deletes ${complete ? "" : "at least "}${plural(messages, "message")} now${messages ? `, ${count(unread)} of them unread` : ""}.`;
+  `It permanently deletes ${complete ? "" : "at least "}${plural(messages, "message")} now${messages ? `, ${count(unread)} of them unread` : ""}. Others follow as they reach the limit.`;
 
 function EffectNotice({ action, effect }: { action: string; effect: Effect }) {
   const { queuesChanged, retentionChanged, expiring, warnings } = effect;

@@ -79,7 +79,7 @@ function Messages({ query }: { query: Params }) {
     <Empty title="No more matches" />
   ) : (
     <Empty title="No stored message matches">
-      The match must be exact. The message may have expired, or may never have been pushed.{" "}
+      The match must be exact. The message may have expired, or may never have been pushed to this daemon.{" "}
       {query.transactionId && (
         <a href={links.find({ by: "payload", queue: query.queue, value: query.transactionId })}>Search payloads →</a>
       )}

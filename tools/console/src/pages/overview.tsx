@@ -55,7 +55,7 @@ function Totals({ summary, from }: { summary: Summary; from: Resource<Summary> }
       <Stat
         label="Indeterminate"
         value={count(totals.indeterminate)}
-        note={`${count(totals.overdue)} overdue`}
+        note={`${count(totals.overdue)} of them overdue`}
         href="/operations"
       />
       <Stat label="Dead letters" value={count(totals.deadLetters)} note={<AsOf of={from} />} href="/dlq" />

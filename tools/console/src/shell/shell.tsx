@@ -162,6 +162,8 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
   const health = useResource<Health>("/health");
   const summary = useConsole<Summary>("summary");
   const problems = useProblemList();
+  // Without a leader, a node reports the progress of a recovery that has ended.
+  const isLeaderless = problems.data?.problems.some(({ code }) => code === "no_leader") ?? true;
   const runbooks = useRunbooks();
   const [menuOpen, setMenuOpen] = useState(false);
   const main = useRef<HTMLElement>(null);
@@ -219,7 +221,7 @@ export function Shell({ onSignOut }: { onSignOut: () => void }) {
             <main ref={main} tabIndex={-1}>
               <ShardNotice />
               {section !== "/" && <ProblemNotices only={isOutage} />}
-              {health.data && !health.isOld && <Recovery health={health.data} />}
+              {health.data && !health.isOld && !isLeaderless && <Recovery health={health.data} />}
               {page(section, item, summary, runbooks)}
             </main>
           </div>

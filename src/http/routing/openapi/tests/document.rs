@@ -43,7 +43,8 @@ const DESCRIPTION: &str = "A durable queue with partitions, consumer groups, tra
     with a change, and it gets 412 if the object has been changed, replaced or deleted since. The same \
     holds if a deletion would remove, or a seek would skip, more than it would have then; those counts are \
     compared just before the change begins. The progress of workers changes only the revision of a \
-    partition's first message. Other changes reject the header.\n\n\
+    partition's first message. Other changes reject the header. On a shard, a revision of a \
+    policy or of a whole spread queue needs `Comb-Shard`, and gets 422 `cross_shard` without it.\n\n\
     In a cluster, a follower forwards every request to the leader, except `/health`, `/metrics`, \
     `/auth`, `/openapi.json`, the console's files and `GET /api/v1/raft/status`. The follower applies \
     its own browser rules, and the leader checks the token. A node never resends a request whose leader \
@@ -238,7 +239,11 @@ impl Schemas {
     }
 
     fn responses(&mut self, route: &Route) -> Map<String, Value> {
-        let errors = ERRORS.iter().chain(BODY_ERRORS.iter().filter(|_| route.method != "GET"));
+        let errors = ERRORS.iter().chain(
+            BODY_ERRORS
+                .iter()
+                .filter(|(status, ..)| route.method != "GET" || (*status == 422 && route.target.is_some())),
+        );
         let takes_revision = route.target.is_some() || route.example_body.contains(r#""revision""#);
         let errors = errors.chain(REVISION_ERRORS.iter().filter(|_| takes_revision));
         let mut responses: Map<_, _> = errors

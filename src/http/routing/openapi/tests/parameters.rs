@@ -46,10 +46,10 @@ pub(super) fn of(route: &Route, generator: &mut SchemaGenerator) -> Vec<Value> {
             name: "Comb-Revision",
             location: "header",
             required: false,
-            description: "`?` asks for the revision of the object. A revision makes the request conditional."
+            description: "`?` asks a read or a dry run for the revision of its object. A revision makes the request conditional."
                 .into(),
             schema: json_schema!({"type": "string"}),
-            example: Some("?".into()),
+            example: None,
         })
     });
     in_path.chain(in_query).chain(ignored).chain(revision).collect()
