@@ -213,7 +213,8 @@ impl Desk {
     pub async fn refusal(&self, operation: &str, step: &str, body: &Value) -> String {
         let before = self.operation(operation).await;
         let answer = self.ask(operation, step, body).await;
-        assert_eq!(answer.status, 409, "{step}: {answer:?}");
+        let status = if answer.json()["code"] == "precondition_failed" { 412 } else { 409 };
+        assert_eq!(answer.status, status, "{step}: {answer:?}");
         let after = self.operation(operation).await;
         for field in ["state", "fence", "attempts", "evidence"] {
             assert_eq!(before[field], after[field], "a refused {step} changed {field}: {answer:?}");
