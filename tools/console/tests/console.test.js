@@ -1,6 +1,7 @@
 // The console in headless Chromium, against a real daemon with the data of `combctl demo`.
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import { loaded } from "./browser.js";
 import { startDaemon } from "./daemon.js";
 import { click, confirm, daemon, dialog, field, follow, page, pop, problem, see, signIn, visit } from "./user.js";
@@ -94,6 +95,8 @@ test("a decision that a colleague has overtaken is rejected, and the operation c
   await click("Record outcome");
   await dialog().getByRole("alert").waitFor();
   await click("Cancel");
+  // On a slow network, each decision must still name the revision that the one before it has made.
+  await page.route("**/statement", (route) => setTimeout(1000).then(() => route.continue()));
   await click("Record compensation");
   await field("Result id").fill("re_1");
   await field("Reason").fill("refunded");
@@ -104,6 +107,7 @@ test("a decision that a colleague has overtaken is rejected, and the operation c
   await click("Terminate");
   await field("Reason").fill("cancelled after all");
   await confirm("Terminate", "Terminated the operation");
+  await page.unrouteAll({ behavior: "wait" });
   await visit("/operations?view=failed");
   await see("cancelled after all");
 });

@@ -32,19 +32,20 @@ async function draft(queue = "") {
   await field("Payload (JSON)").fill(`"for ${queue}"`);
 }
 
-/** Leaves a draft open until alice's token has expired, and submits it. */
+/** Opens a draft as alice, and submits it with a token of hers that has expired. */
 async function submitTooLate(queue = "") {
   await daemon.call("configure", { queue });
-  const token = tokenOf("alice", "15s");
+  const [token, expired] = [tokenOf("alice", "2h"), { authorization: `Bearer ${tokenOf("alice", "1s")}` }];
   await signIn(`/queues/${queue}`, token);
   await draft(queue);
-  // Otherwise a poll would be rejected before the change.
-  await page.evaluate(() => Object.defineProperty(document, "hidden", { value: true, configurable: true }));
-  const headers = { authorization: `Bearer ${token}` };
   await eventually(
     "the token to expire",
-    async () => (await fetch(`${daemon.url}/auth/me`, { headers })).status === 401,
+    async () => (await fetch(`${daemon.url}/auth/me`, { headers: expired })).status === 401,
   );
+  await page.route("**/api/v1/push*", (route) => {
+    const headers = route.request().headers();
+    return route.continue(headers.authorization === `Bearer ${token}` ? { headers: { ...headers, ...expired } } : {});
+  });
   await click("Push");
   await page.getByRole("dialog", { name: "Sign in again" }).getByText("expired").waitFor();
 }
@@ -84,7 +85,7 @@ test("signing out ends that user's other tabs, and no one else's", async () => {
 
 test("after its token has expired, the same user signs in again and saves the input", async () => {
   await submitTooLate("renewed");
-  for (let presses = 0; presses < 3; presses++) await page.keyboard.press("Escape");
+  await Promise.all(Array.from({ length: 10 }, () => page.keyboard.press("Escape")));
   await enter(page, daemon.token("--role", "write-only"));
   await see("cannot read");
   await enter(page, tokenOf("alice"));

@@ -10,6 +10,7 @@ const COUNTING_RETRY_MS = 500;
 /** The delay after the first failure. It doubles, because a search that times out is expensive to repeat. */
 const RETRY_MS = 1000;
 const MAX_RETRY_MS = 60_000;
+const MAX_RELOAD_WAIT_MS = 5000;
 
 export interface Resource<T> {
   /** The last successful response. It is kept when a refresh fails. */
@@ -24,10 +25,21 @@ export interface Resource<T> {
   error?: ApiError;
 }
 
-/** Reloads everything on the page. */
-export function refresh() {
-  dispatchEvent(new Event("refresh"));
+/** The detail of the event "refresh". Each listener adds its load. */
+type Loads = Promise<void>[];
+
+function reloadAll() {
+  const loads: Loads = [];
+  dispatchEvent(new CustomEvent("refresh", { detail: loads }));
+  return Promise.all(loads);
 }
+
+/** Reloads everything on the page. */
+export const refresh = () => void reloadAll();
+
+/** Like `refresh`, and waits for the new data, unless that takes longer than `MAX_RELOAD_WAIT_MS`. */
+export const refreshed = () =>
+  Promise.race([reloadAll(), new Promise((resolve) => setTimeout(resolve, MAX_RELOAD_WAIT_MS))]);
 
 interface Options<T> {
   load?: (key: string, signal: AbortSignal) => Promise<T>;
@@ -90,7 +102,7 @@ function follow<T>(
     if (isDue && !running && !document.hidden) void run();
   };
 
-  addEventListener("refresh", () => void run(), { signal: mounted });
+  addEventListener("refresh", (event) => (event as CustomEvent<Loads>).detail.push(run()), { signal: mounted });
   addEventListener("pulse", check, { signal: mounted });
   mounted.addEventListener("abort", () => running?.abort());
   void run();

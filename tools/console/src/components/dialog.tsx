@@ -2,7 +2,7 @@
 import { createContext, type ComponentChildren } from "preact";
 import { useContext, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError } from "../api/client";
-import { refresh } from "../api/resource";
+import { refresh, refreshed } from "../api/resource";
 import { submitted, type Values } from "./forms";
 import { Notice } from "./layout";
 import { Text } from "./text";
@@ -11,6 +11,16 @@ const TOAST_MS = 10_000;
 
 export const focusFirstField = (parent: HTMLElement | null) =>
   parent?.querySelector<HTMLElement>(":is(input, select, textarea):enabled")?.focus();
+
+/**
+ * A browser closes any dialog at the second Escape, and the third could then close the dialog below it. Returns a
+ * function that restores the key.
+ */
+function ignoreEscape() {
+  const ignore = (event: KeyboardEvent) => event.key === "Escape" && event.preventDefault();
+  addEventListener("keydown", ignore);
+  return () => removeEventListener("keydown", ignore);
+}
 
 /** Without `onClose`, the user cannot dismiss it, and it hides the page. */
 export function Modal({
@@ -35,6 +45,7 @@ export function Modal({
     return () => dialog?.close();
   }, []);
   useLayoutEffect(() => (drawer ? hostStatus() : undefined), []);
+  useLayoutEffect(() => (onClose ? undefined : ignoreEscape()), []);
   const cancel = (event: Event) => {
     event.preventDefault();
     if (!locked || !event.cancelable) onClose?.();
@@ -45,7 +56,7 @@ export function Modal({
       class={drawer ? "drawer" : onClose ? "" : "covering"}
       aria-label={title}
       onCancel={cancel}
-      // A browser closes any dialog at the second Escape.
+      // Other gestures, such as Back on a phone, cannot be ignored twice.
       onClose={() => onClose || ref.current?.showModal()}
     >
       <header>
@@ -149,6 +160,7 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState("");
   const [plan, setPlan] = useState<Plan & { values: string }>();
+  const form = useRef<HTMLFormElement>(null);
   const submit = async (values: Values) => {
     setBusy(true);
     setError("");
@@ -156,9 +168,14 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
       // The form can be edited while a preview is loading.
       const result = await (plan?.values === JSON.stringify(values) ? plan.apply() : run(values));
       if (typeof result === "string") {
+        // Until the page shows the change, its actions would name the old revision and be rejected.
+        await refreshed();
         toast(result);
-        open(null);
-      } else setPlan({ ...result, values: JSON.stringify(values) });
+        // A change that navigates has closed the dialog already, and another may be open by now.
+        if (form.current) open(null);
+        return;
+      }
+      setPlan({ ...result, values: JSON.stringify(values) });
     } catch (cause) {
       setError(asError(cause).message);
       setPlan(undefined);
@@ -168,7 +185,7 @@ export function Confirm({ title, verb, danger, disabled, run, children }: Confir
   };
   return (
     <Modal title={title} locked={busy} onClose={() => open(null)}>
-      <form onInput={() => setPlan(undefined)} onSubmit={(event) => void submit(submitted(event))}>
+      <form ref={form} onInput={() => setPlan(undefined)} onSubmit={(event) => void submit(submitted(event))}>
         <div class="stack">{children}</div>
         <footer>
           {plan?.summary}
