@@ -9,7 +9,7 @@ export CI=true
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0
 # The tests try all their cases, with debug assertions.
 export TESTKIT_THOROUGH=1 CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true
-# The tests run on an optimized library. The release build only checks its configuration, installation and packaging.
+# The tests run on optimized libraries. The release build only checks its configuration, installation and packaging.
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=0
 # Builds outside the clone do not read .cargo/config.toml, and would otherwise compile zstd and its dependents again.
 HOST_CFLAGS="$(sed -n '/^HOST_CFLAGS/,/"""$/p' "$root/.cargo/config.toml" | grep -o -- '-D[A-Z0-9_]*' | paste -sd ' ')"
@@ -80,10 +80,6 @@ step_toolchain() { tools/packaging/check-aarch64.sh --fetch; }
 step build main "" "compile the tests and their programs"
 step_build() { cargo test --locked --workspace --no-run; }
 
-# It comes first in its lane, because it replaces the build of the library.
-step size release "" "crates and lines of IR, against the recorded counts"
-step_size() { benches/run.py size --check; }
-
 step release release "" "compile combd with the release profile"
 step_release() {
     cargo build --locked --release --bin combd
@@ -94,12 +90,12 @@ step_release() {
 step install release release "the manual's install command; the tools reuse the daemon's build"
 step_install() {
     cargo build --locked --release -p combctl 2>&1 | tee "$scratch/combctl.log"
-    if grep 'Compiling comb ' "$scratch/combctl.log"; then
-        echo "the library was compiled again; select the features that combctl needs in Cargo.toml too" >&2
+    if grep 'Compiling comb-' "$scratch/combctl.log"; then
+        echo "a library was compiled again; select the features that combctl needs in that crate's Cargo.toml too" >&2
         return 1
     fi
-    # `cargo install --git` reuses this build without comparing the sources, but does not read .cargo/config.toml.
-    RUSTC_WORKSPACE_WRAPPER="$PWD/.cargo/rustc.sh" tools/packaging/test-install.sh "$scratch/installed"
+    # `cargo install --git` reuses this build without comparing the sources.
+    tools/packaging/test-install.sh "$scratch/installed"
     install -D -t "$work/bin" "$scratch/installed/bin/combctl"
 }
 

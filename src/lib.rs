@@ -44,73 +44,12 @@
 //! ```
 //!
 //! `docs/libraries/EMBEDDING.md` in the repository covers threads, async code and error handling.
-//!
-//! The features `unstable` and `sim` expose internals to the repository's tools, and can change in any release.
 
-#![cfg_attr(not(feature = "sim"), allow(unreachable_pub, reason = "features export these items"))]
-
-// Calls only go down: `http`, `embedded` → `service` → `broker` → `engine` → `log`, `index`, `cursor` → `format`, `io`.
-// The hidden modules are public for `combd`, the tools and the tests. They can change in any release.
-
-#[doc(hidden)]
-pub mod archive;
-#[doc(hidden)]
-pub mod auth;
-#[doc(hidden)]
-pub mod broker;
-mod cache;
-mod chunked;
-mod cluster;
-#[doc(hidden)]
-pub mod config;
-#[doc(hidden)]
-pub mod cursor;
-#[doc(hidden)]
-pub mod daemon;
-mod embedded;
-#[doc(hidden)]
-pub mod encryption;
-#[doc(hidden)]
-pub mod engine;
-mod ephemeral;
-#[doc(hidden)]
-pub mod format;
-#[doc(hidden)]
-pub mod http;
-#[doc(hidden)]
-pub mod index;
-#[doc(hidden)]
-pub mod io;
-#[doc(hidden)]
-pub mod log;
-mod memory;
-#[doc(hidden)]
-pub mod meters;
-mod problems;
-#[doc(hidden)]
-pub mod replication;
-mod scrub;
-mod service;
-mod sharded;
-mod shards;
-mod sorted;
-mod sync;
-mod tasks;
-#[doc(hidden)]
-pub mod telemetry;
-#[doc(hidden)]
-pub mod types;
-#[cfg(feature = "unstable")]
-#[doc(hidden)]
-pub mod unstable;
-#[doc(hidden)]
-pub mod wiring;
-
-pub use embedded::{
+pub use comb_server::embedded::{
     Ack, Acked, Builder, Comb, Committed, Contract, Entry, Evidence, Extended, Message, Operation, Pop, Push,
     Pushed, Put, QueueConfig, Start, Step, Transaction,
 };
-pub use service::{Error, ErrorKind};
+pub use comb_server::service::{Error, ErrorKind};
 
 #[cfg(doctest)]
 #[doc = include_str!("../docs/libraries/EMBEDDING.md")]

@@ -1,16 +1,15 @@
 //! combd: reads its configuration, starts its log, runs the daemon.
 
+#[cfg(not(feature = "system-allocator"))]
+mod allocator;
+
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use comb::config::{ConfigError, Startup};
-use comb::daemon::run_node;
-use comb::telemetry;
-use comb::wiring::{effective_toml, fit_node_connections, load_broker_settings};
-
-#[cfg(not(feature = "system-allocator"))]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use comb_broker::config::{ConfigError, Startup};
+use comb_server::daemon::run_node;
+use comb_server::telemetry;
+use comb_server::wiring::{effective_toml, fit_node_connections, load_broker_settings};
 
 /// The configuration is wrong.
 const EXIT_CONFIGURATION: u8 = 2;
@@ -24,21 +23,10 @@ fn abort_on_panic() {
     }));
 }
 
-/// After its purge delay, mimalloc returns all free memory of the process on whichever thread allocates next. That can
-/// stall requests for tens of milliseconds. With a longer delay, the daemon's periodic release always comes first.
-#[cfg(not(feature = "system-allocator"))]
-fn configure_allocator() {
-    const PURGE_DELAY_MS: std::ffi::c_long = 30_000;
-    if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, PURGE_DELAY_MS);
-    }
-    comb::io::set_memory_release(|| mimalloc::collect(true));
-}
-
 fn main() -> ExitCode {
     abort_on_panic();
     #[cfg(not(feature = "system-allocator"))]
-    configure_allocator();
+    allocator::configure();
     let loaded = Startup::load(std::env::args_os(), std::env::vars_os())
         .and_then(|startup| Ok((load_broker_settings(&startup.settings)?, startup)));
     let (broker, Startup { settings, print, warnings }) = match loaded {

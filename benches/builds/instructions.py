@@ -164,7 +164,7 @@ def measure(combd: Path, loads: Iterable[str], keep: Path | None, pause: float =
                     messages = LOADS[name](client)
                     subprocess.run(["callgrind_control", "--dump", str(daemon.pid)], check=True, capture_output=True)
                     threads = list(Path(home).glob(f"count.{number}-*"))
-                    storage = max(threads, key=lambda profile: profile.read_text().count("comb::broker::state"))
+                    storage = max(threads, key=lambda profile: profile.read_text().count("broker::state"))
                     results[name] = sum(map(total, threads)) / messages, total(storage) / messages
                     if keep:
                         keep.mkdir(parents=True, exist_ok=True)

@@ -7,7 +7,6 @@ import unittest
 from pathlib import Path
 
 from builds.instructions import increases
-from builds.size import crates, instruction_lines
 from compare.comparison import Comparison
 from harness import Json, paired_cells, resume, update_block
 from scale.stalls import Sample, window
@@ -55,11 +54,6 @@ class Reports(unittest.TestCase):
     def test_an_instruction_count_may_rise_by_five_percent(self) -> None:
         counts = {"lower": 900, "tolerated": 1050, "risen": 1051}
         self.assertEqual(increases(dict.fromkeys(counts, 1000), counts), ["risen"])
-
-    def test_the_size_of_a_build_counts_distinct_crates_and_only_instructions(self) -> None:
-        self.assertEqual(crates("syn v2.0.1\nsyn v3.0.0\nsyn v2.0.1 (*)\n\n"), 2)
-        module = b"define void @f() {\nstart:\n  ; a comment\n  invoke void @g()\n      to label %end\n  ret void\n}\n"
-        self.assertEqual(instruction_lines(module.splitlines()), 2)
 
     def test_ratios_are_formed_within_rounds(self) -> None:
         rest = {"p99_ms": 1, "resident_mib": 1, "anonymous_mib": 1}

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use comb::config::Startup;
-use comb::http::fuzzing::take_peak_charge;
+use comb_broker::config::Startup;
+use comb_server::http::take_peak_charge;
 use serde_json::Value;
 
 use crate::HEAP;
@@ -88,8 +88,8 @@ impl Bench {
         ];
         let arguments = flags.map(OsString::from).into_iter().chain([directory]);
         let settings = Startup::load(arguments, std::iter::empty()).unwrap().settings;
-        let broker = comb::wiring::load_broker_settings(&settings).unwrap();
-        std::thread::spawn(move || comb::daemon::run_node(settings, broker));
+        let broker = comb_server::wiring::load_broker_settings(&settings).unwrap();
+        std::thread::spawn(move || comb_server::daemon::run_node(settings, broker));
         let mut bench =
             Bench { port, socket: None, line: String::with_capacity(1024), faults: Vec::new(), sent: 0 };
         let is_ready = (0..6000).any(|_| {

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use comb::io::Clock;
-use comb::meters::history::{History, Window};
-use comb::meters::{Event, Meters};
+use comb_storage::io::Clock;
+use comb_storage::meters::{Event, History, Meters, Window};
 
 use crate::HEAP;
 use crate::harness::isolated;

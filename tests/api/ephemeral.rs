@@ -1,4 +1,4 @@
-//! Ephemeral queues over HTTP. The delivery rules have a model test in `src/ephemeral`.
+//! Ephemeral queues over HTTP. The delivery rules have a model test in `src/broker/ephemeral`.
 
 use std::sync::Arc;
 use std::time::Duration;

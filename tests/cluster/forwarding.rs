@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use comb::auth::Signer;
+use comb_broker::auth::Signer;
 use serde_json::json;
 
 use super::*;

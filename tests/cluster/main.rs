@@ -18,8 +18,8 @@ mod upgrade;
 
 use std::time::Duration;
 
-use comb::config::Startup;
-use comb::wiring::broker_settings;
+use comb_broker::config::Startup;
+use comb_broker::runtime::broker_settings;
 use serde_json::Value;
 use testkit::SMALL_FILES;
 use testkit::api::Api;
@@ -34,7 +34,7 @@ const NO_ELECTIONS: &str = "--cluster-election-ms=10000";
 fn init(data: &std::path::Path, address: &str) {
     let arguments = ["combd"].iter().chain(SMALL_FILES).map(Into::into);
     let config = Startup::load(arguments, std::iter::empty()).unwrap().settings;
-    comb::replication::init(data, address, &broker_settings(&config).engine).unwrap();
+    comb_cluster::replication::init(data, address, &broker_settings(&config).engine).unwrap();
 }
 
 async fn start(size: usize, flags: &[&str]) -> Cluster {

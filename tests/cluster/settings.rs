@@ -1,6 +1,6 @@
 //! Members whose settings differ.
 
-use comb::auth::Signer;
+use comb_broker::auth::Signer;
 use rustix::process::Signal;
 use serde_json::json;
 use testkit::keys::KeyFile;

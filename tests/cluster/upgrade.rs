@@ -41,7 +41,7 @@ async fn the_first_upgraded_member_says_what_it_waits_for_and_the_others_complet
 
     cluster.nodes.iter().for_each(|node| node.daemon.launch());
     for node in &cluster.nodes {
-        node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
+        node.wait_for(|status| status["formatVersion"] == comb_storage::format::FORMAT_VERSION).await;
         node.wait_until_voter().await;
     }
     assert_eq!(through(first, &lane).pop_with(&[]).await.ids(), ["a", "b"]);

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb::broker::operation::step::StepKind;
-use comb::broker::operation::steps::{Standing, rule};
+use comb_broker::operation::StepKind;
+use comb_broker::operation::steps::{Standing, rule};
 use serde_json::{Value, json};
 use testkit::desk::{Desk, Job, contract, text};
 use testkit::lane::LEASE_OVER;

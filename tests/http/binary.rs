@@ -1,19 +1,17 @@
 //! The binary forms against the scripted broker: what of them reaches it, and what its claims become.
 
-use crate::entries_in;
 use bytes::Bytes;
-use comb::broker::protocol::pop::{Piece, PopReply, Source};
-use comb::broker::protocol::{PushGroup, Reference, TransactionReply};
-use comb::broker::queue::push::PushWork;
-use comb::broker::queue::transaction::TransactionWork;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::config::Config;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::types::{LeaseId, MessageId, Offset};
+use comb_broker::config::Config;
+use comb_broker::protocol::{Piece, PopReply, PushGroup, Reference, Source, TransactionReply};
+use comb_broker::queue::{PushWork, TransactionWork};
+use comb_broker::runtime::PopTask;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::types::{LeaseId, MessageId, Offset};
 use serde_json::{Value, json};
 use testkit::frames::{FRAMES, Group, IDS, SHORT, decode, packed, push, transaction, zstd};
 
+use crate::entries_in;
 use crate::harness::{Act, LEASE, LOG, claim, items, output, run, scripted, start, usual};
 
 const A: u128 = 0x0193_0000_0000_7000_8000_0000_0000_0a01;
@@ -309,7 +307,7 @@ async fn a_binary_transaction_answers_its_head_first() {
 async fn a_binary_transaction_that_rolls_back_looks_like_any_other() {
     let server = scripted(Config::defaults(), |_| {
         output::<TransactionWork>(TransactionReply::RolledBack {
-            reason: comb::broker::protocol::RollbackReason::Duplicate,
+            reason: comb_broker::protocol::RollbackReason::Duplicate,
             error: "x; the transaction rolled back".to_owned(),
         })
     })

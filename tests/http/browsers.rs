@@ -1,6 +1,6 @@
 //! Requests that a web page causes are rejected; those of other programs and of allowed pages pass.
 
-use comb::config::Startup;
+use comb_broker::config::Startup;
 
 use crate::harness::{Answer, Server, start};
 

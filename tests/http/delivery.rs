@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use comb::broker::delivery::tasks::CancelPoll;
-use comb::broker::protocol::pop::{InflatedPlace, Source};
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::config::Config;
-use comb::format::entry::skip;
-use comb::format::packed::head;
-use comb::format::run::{Packing, RUN_HEADER_BYTES, RunHeader};
-use comb::io::ReadAt;
-use comb::types::{IdHash, MessageId};
+use comb_broker::config::Config;
+use comb_broker::delivery::CancelPoll;
+use comb_broker::protocol::{InflatedPlace, Source};
+use comb_broker::runtime::PopTask;
+use comb_storage::format::entry::skip;
+use comb_storage::format::packed::head;
+use comb_storage::format::run::{Packing, RUN_HEADER_BYTES, RunHeader};
+use comb_storage::io::ReadAt;
+use comb_storage::types::{IdHash, MessageId};
 use testkit::frames::{FRAMES, decode, section};
 use tokio::time::{sleep, timeout};
 

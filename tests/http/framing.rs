@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use comb::broker::protocol::pop::PopReply;
-use comb::broker::queue::push::PushWork;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::protocol::PopReply;
+use comb_broker::queue::PushWork;
+use comb_broker::runtime::PopTask;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 

@@ -5,38 +5,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use comb::broker::delivery::ack::AckWork;
-use comb::broker::delivery::tasks::{ExtendLease, ReturnLease};
-use comb::broker::protocol::pop::{Claim, Piece, PopReply, Source};
-use comb::broker::protocol::{
-    AckVerdict, BrokerError, ExtendReply, PushGroup, PushVerdict, Pushed, TransactionReply,
+use comb_broker::config::Config;
+use comb_broker::delivery::{AckWork, ExtendLease, ReturnLease};
+use comb_broker::protocol::{
+    AckVerdict, BrokerError, Claim, ExtendReply, Piece, PopReply, PushGroup, PushVerdict, Pushed, Source,
+    TransactionReply,
 };
-use comb::broker::query::browse::BrowseWork;
-use comb::broker::query::browse::message::MessageWork;
-use comb::broker::query::dead_letters::list::ListWork;
-use comb::broker::query::evidence_bytes::MeasureEvidence;
-use comb::broker::query::reads::changed::{Changed, ChangedQueue, ChangedWork};
-use comb::broker::query::reads::fetch::{FetchWork, Fetched};
-use comb::broker::query::reads::times::{TimeFound, TimesWork};
-use comb::broker::query::survey::TakeSurvey;
-use comb::broker::queue::dead_letters::removal::RemovalWork;
-use comb::broker::queue::push::PushWork;
-use comb::broker::queue::queues::{Configuration, OwnChange, QueueChange};
-use comb::broker::queue::recreation::FindQueueUsers;
-use comb::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use comb::broker::queue::transaction::TransactionWork;
-use comb::broker::runtime::handle::Handle;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::broker::runtime::inbox::{Inbox, Received};
-use comb::broker::runtime::status::{Phase, Status};
-use comb::broker::staging::task::{AnyOutput, Responder, Task};
-use comb::config::Config;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::format::run::{Packing, RunForm, RunHeader};
-use comb::http::{App, server};
-use comb::io::{Clock, IdSource};
-use comb::types::{LeaseId, LogId, LogTime, MessageId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+use comb_broker::query::{
+    BrowseWork, Changed, ChangedQueue, ChangedWork, FetchWork, Fetched, ListWork, MeasureEvidence,
+    MessageWork, TakeSurvey, TimeFound, TimesWork,
+};
+use comb_broker::queue::{
+    ChangeQueue, Configuration, DeleteQueue, FindQueueUsers, OwnChange, PushWork, QueueChange, RemovalWork,
+    TransactionWork,
+};
+use comb_broker::runtime::{Handle, Inbox, Phase, PopTask, Received, Status};
+use comb_broker::staging::task::{AnyOutput, Responder, Task};
+use comb_server::http::{App, server};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::format::run::{Packing, RunForm, RunHeader};
+use comb_storage::io::{Clock, IdSource};
+use comb_storage::types::{
+    LeaseId, LogId, LogTime, MessageId, Offset, PartitionId, QueueId, QueueOptions, WallTime,
+};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

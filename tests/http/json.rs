@@ -1,12 +1,11 @@
 //! JSON at its edges: what is kept to the byte, what is refused, and that refusals are always JSON themselves.
 
-use crate::entries_in;
-use comb::broker::delivery::ack::AckWork;
-use comb::broker::protocol::AckStatus;
-use comb::broker::protocol::pop::Source;
-use comb::broker::queue::push::PushWork;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::delivery::AckWork;
+use comb_broker::protocol::{AckStatus, Source};
+use comb_broker::queue::PushWork;
 
+use crate::entries_in;
 use crate::harness::{Act, claim, items, run, scripted, start};
 
 /// Payloads that must come back as they were sent.

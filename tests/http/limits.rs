@@ -1,7 +1,7 @@
 //! Limits, each exact: one below, at it, one above.
 
-use comb::broker::queue::push::PushWork;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::queue::PushWork;
 
 use crate::harness::{items, start};
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use comb::broker::query::survey::{Counts, QueueRow, Survey, TakeSurvey};
-use comb::config::Config;
-use comb::types::{QueueId, QueueOptions, WallTime};
+use comb_broker::config::Config;
+use comb_broker::query::{Counts, QueueRow, Survey, TakeSurvey};
+use comb_storage::types::{QueueId, QueueOptions, WallTime};
 use testkit::wait;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, sleep};

@@ -22,8 +22,8 @@ mod shapes;
 mod slow;
 mod stalls;
 
-use comb::format::DecodeError;
-use comb::format::entry::Entry;
+use comb_storage::format::DecodeError;
+use comb_storage::format::entry::Entry;
 
 /// Decodes consecutive unbound entries, up to the first error.
 fn entries_in(mut rest: &[u8]) -> impl Iterator<Item = Result<Entry<'_>, DecodeError>> {

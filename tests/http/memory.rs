@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use comb::broker::queue::push::PushWork;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::queue::PushWork;
 use serde_json::json;
 use testkit::Daemon;
 

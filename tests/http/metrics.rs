@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use comb::broker::query::survey::TakeSurvey;
-use comb::broker::queue::push::PushWork;
-use comb::broker::runtime::status::Phase;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::query::TakeSurvey;
+use comb_broker::queue::PushWork;
+use comb_broker::runtime::Phase;
 
 use super::harness::{Act, Client, items, recovering, scripted, usual};
 

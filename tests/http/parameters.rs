@@ -1,8 +1,8 @@
 //! Unambiguous input is accepted. Input that would be misread with lasting effect never reaches the broker.
 
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::delivery::ExtendLease;
+use comb_broker::runtime::PopTask;
 use testkit::Daemon;
 
 use crate::harness::{Client, items, start};

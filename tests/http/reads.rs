@@ -1,9 +1,9 @@
 //! What fetches take of the memory that all requests share.
 
-use comb::broker::protocol::pop::{Piece, Source};
-use comb::broker::query::reads::fetch::{FetchWork, Fetched};
-use comb::config::Config;
-use comb::types::Offset;
+use comb_broker::config::Config;
+use comb_broker::protocol::{Piece, Source};
+use comb_broker::query::{FetchWork, Fetched};
+use comb_storage::types::Offset;
 
 use crate::harness::{Act, output, run, scripted};
 

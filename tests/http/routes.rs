@@ -1,10 +1,9 @@
 //! Paths, methods, names in paths, queries.
 
-use comb::broker::protocol::pop::PopTarget;
-use comb::broker::queue::tasks::DeleteQueue;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::broker::runtime::status::Phase;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::protocol::PopTarget;
+use comb_broker::queue::DeleteQueue;
+use comb_broker::runtime::{Phase, PopTask};
 
 use crate::harness::{Client, recovering, start};
 

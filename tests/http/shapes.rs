@@ -2,27 +2,21 @@
 
 use std::sync::Arc;
 
-use crate::entries_in;
-use comb::broker::delivery::ack::AckWork;
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::protocol::pop::{Autopilot, Conflation, Piece, PopReply, Source, StartRequest};
-use comb::broker::protocol::{
-    AckRefusal, AckStatus, AckVerdict, BrokerError, ExtendReply, Patch, Reference, RollbackReason,
-    TransactionReply,
+use comb_broker::config::Config;
+use comb_broker::delivery::{AckWork, ExtendLease};
+use comb_broker::protocol::{
+    AckRefusal, AckStatus, AckVerdict, Autopilot, BrokerError, Conflation, ExtendReply, Patch, Piece,
+    PopReply, Reference, RollbackReason, Source, StartRequest, TransactionReply,
 };
-use comb::broker::query::browse::{BrowseWork, MessagePage, Slice};
-use comb::broker::query::dead_letters::list::{DeadLetterPage, DeadLetterRow, ListWork};
-use comb::broker::queue::dead_letters::bulk::ReplayLetters;
-use comb::broker::queue::push::PushWork;
-use comb::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use comb::broker::queue::transaction::TransactionWork;
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::config::Config;
-use comb::format::id_hash;
-use comb::types::{DeadLetterId, MessageId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
+use comb_broker::query::{BrowseWork, DeadLetterPage, DeadLetterRow, ListWork, MessagePage, Slice};
+use comb_broker::queue::{ChangeQueue, DeleteQueue, PushWork, ReplayLetters, TransactionWork};
+use comb_broker::runtime::PopTask;
+use comb_storage::format::id_hash;
+use comb_storage::types::{DeadLetterId, MessageId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
 use serde_json::{Value, json};
 use testkit::frames::decode;
 
+use crate::entries_in;
 use crate::harness::{Act, LEASE, LOG, claim, items, output, run, scripted, start};
 
 #[tokio::test]

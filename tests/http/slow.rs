@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use comb::broker::protocol::pop::{PopReply, Source};
-use comb::broker::runtime::handle::polls::PopTask;
-use comb::broker::runtime::status::Phase;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::protocol::{PopReply, Source};
+use comb_broker::runtime::{Phase, PopTask};
 use testkit::wait;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,8 +1,8 @@
 //! What clients see while storage is stalled, and when they resend a request afterwards.
 
-use comb::broker::protocol::{RollbackReason, TransactionReply};
-use comb::broker::queue::transaction::TransactionWork;
-use comb::config::Config;
+use comb_broker::config::Config;
+use comb_broker::protocol::{RollbackReason, TransactionReply};
+use comb_broker::queue::TransactionWork;
 use testkit::Daemon;
 
 use crate::harness::{Act, Client, output, scripted, usual};

@@ -363,14 +363,13 @@ fn the_log_is_json_in_utc() {
 
 #[test]
 fn storage_that_fails_is_status_74() {
-    use comb::broker::runtime::inbox::Inbox;
-    use comb::broker::runtime::start::Running;
-    use comb::broker::runtime::storage::Ended;
-    use comb::daemon::run;
-    use comb::io::{Clock, IdSource};
-    use comb::types::LogId;
+    use comb_broker::runtime::start::Running;
+    use comb_broker::runtime::{Ended, Inbox};
+    use comb_server::daemon::run;
+    use comb_storage::io::{Clock, IdSource};
+    use comb_storage::types::LogId;
 
-    let mut config = comb::config::Config::defaults();
+    let mut config = comb_broker::config::Config::defaults();
     config.port = 0;
     let code = run(config, |status| {
         let ids = IdSource::seeded(Clock::system(), 1);

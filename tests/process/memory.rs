@@ -5,14 +5,14 @@
 //! budgets are those of the design: 200 bytes for an idle partition, 32 for an idle cursor. One test, so that nothing
 //! else of this process takes memory meanwhile.
 
-use comb::broker::state::State;
-use comb::engine::machine::Machine;
-use comb::format::delta::{
+use comb_broker::state::State;
+use comb_storage::engine::Machine;
+use comb_storage::format::delta::{
     Cause, CursorDelta, CursorState, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
 };
-use comb::format::index::{IndexInfo, SpanRow};
-use comb::format::trace::TraceDef;
-use comb::types::{
+use comb_storage::format::index::{IndexInfo, SpanRow};
+use comb_storage::format::trace::TraceDef;
+use comb_storage::types::{
     FileNumber, GroupId, LogId, LogTime, Offset, PartitionId, QueueId, QueueOptions, TraceId, WallTime,
 };
 

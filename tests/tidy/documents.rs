@@ -205,7 +205,7 @@ fn the_index_lists_every_page() {
 
 #[test]
 fn the_reference_lists_every_setting() {
-    let table = fs::read_to_string(root().join("src/config/settings.rs")).unwrap();
+    let table = fs::read_to_string(root().join("src/broker/config/settings.rs")).unwrap();
     let page = fs::read_to_string(root().join("docs/reference/SETTINGS.md")).unwrap();
     // Of the strings in the table, the keys are those that have a dot and only lower-case letters and underscores.
     let table = table.split_once("const SETTINGS").unwrap().1.split("#[cfg(test)]").next().unwrap();

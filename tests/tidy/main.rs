@@ -3,10 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod broker;
-mod cycles;
 mod documents;
-mod layers;
-mod paths;
 mod problems;
 mod sources;
 mod system;

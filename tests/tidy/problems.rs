@@ -6,7 +6,7 @@ use crate::workspace::{report, root, rust};
 
 #[test]
 fn every_problem_has_a_runbook_entry_and_a_test() {
-    let [codes, reference] = ["src/problems/codes.rs", "docs/reference/PROBLEMS.md"]
+    let [codes, reference] = ["src/storage/problems/codes.rs", "docs/reference/PROBLEMS.md"]
         .map(|path| read_to_string(root().join(path)).unwrap());
     let sources = rust();
     let tests = sources.iter().filter(|source| source.path.contains("tests/"));

@@ -77,7 +77,13 @@ fn shared_code_is_a_crate_and_not_a_path_include() {
 
 #[test]
 fn targets_without_a_test_harness_contain_no_tests() {
-    let targets = ["src/main.rs", "tools/combsim/src/main.rs", "tools/fuzz/targets", "tools/testkit/src"];
+    let targets = [
+        "src/main.rs",
+        "src/allocator.rs",
+        "tools/combsim/src/main.rs",
+        "tools/fuzz/targets",
+        "tools/testkit/src",
+    ];
     let has_tests = |text: &str| text.contains("#[test]") || text.contains("#[tokio::test");
     let sources = rust().into_iter().filter(|source| source.is_below(&targets) && has_tests(&source.text));
     let faults: Vec<String> = sources.map(|source| source.path).collect();

@@ -4,12 +4,12 @@ use crate::workspace::{daemon, report, rust};
 
 /// Who may touch what the operating system offers: text to look for, and where it may stand.
 const SYSTEM: &[(&str, &[&str])] = &[
-    ("std::fs", &["src/io", "src/config", "src/auth/files.rs"]),
-    ("std::thread", &["src/io"]),
-    ("SystemTime", &["src/io", "src/telemetry.rs"]),
-    ("rand::", &["src/io"]),
-    ("io_uring::", &["src/io"]),
-    ("libc::", &["src/io"]),
+    ("std::fs", &["src/storage/io", "src/broker/config", "src/broker/auth/files.rs"]),
+    ("std::thread", &["src/storage/io"]),
+    ("SystemTime", &["src/storage/io", "src/server/telemetry.rs"]),
+    ("rand::", &["src/storage/io"]),
+    ("io_uring::", &["src/storage/io"]),
+    ("libc::", &["src/storage/io"]),
 ];
 
 /// Names of `std::thread` that start no thread.
@@ -17,23 +17,22 @@ const HARMLESS: &[&str] = &["std::thread::JoinHandle", "std::thread::available_p
 
 /// Where tokio may be used: HTTP, what starts it, and the channel between it and the storage thread.
 const TOKIO: &[&str] = &[
-    "src/archive/store.rs",
-    "src/archive/transport.rs",
-    "src/auth/authenticator.rs",
-    "src/http",
-    "src/service",
-    "src/scrub",
-    "src/replication/api.rs",
-    "src/embedded",
-    "src/ephemeral/subscriptions.rs",
+    "src/cluster/archive/store.rs",
+    "src/cluster/archive/transport.rs",
+    "src/broker/auth/authenticator.rs",
+    "src/server/http",
+    "src/server/service",
+    "src/cluster/scrub",
+    "src/cluster/replication/api.rs",
+    "src/server/embedded",
+    "src/broker/ephemeral/subscriptions.rs",
     "src/broker/runtime",
     "src/broker/staging/task.rs",
-    "src/daemon.rs",
-    "src/daemon",
-    "src/cluster",
-    "src/main.rs",
-    "src/tasks.rs",
-    "src/wiring.rs",
+    "src/server/daemon.rs",
+    "src/server/daemon",
+    "src/cluster/peers",
+    "src/broker/tasks.rs",
+    "src/server/wiring.rs",
 ];
 
 #[test]
@@ -48,10 +47,11 @@ fn the_operating_system_is_reached_through_io_only() {
                 }
             }
             // HTTP has timeouts by tokio's clock; what is decided or stored uses the clock that io hands down.
-            if line.contains("std::time") && line.contains("Instant") && !source.is_below(&["src/io"]) {
+            if line.contains("std::time") && line.contains("Instant") && !source.is_below(&["src/storage/io"])
+            {
                 faults.push(format!("{}:{number}: std::time::Instant", source.path));
             }
-            if (line.contains("tokio::") || line.contains("crate::tasks")) && !source.is_below(TOKIO) {
+            if (line.contains("tokio::") || line.contains("tasks::spawn")) && !source.is_below(TOKIO) {
                 faults.push(format!("{}:{number}: tokio", source.path));
             }
         }
@@ -73,8 +73,8 @@ fn unsafe_is_in_io_only_and_says_why() {
             if !unsafe_code.iter().any(|text| code.contains(text)) || source.path == file!() {
                 continue;
             }
-            if !source.path.starts_with("src/io/") {
-                faults.push(format!("{}:{}: unsafe outside src/io", source.path, number + 1));
+            if !source.path.starts_with("src/storage/io/") {
+                faults.push(format!("{}:{}: unsafe outside src/storage/io", source.path, number + 1));
             }
             let above = lines.iter().take(number).rev().take(6).chain([line]);
             if !above.into_iter().any(|l| l.contains("SAFETY") || l.contains("# Safety")) {

@@ -4,7 +4,7 @@ import { basename, join } from "node:path";
 import { build } from "esbuild";
 
 const root = import.meta.dirname;
-const outdir = join(root, "../../src/http/routes/console/assets");
+const outdir = join(root, "../../src/server/http/routes/console/assets");
 const LICENSES = { preact: "LICENSE", uplot: "LICENSE", "jsonc-parser": "LICENSE.md" };
 const banner = "/* Generated from tools/console; do not edit. Third-party licences: /assets/licenses.txt */";
 

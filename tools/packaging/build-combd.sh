@@ -17,18 +17,18 @@ rm -rf "$work"
 mkdir -p "$work/bin"
 build=(cargo build --locked --profile dist -p comb -p combctl -p combload)
 
-# Cargo does not see the wrapper's flags. The dependencies are therefore reused, and the library must be removed by hand.
-remove_library() {
-    cargo clean --quiet --profile dist -p comb
+# Cargo does not see the wrapper's flags. The dependencies are therefore reused, and the libraries must be removed by hand.
+remove_libraries() {
+    cargo clean --quiet --profile dist -p comb -p comb-{storage,broker,cluster,server}
 }
 
-# The tools keep the plain library, because the training would mark their code as cold.
-remove_library
+# The tools keep the plain libraries, because the training would mark their code as cold.
+remove_libraries
 "${build[@]}" --bin combctl --bin combload
 cp "$target"/dist/{combctl,combload} "$work/bin"
 
 build_combd() {
-    remove_library
+    remove_libraries
     COMB_RUSTC_FLAG="$1" RUSTC_WORKSPACE_WRAPPER="$root/tools/packaging/rustc-with-flag.sh" \
         "${build[@]}" --features comb/simd-sha256 --bin combd
 }

@@ -42,7 +42,7 @@ EOF
 # The licences of the statically linked crates require their notices in a binary distribution.
 shopt -s nullglob nocaseglob
 {
-    cat src/http/routes/console/assets/licenses.txt
+    cat src/server/http/routes/console/assets/licenses.txt
     cargo tree --locked -p comb -p combctl -p combload --features comb/simd-sha256 --edges normal,no-proc-macro --no-dedupe \
         --prefix none --format '{p} {l}' | grep -Ev '^(comb(ctl|load)? |$)' | sort -u |
         while read -r name version licence; do

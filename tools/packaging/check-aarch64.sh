@@ -15,5 +15,3 @@ fi
 rustc --version
 [ "${1:-}" != --fetch ] || exec cargo fetch --quiet --locked --target $triple
 CFLAGS=-O0 cargo check --locked -p comb -p combctl --target $triple --target-dir "$target/aarch64"
-# No other build omits the default features.
-CFLAGS=-O0 cargo check --locked --lib --no-default-features --target $triple --target-dir "$target/aarch64"

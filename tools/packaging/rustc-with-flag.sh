@@ -1,7 +1,7 @@
 #!/bin/sh
 # A compiler wrapper for build-combd.sh. Unlike RUSTFLAGS, it changes only the crates of the workspace.
 case "$COMB_RUSTC_FLAG $* " in
-# The counters are placed when the library is compiled. Optimizing the linked program again would not change the counts.
+# The counters are placed when the libraries are compiled. Optimizing the linked program again would not change the counts.
 -Cprofile-generate*" --crate-type bin "*) set -- "$@" -Copt-level=0 ;;
 # The counts of the start-up code in main.rs therefore do not match, which is harmless.
 -Cprofile-use*" --crate-type bin "*) set -- "$@" -Cllvm-args=-no-pgo-warn-mismatch ;;

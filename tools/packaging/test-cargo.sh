@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests `cargo package`, and that a packaged combctl cannot resolve to the unrelated `comb` on crates.io.
-# With --verify, the two archives are also compiled.
+# Tests `cargo package`, and that the unpacked crates find each other as docs/INSTALL.md describes.
+# With --verify, they are also compiled.
 . "$(dirname "${BASH_SOURCE[0]}")/../python-client/common.sh"
 
 package() {
@@ -12,23 +12,22 @@ cd "$root"
 package
 package -p combctl
 package -p comb -p combctl
-package --workspace
 (cd tools/combctl && package)
-[ "${1:-}" != --verify ] || cargo package --locked --allow-dirty -p comb -p combctl
+package --workspace
 
 cd "$scratch"
-for crate in comb combctl; do
+for crate in comb combctl comb-{storage,broker,cluster,server}; do
     tar --extract --file package/$crate-[0-9]*.crate --one-top-level=$crate --strip-components=1
     cmp "$root/LICENSE" $crate/LICENSE
 done
-diff --recursive "$root/src" comb/src
 diff --recursive "$root/tools/combctl/src" combctl/src
-
-cd combctl
-cargo tree --quiet --locked --depth 1 --config 'patch.crates-io.comb.path="../comb"' | grep "comb v.*/comb)"
-if cargo tree >"$scratch/tree" 2>&1; then
-    echo "the packaged combctl accepts the comb of crates.io" >&2
-    exit 1
-fi
-# The feature matters only if crates.io has this version too.
-grep -E 'queue-daemon|failed to select a version for the requirement `comb = ' "$scratch/tree" || { cat "$scratch/tree" >&2; exit 1; }
+for file in "$root"/src/*.rs; do cmp "$file" "comb/src/${file##*/}"; done
+patches=()
+for layer in storage broker cluster server; do
+    diff --recursive --exclude='Cargo.*' --exclude=.cargo_vcs_info.json "$root/src/$layer" comb-$layer
+    patches+=(--config "patch.crates-io.comb-$layer.path='$scratch/comb-$layer'")
+done
+for crate in comb combctl; do
+    cargo tree --quiet --locked --depth 1 --manifest-path $crate/Cargo.toml "${patches[@]}" | grep "comb-server v.*/comb-server)"
+    [ "${1:-}" != --verify ] || cargo check --locked --manifest-path $crate/Cargo.toml --target-dir target "${patches[@]}"
+done

@@ -5,48 +5,48 @@
 //! Contracts are checked in the step that removes the messages, and nothing is staged before that. A crash can keep only
 //! the earlier steps; repeating the request finishes the rest.
 
-use crate::broker::delivery::groups::seek;
-use crate::broker::evidence::contracts::give_up_open;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::GroupReply;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::dead_letters::{LetterFilter, walk_letters};
-use crate::broker::queue::dead_letters::removal::{RemovalWork, remove_letters};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::unresolved::is_parked;
-use crate::broker::timers::Timers;
-use crate::broker::timers::removal::PartitionTimers;
-use crate::format::attribute::Owner;
-use crate::format::attribute::erasure::DeletedAt;
-use crate::format::delta::Delta;
-use crate::sorted::SortedSet;
-use crate::types::{Offset, PartitionId};
+use comb_storage::format::attribute::{DeletedAt, Owner};
+use comb_storage::format::delta::Delta;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{Offset, PartitionId};
+
+use crate::delivery::groups::seek;
+use crate::evidence::contracts::give_up_open;
+use crate::operation::steps::Standing;
+use crate::protocol::GroupReply;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::dead_letters::{LetterFilter, walk_letters};
+use crate::queue::dead_letters::removal::{RemovalWork, remove_letters};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::ledger::unresolved::is_parked;
+use crate::timers::Timers;
+use crate::timers::removal::PartitionTimers;
 
 const TRACES_PER_STEP: usize = 1024;
 
 /// What a partition has, or had before it was deleted.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Contents {
-    pub(crate) exists: bool,
-    pub(crate) messages: u64,
-    pub(crate) dead_letters: u64,
-    pub(crate) timers: u64,
-    pub(crate) traces: u64,
+pub struct Contents {
+    pub exists: bool,
+    pub messages: u64,
+    pub dead_letters: u64,
+    pub timers: u64,
+    pub traces: u64,
     /// Unsettled or parked operations, and messages that a group with a contract has not passed. Either prevents the deletion.
-    pub(crate) open_operations: u64,
-    pub(crate) unproven_messages: u64,
-    pub(crate) has_stream_state: bool,
+    pub open_operations: u64,
+    pub unproven_messages: u64,
+    pub has_stream_state: bool,
     /// Some of the timers are schedules.
-    pub(crate) has_schedules: bool,
+    pub has_schedules: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
     Preview,
     Delete,
     /// Also terminates open operations.
@@ -54,7 +54,7 @@ pub(crate) enum Mode {
 }
 
 /// Returns the contents, as `Err` if contracts prevent the deletion.
-pub(crate) struct DeletePartition {
+pub struct DeletePartition {
     queue: String,
     name: String,
     mode: Mode,
@@ -65,7 +65,7 @@ pub(crate) struct DeletePartition {
 }
 
 impl DeletePartition {
-    pub(crate) fn new(queue: String, name: String, mode: Mode) -> DeletePartition {
+    pub fn new(queue: String, name: String, mode: Mode) -> DeletePartition {
         let filter =
             LetterFilter { queue: Some(queue.clone()), partition: Some(name.clone()), ..Default::default() };
         let (timers, letters) = (PartitionTimers::default(), RemovalWork::new(filter));

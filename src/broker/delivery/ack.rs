@@ -45,44 +45,42 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::alike::Batch;
+use comb_storage::format::attribute::{Isolation, Tombstone};
+use comb_storage::format::delta::CursorState;
+use comb_storage::format::ledger::Settlement;
+use comb_storage::index::{IdQuery, Ids, Lookup};
+use comb_storage::meters::Event;
+use comb_storage::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QUEUE_MODE_GROUP, QueueId};
 use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::lease::revived;
 use super::metering::count_acks;
 use super::misdirected::{is_for_named_group, passes_failure};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::{contract_over, long_retry_delay, retry_delay, storable_error};
-use crate::broker::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
-use crate::broker::evidence::judged::{Addressed, Judged};
-use crate::broker::evidence::lane::stage_lane;
-use crate::broker::evidence::stage::{Ahead, stage_operations};
-use crate::broker::evidence::view::{batch_bytes, record_bytes};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{
+use crate::encryption::stored_text_bytes;
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::acks::{contract_over, long_retry_delay, retry_delay, storable_error};
+use crate::evidence::holes::{close_hole, hand_unknown_back, stage_evidence};
+use crate::evidence::judged::{Addressed, Judged};
+use crate::evidence::lane::stage_lane;
+use crate::evidence::stage::{Ahead, stage_operations};
+use crate::evidence::view::{batch_bytes, record_bytes};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{
     AckCall, AckItem, AckOptions, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference, RetryAfter,
 };
-use crate::broker::rules::dead_letter::stage_dead_letter;
-use crate::broker::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
-use crate::broker::rules::failures::{Failure, HISTORY_BYTES};
-use crate::broker::rules::postponement::postpone;
-use crate::broker::rules::retry::{Budget, Nack, stage_nack};
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::{Copy, Fetched};
-use crate::broker::state::Partition;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::policies::cursor_owner;
-use crate::encryption::stored_text_bytes;
-use crate::format::alike::Batch;
-use crate::format::attribute::partitions::Tombstone;
-use crate::format::attribute::policy::Isolation;
-use crate::format::delta::CursorState;
-use crate::format::ledger::Settlement;
-use crate::index::search::IdQuery;
-use crate::index::{Ids, Lookup};
-use crate::meters::Event;
-use crate::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QUEUE_MODE_GROUP, QueueId};
+use crate::rules::dead_letter::stage_dead_letter;
+use crate::rules::decide::{self, Decision, Fate, Found, Item, Meant, Rules, Span};
+use crate::rules::failures::{Failure, HISTORY_BYTES};
+use crate::rules::postponement::postpone;
+use crate::rules::retry::{Budget, Nack, stage_nack};
+use crate::staging::Staging;
+use crate::staging::messages::{Copy, Fetched};
+use crate::state::Partition;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::policies::cursor_owner;
 
 /// The retry delay for a `failed` ack that follows Comb's temporary rejection of the worker's transaction. It equals
 /// the `Retry-After` of that rejection.
@@ -90,12 +88,12 @@ const REJECTED_RETRY_MS: u32 = 1000;
 
 /// The acks of one request that name the same partition and lease. They are decided together.
 #[derive(Debug)]
-pub(in crate::broker) struct AckSet {
-    pub(in crate::broker) partition: PartitionId,
+pub(crate) struct AckSet {
+    pub(crate) partition: PartitionId,
     /// The lease that these acks name.
-    pub(in crate::broker) lease: Reference<LeaseId>,
+    pub(crate) lease: Reference<LeaseId>,
     /// The positions of these acks in the request, in ascending order.
-    pub(in crate::broker) items: Vec<usize>,
+    pub(crate) items: Vec<usize>,
     /// The `retryAfterMs` of every ack in the request, if any ack has one.
     delays: Option<Arc<[Option<RetryAfter>]>>,
     /// Whether the request also reports a failure in another set.
@@ -104,7 +102,7 @@ pub(in crate::broker) struct AckSet {
 }
 
 impl AckSet {
-    pub(in crate::broker) fn new(partition: PartitionId, lease: Reference<LeaseId>, first: usize) -> AckSet {
+    pub(crate) fn new(partition: PartitionId, lease: Reference<LeaseId>, first: usize) -> AckSet {
         AckSet {
             partition,
             lease,
@@ -116,10 +114,7 @@ impl AckSet {
     }
 
     /// Sets `fails_elsewhere` in the sets of a request. `status` gives the status of the ack at a position.
-    pub(in crate::broker) fn share_failures(
-        sets: &mut [AckSet],
-        status: impl Fn(usize) -> Option<AckStatus>,
-    ) {
+    pub(crate) fn share_failures(sets: &mut [AckSet], status: impl Fn(usize) -> Option<AckStatus>) {
         let fails = |set: &&AckSet| set.items.iter().any(|index| status(*index) == Some(AckStatus::Failed));
         if sets.len() > 1 && sets.iter().filter(fails).nth(1).is_some() {
             sets.iter_mut().for_each(|set| set.fails_elsewhere = true);
@@ -139,17 +134,13 @@ impl AckSet {
     }
 
     /// Gives each set the `retryAfterMs` values of the whole request.
-    pub(in crate::broker) fn share_delays(sets: &mut [AckSet], delays: &[Option<RetryAfter>]) {
+    pub(crate) fn share_delays(sets: &mut [AckSet], delays: &[Option<RetryAfter>]) {
         let shared = delays.iter().any(Option::is_some).then(|| Arc::from(delays));
         sets.iter_mut().for_each(|set| set.delays.clone_from(&shared));
     }
 
     /// Copies the verdicts of this set to the positions of its items among the verdicts of the whole request.
-    pub(in crate::broker) fn store_verdicts(
-        &self,
-        own: impl Iterator<Item = AckVerdict>,
-        all: &mut [AckVerdict],
-    ) {
+    pub(crate) fn store_verdicts(&self, own: impl Iterator<Item = AckVerdict>, all: &mut [AckVerdict]) {
         for (index, verdict) in self.items.iter().zip(own) {
             if let Some(slot) = all.get_mut(*index) {
                 *slot = verdict;
@@ -175,7 +166,7 @@ impl AckSet {
 ///
 /// # Errors
 /// The ack lacks one of the two, or its partition id is malformed.
-pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash), AckRefusal> {
+pub(crate) fn address(item: &AckItem) -> Result<(PartitionId, IdHash), AckRefusal> {
     let hash = item.hash.ok_or(AckRefusal::NoTransactionId)?;
     match item.partition {
         Reference::Absent => Err(AckRefusal::NoPartitionId),
@@ -188,7 +179,7 @@ pub(in crate::broker) fn address(item: &AckItem) -> Result<(PartitionId, IdHash)
 #[derive(Debug)]
 pub struct AckWork {
     pub call: AckCall,
-    pub(in crate::broker) sets: Vec<AckSet>,
+    pub(crate) sets: Vec<AckSet>,
     /// The number of leading entries of `sets` that have been carried out.
     done: usize,
     verdicts: Vec<AckVerdict>,
@@ -225,7 +216,7 @@ impl AckWork {
         AckWork { call, sets, done: 0, verdicts }
     }
 
-    pub(in crate::broker) fn with_options(mut self, options: AckOptions) -> Self {
+    pub(crate) fn with_options(mut self, options: AckOptions) -> Self {
         self.sets.iter_mut().for_each(|set| set.options = options);
         self
     }
@@ -234,17 +225,17 @@ impl AckWork {
 /// The cursors and ledger operations that earlier parts of the same transaction will change. [`plan_ack`] reads them in
 /// preference to the state, because those changes are not staged yet.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct AckOverlay {
-    pub(in crate::broker) cursors: HashMap<CursorKey, CursorState>,
-    pub(in crate::broker) operations: Ahead,
+pub(crate) struct AckOverlay {
+    pub(crate) cursors: HashMap<CursorKey, CursorState>,
+    pub(crate) operations: Ahead,
     /// Whether only one ack set is planned and then staged at once, as in an ack request outside a transaction.
     /// Only then does a repeat of the ack that completed a lease succeed: a transaction's other effects would happen twice.
-    pub(in crate::broker) is_single_set: bool,
+    pub(crate) is_single_set: bool,
 }
 
 /// The decided outcome of an ack set, with all data that is needed to stage it.
 #[derive(Debug)]
-pub(in crate::broker) struct AckPlan<'a> {
+pub(crate) struct AckPlan<'a> {
     key: CursorKey,
     queue: QueueId,
     before: CursorState,
@@ -268,26 +259,26 @@ pub(in crate::broker) struct AckPlan<'a> {
 }
 
 impl AckPlan<'_> {
-    pub(in crate::broker) fn key(&self) -> CursorKey {
+    pub(crate) fn key(&self) -> CursorKey {
         self.key
     }
 
     /// The state of the cursor after the plan is staged.
-    pub(in crate::broker) fn state(&self) -> CursorState {
+    pub(crate) fn state(&self) -> CursorState {
         self.decision.state
     }
 
     /// The result of each ack in the set.
-    pub(in crate::broker) fn verdicts(&self) -> &[AckVerdict] {
+    pub(crate) fn verdicts(&self) -> &[AckVerdict] {
         &self.decision.verdicts
     }
 
     /// The ledger operations that the plan changes.
-    pub(in crate::broker) fn operations(&self) -> &Ahead {
+    pub(crate) fn operations(&self) -> &Ahead {
         &self.operations
     }
 
-    pub(in crate::broker) fn operations_mut(&mut self) -> &mut Ahead {
+    pub(crate) fn operations_mut(&mut self) -> &mut Ahead {
         &mut self.operations
     }
 
@@ -298,7 +289,7 @@ impl AckPlan<'_> {
 
     /// Upper bounds of the message bytes and the record bytes that staging this plan takes, including the records of
     /// [`follow_ack`].
-    pub(in crate::broker) fn cost(&self) -> (u64, u64) {
+    pub(crate) fn cost(&self) -> (u64, u64) {
         let operations: u64 = self.operations.values().map(|operation| record_bytes(operation)).sum();
         let operations = operations
             + self.batch.as_deref().map_or(0, batch_bytes)
@@ -324,7 +315,7 @@ impl AckPlan<'_> {
 }
 
 /// The result of [`plan_ack`].
-pub(in crate::broker) enum AckOutcome<'a> {
+pub(crate) enum AckOutcome<'a> {
     /// Every ack of the set is rejected for this reason.
     Refused(AckRefusal),
     /// The set was decided and can be staged.
@@ -335,7 +326,7 @@ pub(in crate::broker) enum AckOutcome<'a> {
 
 impl Dispatcher {
     /// Plans and stages the sets of an ack request one after another, and returns the result of each ack.
-    pub(in crate::broker) fn ack(
+    pub(crate) fn ack(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &EvidenceKeeper,
@@ -403,7 +394,7 @@ impl Dispatcher {
     }
 
     /// Stages the records of a plan. The plan must have been made in the current step, so that it is not stale.
-    pub(in crate::broker) fn stage_ack(&mut self, cx: &mut Staging<'_>, plan: &mut AckPlan<'_>) {
+    pub(crate) fn stage_ack(&mut self, cx: &mut Staging<'_>, plan: &mut AckPlan<'_>) {
         let (partition, group) = plan.key;
         let mut changed = std::mem::take(&mut plan.operations);
         let parked = plan.parked.and_then(|id| changed.shift_remove(&id));
@@ -452,7 +443,7 @@ impl Dispatcher {
 /// such a set. If the two were decided separately, a completion in one could move the cursor past a failure in the
 /// other. Sets are not merged for groups with a contract, which accept no ack without a lease, or for conflating
 /// groups.
-pub(in crate::broker) fn merge_leaseless<'a>(
+pub(crate) fn merge_leaseless<'a>(
     cx: &Staging<'_>,
     sets: &mut Vec<AckSet>,
     consumer: impl Fn(&AckSet) -> &'a str,
@@ -481,7 +472,7 @@ pub(in crate::broker) fn merge_leaseless<'a>(
 
 /// Returns the live lease of a consumer group in a set's partition. Returns `None` if the group has a contract, or if it
 /// is conflating, because under a conflating lease every id refers to the newest message.
-pub(in crate::broker) fn plain_lease(cx: &Staging<'_>, set: &AckSet, consumer: &str) -> Option<LeaseId> {
+pub(crate) fn plain_lease(cx: &Staging<'_>, set: &AckSet, consumer: &str) -> Option<LeaseId> {
     let queue = cx.state.loaded(set.partition)?.queue;
     let key = (set.partition, *cx.state.queues().get(&queue)?.groups.get(consumer)?);
     let cursor = set.sees(cx, key, cx.state.cursor(key)?);
@@ -492,7 +483,7 @@ pub(in crate::broker) fn plain_lease(cx: &Staging<'_>, set: &AckSet, consumer: &
 }
 
 /// Decides an ack set without changing the state.
-pub(in crate::broker) fn plan_ack<'a>(
+pub(crate) fn plan_ack<'a>(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     consumer: &str,
@@ -720,7 +711,7 @@ fn cancel_dead_letter(cx: &Staging<'_>, plan: &mut AckPlan<'_>, items: &[&AckIte
 
 /// Stages the consequences of a staged plan under a contract. It commits the pending acks that waited for the plan, and
 /// ends a lease whose only remaining message must go to the review queue.
-pub(in crate::broker) fn follow_ack(cx: &mut Staging<'_>, plan: &AckPlan<'_>) {
+pub(crate) fn follow_ack(cx: &mut Staging<'_>, plan: &AckPlan<'_>) {
     plan.held_up.iter().for_each(|key| close_hole(cx, *key));
     hand_unknown_back(cx, plan.key);
 }

@@ -6,17 +6,18 @@
 
 use std::ops::Range;
 
+use comb_storage::format::attribute::Audience;
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::types::{Offset, PartitionId};
+
 use super::Dispatcher;
 use super::lost::{is_lost_due, pass_lost};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::audiences::{NOBODY, audience_key};
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::policy::Audience;
-use crate::format::delta::{Cause, CursorState};
-use crate::types::{Offset, PartitionId};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::audiences::{NOBODY, audience_key};
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::DELTA_BYTES;
 
 impl Dispatcher {
     /// Starts a background task that moves a cursor past messages for other groups, so that those messages do not count
@@ -30,12 +31,7 @@ impl Dispatcher {
 
 /// Restricts the message that was just appended to one consumer group. The caller must have checked that the open group
 /// commit has space for `DELTA_BYTES` and the group's name.
-pub(in crate::broker) fn restrict_message(
-    cx: &mut Staging<'_>,
-    partition: PartitionId,
-    offset: Offset,
-    group: &str,
-) {
+pub(crate) fn restrict_message(cx: &mut Staging<'_>, partition: PartitionId, offset: Offset, group: &str) {
     let previous = cx.state.audiences(partition, Offset(0)..offset).next_back();
     let adjacent = previous.filter(|(range, name)| range.end == offset && *name == group);
     let first = adjacent.map_or(offset, |(range, _)| range.start);
@@ -74,10 +70,10 @@ pub(super) fn skip_foreign(cx: &mut Staging<'_>, key: CursorKey) -> Result<bool,
 pub(crate) struct SkipForeign(CursorKey);
 
 /// The restricted messages among consecutive ones, each range with the name of its group.
-pub(crate) type Recipients = Vec<(Range<Offset>, String)>;
+pub type Recipients = Vec<(Range<Offset>, String)>;
 
 /// Finds the restricted messages in some ranges of offsets.
-pub(crate) struct ReadRecipients(pub(crate) Vec<(PartitionId, Range<Offset>)>);
+pub struct ReadRecipients(pub Vec<(PartitionId, Range<Offset>)>);
 
 fn recipients(cx: &Staging<'_>, partition: PartitionId, offsets: &Range<Offset>) -> Recipients {
     let first =

@@ -4,13 +4,14 @@
 //! is idle. The batch is about as many messages as the group finishes in 200 ms. A value that the client sets is never
 //! changed. The only state is a rate counter per group, which is kept in memory and removed with the group.
 
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogTime};
+
 use super::Dispatcher;
 use super::pop::PopGroups;
-use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopTarget};
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogTime};
+use crate::protocol::pop::{Autopilot, Open, Pop, PopTarget};
+use crate::staging::Staging;
+use crate::state::State;
 
 /// Maximum number of partitions for a pop that does not specify how many it wants.
 const PARTITIONS_MAX: u32 = 64;
@@ -52,7 +53,7 @@ impl RateCounter {
         }
     }
 
-    pub(in crate::broker) fn add(&mut self, messages: u64, now: LogTime) {
+    pub(crate) fn add(&mut self, messages: u64, now: LogTime) {
         *self = self.at(now);
         self.current = self.current.saturating_add(messages);
     }
@@ -70,13 +71,13 @@ pub(super) struct GroupRates(SortedMap<GroupId, RateCounter>);
 
 impl GroupRates {
     /// Counts messages that a consumer group has finished.
-    pub(in crate::broker) fn note(&mut self, group: GroupId, messages: u64, now: LogTime) {
+    pub(crate) fn note(&mut self, group: GroupId, messages: u64, now: LogTime) {
         if messages > 0 {
             self.0.entry(group).or_default().add(messages, now);
         }
     }
 
-    pub(in crate::broker) fn forget(&mut self, group: GroupId) {
+    pub(crate) fn forget(&mut self, group: GroupId) {
         self.0.remove(&group);
     }
 
@@ -85,7 +86,7 @@ impl GroupRates {
     }
 
     #[cfg(test)]
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 }

@@ -31,6 +31,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
+use comb_storage::format::delta::{Cause, CursorState, Lease};
+use comb_storage::index::{Lookup, Run};
+use comb_storage::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use smallvec::SmallVec;
 
 use super::Dispatcher;
@@ -41,24 +44,20 @@ use super::read_ahead::ReadAheadPass;
 use super::ready::deferred::SLICE;
 use super::ready::{Visibility, evaluate};
 use super::remote::{self, MissingRuns, PassedOver};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::follow::{most_under_contract, pass_aside};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::Contracted;
-use crate::broker::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget, Suspicion};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::Span;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::policies::RETRY_SECONDS;
-use crate::broker::state::{Group, Partition, State};
 use crate::encryption::{EncryptionError, KeyId};
-use crate::format::delta::{Cause, CursorState, Lease};
-use crate::index::Lookup;
-use crate::index::runs::Run;
-use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::follow::{most_under_contract, pass_aside};
+use crate::protocol::BrokerError;
+use crate::protocol::evidence::Contracted;
+use crate::protocol::pop::{Claim, Conflation, Pop, PopReply, PopTarget, Suspicion};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::reclaim::retention::Retention;
+use crate::rules::failures::{HISTORY_BYTES, stage_expiry};
+use crate::staging::Staging;
+use crate::staging::messages::Span;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::policies::RETRY_SECONDS;
+use crate::state::{Group, Partition, State};
 
 /// The lease duration, in seconds, if neither the pop nor the queue sets one.
 const LEASE_SECONDS: u32 = 60;

@@ -2,32 +2,31 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{ContractOptions, ContractVersion, IdOrigin, Quota};
+use comb_storage::format::contract::{Contract, Order};
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::format::ledger::{ContractDef, LedgerDelta};
+use comb_storage::types::{GroupId, name_bytes};
+
 use super::Dispatcher;
 use super::registration::start_policy;
-use crate::broker::evidence::catalog::contract_bytes;
-use crate::broker::evidence::contracts::{contract_view, redelivery_seconds};
-use crate::broker::evidence::details::{same_fingerprint, same_provider_keys};
-use crate::broker::evidence::lost_interval::waiting;
-use crate::broker::evidence::stage::ledger_room;
-use crate::broker::evidence::{EvidenceKeeper, catalog};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
-use crate::broker::protocol::pop::StartRequest;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::rules::create::{options_on_use, queue_on_use};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::{Queue, State};
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::contract_options::{ContractOptions, IdOrigin};
-use crate::format::attribute::policy_definition::Quota;
-use crate::format::contract::{Contract, Order};
-use crate::format::delta::{Delta, StartPolicy};
-use crate::format::ledger::{ContractDef, LedgerDelta};
-use crate::types::{GroupId, name_bytes};
+use crate::evidence::catalog::contract_bytes;
+use crate::evidence::contracts::{contract_view, redelivery_seconds};
+use crate::evidence::details::{same_fingerprint, same_provider_keys};
+use crate::evidence::lost_interval::waiting;
+use crate::evidence::stage::ledger_room;
+use crate::evidence::{EvidenceKeeper, catalog};
+use crate::protocol::BrokerError;
+use crate::protocol::evidence::{ContractRefusal, ContractView};
+use crate::protocol::pop::StartRequest;
+use crate::protocol::step::Interrupt;
+use crate::rules::create::{options_on_use, queue_on_use};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::consumers::Consumer;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::store::counts::Position;
+use crate::state::{Queue, State};
 
 /// Maximum number of partitions in memory that `history_of` examines.
 const COUNTED_PARTITIONS_MAX: usize = 16_384;
@@ -186,20 +185,20 @@ impl Dispatcher {
 }
 
 /// The task that stores a contract.
-pub(crate) struct PutContract {
-    pub(crate) queue: String,
-    pub(crate) group: String,
-    pub(crate) contract: Contract,
+pub struct PutContract {
+    pub queue: String,
+    pub group: String,
+    pub contract: Contract,
     /// Applies if the contract registers the group.
-    pub(crate) start: StartRequest,
+    pub start: StartRequest,
 }
 
 /// The effects of storing a contract about which the response warns the client.
 #[derive(Debug, Default)]
-pub(crate) struct Consequences {
+pub struct Consequences {
     /// The number of retained messages that a newly contracted group begins with.
-    pub(crate) history: u64,
-    pub(crate) changes_provider_keys: bool,
+    pub history: u64,
+    pub changes_provider_keys: bool,
 }
 
 impl Task for PutContract {

@@ -12,14 +12,14 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use comb_storage::sync::Mutex;
+use comb_storage::types::{IdHash, LeaseId, Offset, PartitionId};
 use hashbrown::HashMap;
 use hashbrown::hash_table::{Entry, HashTable};
 use smallvec::SmallVec;
 
 use crate::auth::Identity;
-use crate::broker::protocol::{AckItem, DeliveredAt, Reference};
-use crate::sync::Mutex;
-use crate::types::{IdHash, LeaseId, Offset, PartitionId};
+use crate::protocol::{AckItem, DeliveredAt, Reference};
 
 /// A message that was delivered: its partition, the hash of its transaction id, its offset.
 pub type Delivered = (PartitionId, IdHash, Offset);
@@ -36,10 +36,10 @@ pub struct Deliveries {
 /// The worker that took a lease.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseHolder {
-    pub(crate) identity: Option<Arc<Identity>>,
-    pub(crate) address: Option<SocketAddr>,
+    pub identity: Option<Arc<Identity>>,
+    pub address: Option<SocketAddr>,
     /// The `pollId` of the pop request.
-    pub(crate) poll: Option<u128>,
+    pub poll: Option<u128>,
 }
 
 /// The messages that were delivered under one lease.
@@ -111,13 +111,13 @@ impl Deliveries {
         Deliveries { limit: limit as usize, leases: Mutex::default() }
     }
 
-    pub(crate) fn holder(&self, lease: LeaseId) -> LeaseHolder {
+    pub fn holder(&self, lease: LeaseId) -> LeaseHolder {
         self.leases.lock().known.get(&lease).map(|delivery| delivery.holder.clone()).unwrap_or_default()
     }
 
     /// Returns the leases of the pops with this `pollId`. A linear search is acceptable, because a worker asks only
     /// when it abandons its polls.
-    pub(crate) fn leases_of_poll(&self, poll: u128) -> Vec<LeaseId> {
+    pub fn leases_of_poll(&self, poll: u128) -> Vec<LeaseId> {
         let leases = self.leases.lock();
         let own = leases.known.iter().filter(|(_, delivery)| delivery.holder.poll == Some(poll));
         own.map(|(lease, _)| *lease).collect()
@@ -178,7 +178,7 @@ impl Deliveries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::protocol::AckStatus;
+    use crate::protocol::AckStatus;
 
     fn located(deliveries: &Deliveries, lease: u128, partition: u64, hash: u128) -> Option<DeliveredAt> {
         let mut item = AckItem {

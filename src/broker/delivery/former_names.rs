@@ -2,13 +2,14 @@
 
 use std::ops::Bound::{Included, Unbounded};
 
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::Touched;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::former_name::FormerName;
+use comb_storage::format::attribute::FormerName;
+
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::{Task, tasks};
+use crate::state::Touched;
+use crate::state::journal::DELTA_BYTES;
 
 const NAMES_MAX: usize = 100_000;
 const LISTED_MAX: usize = 1000;
@@ -48,7 +49,7 @@ fn visible<'a>(cx: &'a Staging<'_>, group: Option<&'a str>) -> impl Iterator<Ite
 
 /// Lists the reservations of one former group name, or of all names. The flag in the result says that the list was
 /// truncated.
-pub(crate) struct ListFormerNames(pub(crate) Option<String>);
+pub struct ListFormerNames(pub Option<String>);
 
 tasks! {
     impl Task for ListFormerNames => (Vec<FormerName>, bool) {
@@ -61,10 +62,10 @@ tasks! {
 }
 
 /// Frees a reserved group name in one queue, or in all queues that the caller may see.
-pub(crate) struct FreeName {
-    pub(crate) group: String,
-    pub(crate) queue: Option<String>,
-    pub(crate) freed: u64,
+pub struct FreeName {
+    pub group: String,
+    pub queue: Option<String>,
+    pub freed: u64,
 }
 
 impl Task for FreeName {

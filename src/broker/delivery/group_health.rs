@@ -2,50 +2,51 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Effect, Settlement};
+use comb_storage::types::{GroupId, LogTime, OperationId, WallTime};
 use hashbrown::HashMap;
 
-use crate::broker::delivery::Dispatcher;
-use crate::broker::evidence::lost_interval::count::UndeliveredCount;
-use crate::broker::evidence::lost_interval::waiting::has_handoffs_in_doubt;
-use crate::broker::evidence::view::is_overdue;
-use crate::broker::operation::held::is_held;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::metering::{Failures, GroupMeter};
-use crate::broker::staging::{Staging, task::Task};
-use crate::format::ledger::{Effect, Settlement};
-use crate::types::{GroupId, LogTime, OperationId, WallTime};
+use crate::delivery::Dispatcher;
+use crate::evidence::lost_interval::count::UndeliveredCount;
+use crate::evidence::lost_interval::waiting::has_handoffs_in_doubt;
+use crate::evidence::view::is_overdue;
+use crate::operation::held::is_held;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::metering::{Failures, GroupMeter};
+use crate::staging::task::Task;
 
 /// Maximum number of consumer groups or operations that one step visits.
 const ROWS_PER_STEP: usize = 1024;
 
 #[derive(Default)]
-pub(crate) struct GroupHealth {
-    pub(crate) queue: Arc<str>,
-    pub(crate) group: Arc<str>,
-    pub(crate) failures: Failures,
-    pub(crate) dead_letters: u64,
+pub struct GroupHealth {
+    pub queue: Arc<str>,
+    pub group: Arc<str>,
+    pub failures: Failures,
+    pub dead_letters: u64,
     /// Counts of ledger events. Empty for a group that has neither a contract nor such events.
-    pub(crate) events: Vec<(&'static str, f64)>,
-    pub(crate) indeterminate: u64,
+    pub events: Vec<(&'static str, f64)>,
+    pub indeterminate: u64,
     /// The number of indeterminate operations that are on hold because a restore may have lost their evidence.
-    pub(crate) held: u64,
+    pub held: u64,
     /// The number of messages and timers whose operations will be put on hold, because of a restore, when they are
     /// delivered.
-    pub(crate) undelivered_in_doubt: u64,
+    pub undelivered_in_doubt: u64,
     /// Whether acknowledged handoffs will be put on hold when a relay claims them. They cannot be counted before that.
-    pub(crate) has_handoffs_in_doubt: bool,
+    pub has_handoffs_in_doubt: bool,
     /// The number of operations whose effect is confirmed and whose local commit has not been reported.
-    pub(crate) uncommitted: u64,
+    pub uncommitted: u64,
     /// The number of operations that were given up and whose contract's failure step has not been reported.
-    pub(crate) unconcluded: u64,
-    pub(crate) overdue: u64,
+    pub unconcluded: u64,
+    pub overdue: u64,
     /// The backlog of the default partition, if one worker holds it while others are idle
     /// (`Dispatcher::serialized_backlog`).
-    pub(crate) serialized_backlog: Option<u64>,
+    pub serialized_backlog: Option<u64>,
 }
 
 #[derive(Default)]
-pub(crate) struct ListGroupHealth {
+pub struct ListGroupHealth {
     /// The number of positions in the group table that remain to be visited. The table is walked from the end, so that
     /// deleting a group cannot make the walk miss another.
     remaining: Option<usize>,

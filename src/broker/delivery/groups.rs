@@ -12,26 +12,27 @@
 //!
 //! Messages and dead letters are never changed here.
 
+use comb_storage::format::attribute::GroupControls;
+use comb_storage::format::delta::{Cause, CursorState, Delta, GroupDef, StartPolicy};
+use comb_storage::format::table::IdSet;
+use comb_storage::types::{GroupId, Offset, QueueId, WallTime};
+
 use super::Dispatcher;
 use super::subscriptions::{resubscribe, unsubscribe};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::catalog::room_to_hand_on;
-use crate::broker::evidence::contracts::{end_operations, hand_contract_on};
-use crate::broker::evidence::follow::skip_to;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, GroupChange, GroupReply, SeekTo};
-use crate::broker::query::reads::times::first_from;
-use crate::broker::staging::Staging;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Group, State};
-use crate::format::attribute::controls::GroupControls;
-use crate::format::delta::{Cause, CursorState, Delta, GroupDef, StartPolicy};
-use crate::format::table::ids::IdSet;
-use crate::types::{GroupId, Offset, QueueId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::catalog::room_to_hand_on;
+use crate::evidence::contracts::{end_operations, hand_contract_on};
+use crate::evidence::follow::skip_to;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, GroupChange, GroupReply, SeekTo};
+use crate::query::reads::times::first_from;
+use crate::staging::Staging;
+use crate::state::consumers::Consumer;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::store::counts::Position;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Group, State};
 
 /// Maximum number of cursors that one step counts. Each takes about 100 ns.
 const CURSORS_PER_STEP: usize = 1024;
@@ -48,7 +49,7 @@ const GATHERED_PER_STEP: usize = 4096;
 /// A change to a consumer group and its progress, which is kept between the steps of the task.
 #[derive(Debug)]
 pub struct GroupWork {
-    pub(in crate::broker) change: GroupChange,
+    pub(crate) change: GroupChange,
     /// The targets that remain to be changed. It is `None` until all targets have been collected.
     left: Option<Vec<ChangeTarget>>,
     /// The targets that have been collected so far. They move to `left` when the search is complete.
@@ -97,7 +98,7 @@ impl GroupWork {
 
 impl Dispatcher {
     /// Runs one step of a change to a consumer group.
-    pub(in crate::broker) fn change_groups(
+    pub(crate) fn change_groups(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -447,7 +448,7 @@ fn seek_offset(
     Ok((next, 0))
 }
 
-pub(in crate::broker) fn seek(
+pub(crate) fn seek(
     cx: &mut Staging<'_>,
     (partition, group): CursorKey,
     next: Offset,

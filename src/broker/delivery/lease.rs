@@ -4,20 +4,20 @@
 //! cursor that it changes, and none of them moves a cursor's offset. Only a live lease can be changed: one that has
 //! expired or was fully acknowledged is treated as unknown, unless the request asks to accept an expired one.
 
+use comb_storage::format::delta::{Cause, CursorState, Delta, Lease};
+use comb_storage::format::ledger::LedgerDelta;
+use comb_storage::types::{GroupId, LeaseId, PartitionId};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::tasks::ExtendLease;
-use crate::broker::evidence::extend::judge_extension;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{ExtendReply, Reference};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::{Cause, CursorState, Delta, Lease};
-use crate::format::ledger::LedgerDelta;
-use crate::types::{GroupId, LeaseId, PartitionId};
+use crate::evidence::extend::judge_extension;
+use crate::protocol::step::Interrupt;
+use crate::protocol::{ExtendReply, Reference};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::DELTA_BYTES;
 
 /// A cursor with a live lease: its key, its state and that lease.
 pub(super) type LeasedCursor = ((PartitionId, GroupId), CursorState, Lease);
@@ -61,7 +61,7 @@ fn cursors_of(cx: &Staging<'_>, lease: LeaseId, accepts_expired: bool) -> SmallV
 }
 
 /// Extends a lease in all its partitions to `seconds` from now. A lease that already lasts longer is not shortened.
-pub(in crate::broker) fn extend(
+pub(crate) fn extend(
     cx: &mut Staging<'_>,
     &ExtendLease { lease, seconds, accepts_expired }: &ExtendLease,
 ) -> Result<ExtendReply, Interrupt> {
@@ -106,7 +106,7 @@ pub(in crate::broker) fn extend(
 }
 
 /// Lets a partition's live lease expire after at most `seconds`, because its holder is not expected to use it again.
-pub(in crate::broker) fn expire_soon(
+pub(crate) fn expire_soon(
     cx: &mut Staging<'_>,
     lease: LeaseId,
     partition: PartitionId,
@@ -128,7 +128,7 @@ pub(in crate::broker) fn expire_soon(
 
 /// Returns claims that did not reach their worker, in the partitions `only` or in all. The delivery counts neither as
 /// an attempt nor as a retry. A claim that is partly acknowledged did reach its worker, and stays leased.
-pub(in crate::broker) fn return_lease(
+pub(crate) fn return_lease(
     cx: &mut Staging<'_>,
     lease: LeaseId,
     only: Option<&[PartitionId]>,
@@ -146,10 +146,10 @@ pub(in crate::broker) fn return_lease(
 }
 
 /// Ends the rest of a lease of a consumer group with a contract, as its expiry would, but without counting a failure.
-pub(crate) struct ReleaseLease {
-    pub(crate) lease: LeaseId,
-    pub(crate) queue: SmolStr,
-    pub(crate) group: SmolStr,
+pub struct ReleaseLease {
+    pub lease: LeaseId,
+    pub queue: SmolStr,
+    pub group: SmolStr,
 }
 
 impl Task for ReleaseLease {

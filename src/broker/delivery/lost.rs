@@ -3,18 +3,19 @@
 //! A lost message is never delivered. A group without a contract gets a dead letter for it, whatever the queue's options
 //! say. A group with a contract waits for an operator, because only the message could show whether its effect is due.
 
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::rules::dead_letter::stage_dead_letter;
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::Copy;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::format::lost::marker;
+use comb_storage::meters::Event;
+use comb_storage::problems::Code;
+use comb_storage::types::Offset;
+
 use crate::encryption::stored_text_bytes;
-use crate::format::delta::{Cause, CursorState};
-use crate::format::lost::marker;
-use crate::meters::Event;
-use crate::problems::Code;
-use crate::types::Offset;
+use crate::protocol::step::NoRoom;
+use crate::rules::dead_letter::stage_dead_letter;
+use crate::staging::Staging;
+use crate::staging::messages::Copy;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 const REASON: &str = "the message was lost to disk corruption, and cannot be replayed";
 

@@ -3,13 +3,13 @@
 //! The index is updated for each `Touched::Queue`. Once those are applied, it holds exactly the named queues that
 //! exist.
 
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::QueueId;
 use smol_str::SmolStr;
 
 use crate::auth::QueueScope;
-use crate::broker::protocol::pop::{Pop, PopTarget};
-use crate::broker::state::Queue;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::QueueId;
+use crate::protocol::pop::{Pop, PopTarget};
+use crate::state::Queue;
 
 /// A pop that has to consider more queues than this uses a view (`ready::views`) instead of visiting each.
 const VISITED_MAX: usize = 32;
@@ -43,12 +43,12 @@ impl Labels {
     }
 
     /// The filters that match a queue with these labels.
-    pub(in crate::broker) fn filters(&self) -> [Labels; 3] {
+    pub(crate) fn filters(&self) -> [Labels; 3] {
         [Labels { task: None, ..self.clone() }, Labels { namespace: None, ..self.clone() }, self.clone()]
     }
 
     /// Whether this filter matches a queue. Internal queues have no name and never match.
-    pub(in crate::broker) fn matches(&self, queue: &Queue) -> bool {
+    pub(crate) fn matches(&self, queue: &Queue) -> bool {
         !queue.name.is_empty()
             && self.namespace.as_ref().is_none_or(|namespace| *namespace == queue.namespace)
             && self.task.as_ref().is_none_or(|task| *task == queue.task)
@@ -58,7 +58,7 @@ impl Labels {
 
 /// The ids of all named queues, indexed by namespace and by task.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct QueuesByLabel {
+pub(crate) struct QueuesByLabel {
     namespaces: SortedMap<String, SortedSet<QueueId>>,
     tasks: SortedMap<String, SortedSet<QueueId>>,
     /// The namespace and task under which each queue is currently indexed.
@@ -68,7 +68,7 @@ pub(in crate::broker) struct QueuesByLabel {
 impl QueuesByLabel {
     /// Updates the index for a queue that was created or changed, or deleted if `queue` is `None`. Returns the queue's
     /// former labels if they no longer apply.
-    pub(in crate::broker) fn note(&mut self, id: QueueId, queue: Option<&Queue>) -> Option<Labels> {
+    pub(crate) fn note(&mut self, id: QueueId, queue: Option<&Queue>) -> Option<Labels> {
         if let (Some((namespace, task)), Some(queue)) = (self.filed.get(&id), queue)
             && *namespace == queue.namespace
             && *task == queue.task
@@ -106,7 +106,7 @@ impl QueuesByLabel {
     }
 
     /// The queues that have the given namespace and task, oldest first. The cost is linear in the number of candidates.
-    pub(in crate::broker) fn queues(&self, namespace: Option<&str>, task: Option<&str>) -> Vec<QueueId> {
+    pub(crate) fn queues(&self, namespace: Option<&str>, task: Option<&str>) -> Vec<QueueId> {
         let by_namespace = namespace.map(|name| self.namespaces.get(name));
         let by_task = task.map(|name| self.tasks.get(name));
         match (by_namespace, by_task) {
@@ -120,7 +120,7 @@ impl QueuesByLabel {
     }
 
     #[cfg(test)]
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.filed.len()
     }
 }

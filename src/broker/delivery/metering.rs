@@ -1,11 +1,12 @@
 //! Updates the meters for pops and acks.
 
+use comb_storage::meters::Event;
+use comb_storage::types::QueueId;
+
 use super::ack::AckSet;
-use crate::broker::protocol::pop::{Pop, PopReply, PopTarget};
-use crate::broker::protocol::{AckStatus, AckVerdict};
-use crate::broker::staging::Staging;
-use crate::meters::Event;
-use crate::types::QueueId;
+use crate::protocol::pop::{Pop, PopReply, PopTarget};
+use crate::protocol::{AckStatus, AckVerdict};
+use crate::staging::Staging;
 
 /// Counts a finished ack request. `status` returns the status that the client sent for the ack at a position.
 pub(super) fn count_acks(
@@ -36,7 +37,7 @@ pub(super) fn count_acks(
 }
 
 /// Counts the completed, failed and rejected acks of a request for their queues. `command` is the kind of request.
-pub(in crate::broker) fn count_acked(
+pub(crate) fn count_acked(
     cx: &mut Staging<'_>,
     sets: &[AckSet],
     verdicts: &[AckVerdict],

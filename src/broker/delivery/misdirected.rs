@@ -1,19 +1,20 @@
 //! Recognizes an ack without a lease that would act on something else than its worker has received.
 
+use comb_storage::format::attribute::Retries;
+use comb_storage::format::delta::CursorState;
+use comb_storage::index::Lookup;
+use comb_storage::types::{LogTime, Offset, QUEUE_MODE_GROUP};
+
 use super::ack::find_id;
-use crate::broker::protocol::AckItem;
-use crate::broker::rules::decide::{Found, Item, Span};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::policies::cursor_owner;
-use crate::broker::state::{Partition, Queue};
-use crate::format::attribute::policy::Retries;
-use crate::format::delta::CursorState;
-use crate::index::Lookup;
-use crate::types::{LogTime, Offset, QUEUE_MODE_GROUP};
+use crate::protocol::AckItem;
+use crate::rules::decide::{Found, Item, Span};
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::policies::cursor_owner;
+use crate::state::{Partition, Queue};
 
 /// Maximum number of a queue's groups that a check for a mistake examines.
-pub(in crate::broker) const GROUPS_MAX: usize = 64;
+pub(crate) const GROUPS_MAX: usize = 64;
 
 /// Whether acks that move a cursor to `next` pass a message that they do not name, and that was nacked and has not been
 /// delivered since. A conflating group passes older messages by design.

@@ -32,16 +32,16 @@
 //!   them so that other requests can run.
 //! - A *lane* is an internal partition that holds a message of a group's review queue.
 
-pub mod ack;
+pub(crate) mod ack;
 pub(crate) mod audience;
 mod autopilot;
 mod claim;
 pub(crate) mod contracts;
-pub(crate) mod controls;
-pub mod deliveries;
+pub mod controls;
+pub(crate) mod deliveries;
 pub(crate) mod former_names;
 pub(crate) mod group_health;
-pub mod groups;
+pub(crate) mod groups;
 pub(super) mod lease;
 mod lost;
 mod matching;
@@ -59,11 +59,34 @@ pub(crate) mod rename;
 pub(crate) mod seek_preview;
 mod starts;
 pub(crate) mod subscriptions;
-pub mod tasks;
+pub(crate) mod tasks;
 pub(crate) mod unreadable;
 mod worker_checks;
 pub(crate) mod workers;
 
+pub use self::ack::AckWork;
+pub use self::audience::{ReadRecipients, Recipients};
+pub use self::contracts::{Consequences, PutContract};
+pub use self::controls::change::{
+    ActionOutcome, ActionRejection, ChangeControls, ControlChange, ControlPartition, PartitionAction,
+    TEXT_BYTES,
+};
+pub use self::controls::{ControlledSteps, TakePermit};
+pub use self::deliveries::{Delivered, LeaseHolder};
+pub use self::former_names::{FreeName, ListFormerNames};
+pub use self::group_health::{GroupHealth, ListGroupHealth};
+pub use self::groups::GroupWork;
+pub use self::positions::{CursorPosition, PositionError};
+pub use self::registration::RegisterGroup;
+pub use self::rename::{RenameGroup, RenameRejection, Renamed};
+pub use self::seek_preview::{InvalidSeek, PreviewSeek, Seek, SeekEffect, SeekPosition};
+pub use self::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
+pub use self::subscriptions::{DELETED_QUEUE_GROUPS_MAX, SUBSCRIPTIONS_MAX, TableUsage};
+pub use self::tasks::{CancelPoll, EndPolls, ExtendLease, ReturnLease};
+pub use self::unreadable::{SeekOffset, ShortenLease};
+pub use self::workers::{Predecessor, RegisterWorker, WorkerAction, WorkerGroup, WorkerOutcome};
+
+use comb_storage::types::GroupId;
 use hashbrown::{HashMap, HashSet};
 
 use self::autopilot::GroupRates;
@@ -72,14 +95,13 @@ use self::parked::ParkedPolls;
 use self::poison::PoisonWatch;
 use self::read_ahead::ReadAhead;
 use self::ready::ReadyLists;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::PopReply;
-use crate::broker::staging::View;
-use crate::broker::staging::feature::Feature;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::slack::Slack;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::types::GroupId;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::PopReply;
+use crate::staging::View;
+use crate::staging::feature::Feature;
+use crate::state::cursors::CursorKey;
+use crate::state::slack::Slack;
+use crate::state::store::loads::PartitionWalk;
 
 /// The result with which a parked long poll is woken.
 pub(super) type PollResult = Result<PopReply, BrokerError>;

@@ -26,6 +26,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use comb_storage::meters::QueueMeter;
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId};
 use hashbrown::{Equivalent, HashMap};
 
 use super::claim::PopStop;
@@ -34,17 +37,14 @@ use super::ready::deferred::SLICE;
 use super::worker_checks::check_pop;
 use super::{Dispatcher, PollResult};
 use crate::auth::QueueScope;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
-use crate::broker::protocol::step::{Caller, Wait};
-use crate::broker::query::reads::fetch::Waiting;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::state::slack::Slack;
-use crate::broker::state::{Partition, Queue};
-use crate::meters::QueueMeter;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{GroupId, LogTime, PartitionId, QueueId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::pop::{Conflation, Pop, PopReply, PopTarget, PopTicket};
+use crate::protocol::step::{Caller, Wait};
+use crate::query::reads::fetch::Waiting;
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::state::slack::Slack;
+use crate::state::{Partition, Queue};
 
 /// Identifies a parked poll. The numbers increase in order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -256,11 +256,11 @@ pub(super) struct ParkedPolls {
 }
 
 impl ParkedPolls {
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.polls.is_empty()
     }
 
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.polls.len()
     }
 
@@ -270,7 +270,7 @@ impl ParkedPolls {
     }
 
     /// The earliest time at which a poll must be closed or must get its empty response.
-    pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
+    pub(crate) fn next_due(&self) -> Option<LogTime> {
         self.deadlines.first().map(|(time, _)| *time)
     }
 
@@ -363,7 +363,7 @@ impl ParkedPolls {
 
     /// The total number of index entries. Tests use it to check that a removed poll leaves nothing behind.
     #[cfg(test)]
-    pub(in crate::broker) fn index_entries(&self) -> usize {
+    pub(crate) fn index_entries(&self) -> usize {
         let indexes = [&self.open, &self.closing];
         let filed: usize =
             indexes.iter().map(|kept| kept.queues.len() + kept.discovery.len() + kept.pinned).sum();
@@ -565,12 +565,7 @@ impl Dispatcher {
 
     /// Ends the parked pop or fetch of a client that has disconnected. The pop is woken with an empty reply that no
     /// client reads, so that its task is freed.
-    pub(in crate::broker) fn cancel_poll(
-        &mut self,
-        cx: &mut Staging<'_>,
-        fetches: &mut Waiting,
-        ticket: PopTicket,
-    ) {
+    pub(crate) fn cancel_poll(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting, ticket: PopTicket) {
         if let Some(arrival) = self.parked.tickets.get(&ticket) {
             self.respond_empty(cx, *arrival);
         } else {
@@ -595,7 +590,7 @@ impl Dispatcher {
 
     /// Ends all parked fetches, and sends an empty response to every parked poll in order of arrival. This is used at
     /// shutdown and before a planned change of leader.
-    pub(in crate::broker) fn release_all_parked(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting) {
+    pub(crate) fn release_all_parked(&mut self, cx: &mut Staging<'_>, fetches: &mut Waiting) {
         fetches.end_all_fetches(cx);
         let mut arrivals: Vec<Arrival> = self.parked.polls.keys().copied().collect();
         arrivals.sort_unstable();
@@ -605,7 +600,7 @@ impl Dispatcher {
     }
 
     /// The number that counts against `limits.parked_polls`: one for each parked pop and each entry of a parked fetch.
-    pub(in crate::broker) fn parked_polls(&self, fetches: &Waiting) -> usize {
+    pub(crate) fn parked_polls(&self, fetches: &Waiting) -> usize {
         self.parked.len() + fetches.entries()
     }
 }

@@ -9,28 +9,26 @@
 //! postponed, those whose transaction Comb rejected, and those held back by a stream's *gate*, which throttles by
 //! letting leases expire.
 
+use comb_storage::format::attribute::{FailureHistory, Gate, Isolation, Suspects};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::meters::Event;
+use comb_storage::types::{DeadLetterId, LeaseId, LogTime, Offset};
 use hashbrown::HashMap;
 
 use super::Dispatcher;
 use super::lease::held_by;
-use crate::broker::protocol::pop::{Claim, Suspicion};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::rules::dead_letter::stage_dead_letter;
-use crate::broker::rules::retry::stage_excuse;
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::Fetched;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::policies::{RETRY_SECONDS, cursor_owner};
-use crate::broker::state::{Group, Partition, State};
 use crate::encryption::stored_text_bytes;
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::excuse::Gate;
-use crate::format::attribute::policy::{Isolation, Suspects};
-use crate::format::delta::{Cause, CursorState};
-use crate::meters::Event;
-use crate::types::{DeadLetterId, LeaseId, LogTime, Offset};
+use crate::protocol::pop::{Claim, Suspicion};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::rules::dead_letter::stage_dead_letter;
+use crate::rules::retry::stage_excuse;
+use crate::staging::Staging;
+use crate::staging::messages::Fetched;
+use crate::staging::task::tasks;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::policies::{RETRY_SECONDS, cursor_owner};
+use crate::state::{Group, Partition, State};
 
 /// A message is reported after this many expired leases, unless they are limited.
 const REPORTED_DELIVERIES: u32 = 5;
@@ -98,7 +96,7 @@ impl Dispatcher {
     /// Keeps the deliveries under a live lease from counting against `maxDeliveries`, because Comb rejected the
     /// worker's transaction or stream cycle. `is_temporary` says that the same request can succeed later. After
     /// `NoRoom`, the caller must call this again.
-    pub(in crate::broker) fn excuse_rejected(
+    pub(crate) fn excuse_rejected(
         &mut self,
         cx: &mut Staging<'_>,
         lease: LeaseId,

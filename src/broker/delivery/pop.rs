@@ -21,6 +21,10 @@
 //! The storage thread calls [`Dispatcher::settle`] after each task, to apply the task's changes to the ready lists and
 //! wake long polls. It calls [`Dispatcher::tick`] in each iteration of its loop, to handle timers and deferred work.
 
+use comb_storage::format::attribute::FormerName;
+use comb_storage::format::delta::{Delta, GroupDef, StartPolicy};
+use comb_storage::index::Lookup;
+use comb_storage::types::{GroupId, LogTime, QUEUE_MODE_GROUP, QueueId, name_bytes};
 use smallvec::{SmallVec, smallvec};
 
 use super::Dispatcher;
@@ -31,20 +35,16 @@ use super::ready::deferred::{Freshness, SLICE};
 use super::starts::has_started_group;
 use super::subscriptions::{start_in, subscribe_to_wanted};
 use super::worker_checks::check_pop;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::query::reads::fetch::Waiting;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::create::queue_on_use;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::Group;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::former_name::FormerName;
-use crate::format::delta::{Delta, GroupDef, StartPolicy};
-use crate::index::Lookup;
-use crate::types::{GroupId, LogTime, QUEUE_MODE_GROUP, QueueId, name_bytes};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::{Pop, PopReply, PopTarget, StartRequest};
+use crate::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::query::reads::fetch::Waiting;
+use crate::reclaim::retention::Retention;
+use crate::rules::create::queue_on_use;
+use crate::staging::{Staging, View};
+use crate::state::Group;
+use crate::state::journal::DELTA_BYTES;
 
 /// The units of deferred ready-list work that a pop does when it arrives. Many pops can arrive in one iteration of the
 /// storage loop, so this is less than a full `SLICE`.
@@ -72,7 +72,7 @@ fn pop_name_bytes(pop: &Pop) -> u64 {
 impl Dispatcher {
     /// Runs one step of a pop. A long poll that finds nothing is parked, and is later woken with a
     /// [`PollResult`](super::PollResult).
-    pub(in crate::broker) fn pop(
+    pub(crate) fn pop(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -209,7 +209,7 @@ impl Dispatcher {
     ///
     /// Serving a poll changes cursors, so this repeats until no change is left. If the open group commit fills up, it
     /// stops early, and [`Dispatcher::wants_room`] reports that work remains.
-    pub(in crate::broker) fn settle(
+    pub(crate) fn settle(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -235,7 +235,7 @@ impl Dispatcher {
     }
 
     /// Runs one slice of deferred work, handles the deadlines that have passed, and then calls `settle`.
-    pub(in crate::broker) fn tick(
+    pub(crate) fn tick(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -270,12 +270,12 @@ impl Dispatcher {
     }
 
     /// The earliest time at which a lease, a delivery delay or a relay's claim on an operation can expire.
-    pub(in crate::broker) fn next_expiry(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> Option<LogTime> {
+    pub(crate) fn next_expiry(&self, cx: View<'_>, keeper: &EvidenceKeeper) -> Option<LogTime> {
         self.ready.next_due().into_iter().chain(keeper.claims_due(cx)).min()
     }
 
     /// The time at which `tick` next has work to do, unless the state changes before then.
-    pub(in crate::broker) fn tick_due(
+    pub(crate) fn tick_due(
         &self,
         cx: View<'_>,
         keeper: &EvidenceKeeper,
@@ -296,7 +296,7 @@ impl Dispatcher {
 
     /// Whether `settle` has unfinished work, such as long polls that it could not serve because the open group commit
     /// was full.
-    pub(in crate::broker) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
+    pub(crate) fn wants_room(&self, keeper: &EvidenceKeeper) -> bool {
         !self.ready.to_serve.is_empty()
             || !self.parked.unregistered.is_empty()
             || keeper.wants_room()

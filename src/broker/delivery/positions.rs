@@ -4,37 +4,36 @@
 //! consumer group has a contract, a position may not move its cursor further than the transaction's own acks do,
 //! because that would skip messages without evidence.
 
+use comb_storage::format::attribute::{Owner, PositionMetadata};
+use comb_storage::format::delta::{Cause, CursorState, Delta, GroupDef, StartPolicy};
+use comb_storage::index::Lookup;
+use comb_storage::types::{GroupId, Offset, PartitionId, QueueId};
 use hashbrown::HashMap;
 
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::{Group, Partition};
-use crate::format::attribute::Owner;
-use crate::format::attribute::position::PositionMetadata;
-use crate::format::delta::{Cause, CursorState, Delta, GroupDef, StartPolicy};
-use crate::index::Lookup;
-use crate::types::{GroupId, Offset, PartitionId, QueueId};
+use crate::protocol::BrokerError;
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::{Group, Partition};
 
 /// Maximum size of a cursor record without a lease, plus the removal of the cursor's three attributes.
 const CURSOR_BYTES: u64 = 192;
 
 /// A transaction's request to set one cursor. A transaction names each cursor at most once.
-pub(crate) struct CursorPosition {
-    pub(crate) queue: String,
-    pub(crate) group: String,
-    pub(crate) partition: String,
+pub struct CursorPosition {
+    pub queue: String,
+    pub group: String,
+    pub partition: String,
     /// The next offset to deliver. `None` returns to the start of the group's subscription.
-    pub(crate) next: Option<Offset>,
-    pub(crate) metadata: Option<String>,
+    pub next: Option<Offset>,
+    pub metadata: Option<String>,
     /// If this position registers the group, the group skips the existing messages of all other partitions.
-    pub(crate) only_new: bool,
+    pub only_new: bool,
 }
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(crate) enum PositionError {
+pub enum PositionError {
     #[error("the queue does not exist; create it first")]
     NoQueue,
     #[error("the offset is after the end of the partition; the maximum is {0}")]
@@ -46,7 +45,7 @@ pub(crate) enum PositionError {
 }
 
 /// A validated [`CursorPosition`], with its names resolved to ids.
-pub(in crate::broker) struct Move {
+pub(crate) struct Move {
     queue: QueueId,
     /// The consumer group, or `None` if it is not registered yet.
     group: Option<GroupId>,
@@ -56,22 +55,22 @@ pub(in crate::broker) struct Move {
 
 impl Move {
     /// Whether it moves nothing, because an existing group's partition is unknown.
-    pub(in crate::broker) fn misses_partition(&self) -> bool {
+    pub(crate) fn misses_partition(&self) -> bool {
         self.group.is_some() && self.target.is_none()
     }
 
-    pub(in crate::broker) fn cursor(&self) -> Option<(CursorKey, Offset)> {
+    pub(crate) fn cursor(&self) -> Option<(CursorKey, Offset)> {
         let (partition, next) = self.target?;
         Some(((partition, self.group?), next))
     }
 }
 
 /// The moves of a list of positions, and the maximum size of their records.
-pub(in crate::broker) type PlannedMoves = (Vec<Move>, u64);
+pub(crate) type PlannedMoves = (Vec<Move>, u64);
 
 /// Validates positions and resolves their names. `acked` holds the offsets to which the transaction's acks move
 /// cursors. An error includes the index of the invalid position.
-pub(in crate::broker) fn plan(
+pub(crate) fn plan(
     cx: &Staging<'_>,
     positions: &[CursorPosition],
     acked: &[(CursorKey, Offset)],
@@ -102,7 +101,7 @@ pub(in crate::broker) fn plan(
 }
 
 /// Checks that the memory budget allows the groups, cursors and metadata that the moves create.
-pub(in crate::broker) fn admit(
+pub(crate) fn admit(
     cx: &Staging<'_>,
     positions: &[CursorPosition],
     moves: &[Move],
@@ -153,7 +152,7 @@ fn subscription_start(cx: &Staging<'_>, partition: &Partition, group: &Group) ->
 }
 
 /// Stages the moves, and returns the groups that they registered, whose ready lists the caller must build.
-pub(in crate::broker) fn stage(
+pub(crate) fn stage(
     cx: &mut Staging<'_>,
     positions: &[CursorPosition],
     moves: Vec<Move>,

@@ -7,8 +7,8 @@
 //! Read-ahead starts only after a pop has missed the cache and stops when nothing is missing, so it costs nothing for
 //! consumers that keep up. It never changes what a pop delivers.
 
-use crate::index::Lookup;
-use crate::types::GroupId;
+use comb_storage::index::Lookup;
+use comb_storage::types::GroupId;
 
 /// A pass over a ready list ends when it has covered this many pops, `PARTITIONS_MAX` partitions or `MESSAGES_MAX`
 /// messages.
@@ -39,7 +39,7 @@ impl ReadAhead {
 
     /// Schedules the group's next pass for when half of the pops that `pass` covers have been served. If `pass` found
     /// no missing rows, the group stops reading ahead.
-    pub(in crate::broker) fn finish(&mut self, group: GroupId, pass: &ReadAheadPass) {
+    pub(crate) fn finish(&mut self, group: GroupId, pass: &ReadAheadPass) {
         self.0.retain(|(other, _)| *other != group);
         if !pass.lookups.is_empty() {
             self.0.drain(..(self.0.len() + 1).saturating_sub(GROUPS_MAX));
@@ -59,7 +59,7 @@ pub(super) struct ReadAheadPass {
 impl ReadAheadPass {
     /// Walks the ready partitions as successive pops of this size would. `missing` appends the lookups for up to
     /// `batch` messages of a partition, and returns the number of those messages.
-    pub(in crate::broker) fn over<T>(
+    pub(crate) fn over<T>(
         ready: impl Iterator<Item = T>,
         (partitions, batch): (u32, u32),
         mut missing: impl FnMut(T, &mut Vec<Lookup>) -> u32,

@@ -1,22 +1,23 @@
 //! Registers a consumer group without a pop, so that a client can give it the same start position on several shards.
 
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::types::WallTime;
+
 use super::Dispatcher;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::pop::StartRequest;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::rules::create::queue_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::StartPolicy;
-use crate::types::WallTime;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::pop::StartRequest;
+use crate::protocol::step::Interrupt;
+use crate::rules::create::queue_on_use;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::journal::DELTA_BYTES;
 
 /// Registers a consumer group unless it exists. Returns the group's start position, or `None` if it is not registered.
-pub(crate) struct RegisterGroup {
-    pub(crate) queue: String,
-    pub(crate) group: String,
+pub struct RegisterGroup {
+    pub queue: String,
+    pub group: String,
     /// The start position for a new group. With `None`, the task only reads and registers nothing.
-    pub(crate) start: Option<StartRequest>,
+    pub start: Option<StartRequest>,
 }
 
 tasks! {

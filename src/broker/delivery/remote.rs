@@ -7,16 +7,16 @@
 //! All partitions finish one window before the next is fetched, so a consumer group fetches each segment about once. A
 //! claim crosses the boundary only if `windowBuffer` would otherwise delay its remaining messages again.
 
-use crate::broker::protocol::pop::{Claim, Piece, Source};
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::Span;
-use crate::broker::state::Partition;
-use crate::broker::state::cursors::CursorKey;
-use crate::engine::tier::{HeldChunks, Need, Tier};
-use crate::index::Lookup;
-use crate::index::runs::Run;
-use crate::sorted::SortedMap;
-use crate::types::{Offset, PartitionId};
+use comb_storage::engine::{HeldChunks, Need, Tier};
+use comb_storage::index::{Lookup, Run};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{Offset, PartitionId};
+
+use crate::protocol::pop::{Claim, Piece, Source};
+use crate::staging::Staging;
+use crate::staging::messages::Span;
+use crate::state::Partition;
+use crate::state::cursors::CursorKey;
 
 /// Maximum number of times that a pop waits for the rest of a batch to be fetched before it claims the cached part.
 const WAITS_MAX: u32 = 16;

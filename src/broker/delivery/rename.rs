@@ -5,27 +5,24 @@
 //! repeating the request renames the remaining queues. The old name is reserved in the commit that gives it up, so no
 //! consumer can register it in between.
 
+use comb_storage::format::attribute::{Audience, ContractVersion, FormerName, Key, LostInterval, Owner};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::subscription::{Subscription, group_hash};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{Offset, QueueId, WallTime, name_bytes};
+
 use super::controls::change::{rename_bytes, rename_controls};
 use super::former_names::reserve;
 use super::groups::def;
 use super::subscriptions::{move_subscription, resubscribe};
-use crate::broker::evidence::catalog;
-use crate::broker::evidence::stage::ledger_room;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::{Group, State};
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::former_name::FormerName;
-use crate::format::attribute::lost_interval::LostInterval;
-use crate::format::attribute::policy::Audience;
-use crate::format::attribute::{Key, Owner};
-use crate::format::delta::Delta;
-use crate::format::subscription::{Subscription, group_hash};
-use crate::sorted::SortedMap;
-use crate::types::{Offset, QueueId, WallTime, name_bytes};
+use crate::evidence::catalog;
+use crate::evidence::stage::ledger_room;
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::{Group, State};
 
 /// Maximum number of queues that one step searches for the group.
 const SEARCHED_PER_STEP: usize = 4096;
@@ -34,7 +31,7 @@ const SEARCHED_PER_STEP: usize = 4096;
 const RENAMED_PER_STEP: usize = 64;
 
 /// Renames a consumer group in one queue, or in all queues that the caller may see.
-pub(crate) struct RenameGroup {
+pub struct RenameGroup {
     from: String,
     to: String,
     queue: Option<String>,
@@ -49,15 +46,15 @@ pub(crate) struct RenameGroup {
 
 /// The numbers of queues, contracts and subscriptions in which the group was renamed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Renamed {
-    pub(crate) queues: u64,
-    pub(crate) contracts: u64,
-    pub(crate) subscriptions: u64,
+pub struct Renamed {
+    pub queues: u64,
+    pub contracts: u64,
+    pub subscriptions: u64,
 }
 
 /// Why a group was not renamed in a queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RenameRejection {
+pub enum RenameRejection {
     /// The queue has a group with the new name.
     NameTaken { queue: String },
     /// The `Audience` records of the messages that were replayed only to this group do not fit in one commit.
@@ -121,7 +118,7 @@ impl Task for RenameGroup {
 }
 
 impl RenameGroup {
-    pub(crate) fn new(from: String, to: String, queue: Option<String>) -> RenameGroup {
+    pub fn new(from: String, to: String, queue: Option<String>) -> RenameGroup {
         let (queues, subscriptions, renamed) = Default::default();
         RenameGroup { from, to, queue, unsearched: usize::MAX, queues, subscriptions, renamed }
     }

@@ -2,16 +2,16 @@
 
 use std::ops::RangeInclusive;
 
+use comb_storage::types::{Offset, WallTime};
 use smol_str::SmolStr;
 
-use crate::broker::protocol::SeekTo;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::reads::times::first_from;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Partition, Queue, State};
-use crate::types::{Offset, WallTime};
+use crate::protocol::SeekTo;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::reads::times::first_from;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Partition, Queue, State};
 
 const PARTITIONS_PER_STEP: usize = 128;
 
@@ -22,42 +22,42 @@ const SAMPLE_MAX: usize = 20;
 const GROUPS_COMPARED: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum SeekPosition {
+pub enum SeekPosition {
     To(SeekTo),
     Offset(Offset),
 }
 
 /// A seek of a group's cursors in a queue, or in one of its partitions.
 #[derive(Clone, Debug)]
-pub(crate) struct Seek {
-    pub(crate) group: String,
-    pub(crate) queue: String,
-    pub(crate) partition: Option<String>,
-    pub(crate) position: SeekPosition,
+pub struct Seek {
+    pub group: String,
+    pub queue: String,
+    pub partition: Option<String>,
+    pub position: SeekPosition,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SeekEffect {
+pub struct SeekEffect {
     /// The number of cursors that would move.
-    pub(crate) moves: u64,
-    pub(crate) skipped: u64,
+    pub moves: u64,
+    pub skipped: u64,
     /// The skipped messages that no other group has finished either; 0 if there is no other group.
-    pub(crate) unfinished: u64,
-    pub(crate) redelivered: u64,
+    pub unfinished: u64,
+    pub redelivered: u64,
     /// The first moves: the partition, and the cursor before and after.
-    pub(crate) sample: Vec<(SmolStr, Offset, Offset)>,
+    pub sample: Vec<(SmolStr, Offset, Offset)>,
     /// Every message that was stored when the count began is older than this.
-    pub(crate) began: WallTime,
+    pub began: WallTime,
 }
 
-pub(crate) enum InvalidSeek {
+pub enum InvalidSeek {
     NoQueue,
     NoPartition,
     /// The offset is outside this range.
     Offset(RangeInclusive<Offset>),
 }
 
-pub(crate) struct PreviewSeek {
+pub struct PreviewSeek {
     seek: Seek,
     partitions: Option<PartitionWalk>,
     /// The offset at which the search for a time resumes in the current partition.
@@ -66,7 +66,7 @@ pub(crate) struct PreviewSeek {
 }
 
 impl PreviewSeek {
-    pub(crate) fn new(seek: Seek) -> PreviewSeek {
+    pub fn new(seek: Seek) -> PreviewSeek {
         PreviewSeek { seek, partitions: None, walked: Offset(0), effect: SeekEffect::default() }
     }
 

@@ -4,20 +4,21 @@
 //! back in each partition with unfinished messages. That can take several commits. Until the last, the group is stored as
 //! *starting*: it claims nothing, and its next pop continues the work, also after a crash.
 
+use comb_storage::format::delta::{Cause, CursorState, Delta, StartPolicy};
+use comb_storage::index::Lookup;
+use comb_storage::types::{GroupId, Offset};
+
 use super::Dispatcher;
 use super::claim::PopStop;
 use super::groups::def;
 use super::ready::deferred::SLICE;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Group, Partition, Queue, State};
-use crate::format::delta::{Cause, CursorState, Delta, StartPolicy};
-use crate::index::Lookup;
-use crate::types::{GroupId, Offset};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::consumers::Consumer;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Group, Partition, Queue, State};
 
 /// Whether a queue has a group whose positions are decided.
 pub(super) fn has_started_group(state: &State, queue: &Queue) -> bool {

@@ -1,18 +1,19 @@
 //! The storage-thread tasks for consumer requests, such as acks, lease extensions and fetches. The pop task is in
 //! `runtime::handle::polls`, because its result holds a `Handle`.
 
+use comb_storage::types::{LeaseId, PartitionId};
+
 use super::Dispatcher;
 use super::ack::AckWork;
 use super::groups::GroupWork;
 use super::lease::{extend, return_lease};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{AckVerdict, ExtendReply, GroupReply, Reference};
-use crate::broker::query::reads::fetch::{FetchWork, Fetched, Waiting};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::task::{LIGHT_ITEMS, Wakeup, tasks};
-use crate::types::{LeaseId, PartitionId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::pop::PopTicket;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{AckVerdict, ExtendReply, GroupReply, Reference};
+use crate::query::reads::fetch::{FetchWork, Fetched, Waiting};
+use crate::reclaim::retention::Retention;
+use crate::staging::task::{LIGHT_ITEMS, Wakeup, tasks};
 
 /// Extends a lease.
 pub struct ExtendLease {
@@ -40,7 +41,7 @@ pub struct ReturnLease(pub LeaseId, pub Option<Vec<PartitionId>>);
 pub struct CancelPoll(pub PopTicket);
 
 /// Ends all long polls before a planned change of leader.
-pub(crate) struct EndPolls;
+pub struct EndPolls;
 
 tasks! {
     impl Task for AckWork => Vec<AckVerdict> {

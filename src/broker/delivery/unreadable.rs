@@ -3,24 +3,25 @@
 
 use std::ops::RangeInclusive;
 
+use comb_storage::format::delta::{Cause, Lease, StartPolicy};
+use comb_storage::problems::Code;
+use comb_storage::types::{LeaseId, Offset, PartitionId};
+
 use super::Dispatcher;
 use super::groups::seek;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{BrokerError, GroupReply};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::{Cause, Lease, StartPolicy};
-use crate::problems::Code;
-use crate::types::{LeaseId, Offset, PartitionId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Interrupt;
+use crate::protocol::{BrokerError, GroupReply};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::cursors::live_lease;
+use crate::state::journal::DELTA_BYTES;
 
 /// Limits a lease to the messages that can be delivered, so that acknowledging them releases it.
-pub(crate) struct ShortenLease {
-    pub(crate) lease: LeaseId,
+pub struct ShortenLease {
+    pub lease: LeaseId,
     /// The last deliverable offset of each affected partition.
-    pub(crate) last: Vec<(PartitionId, Offset)>,
+    pub last: Vec<(PartitionId, Offset)>,
 }
 
 impl Task for ShortenLease {
@@ -47,14 +48,14 @@ impl Task for ShortenLease {
 }
 
 /// Moves a consumer group's cursor in one partition to an offset.
-pub(crate) struct SeekOffset {
-    pub(crate) group: String,
-    pub(crate) queue: String,
-    pub(crate) partition: String,
+pub struct SeekOffset {
+    pub group: String,
+    pub queue: String,
+    pub partition: String,
     /// The next message to deliver.
-    pub(crate) offset: Offset,
+    pub offset: Offset,
     /// Allows a consumer group with a contract to skip messages for which it has no evidence.
-    pub(crate) skip: bool,
+    pub skip: bool,
 }
 
 impl Task for SeekOffset {

@@ -7,15 +7,15 @@
 //! A registration from a lost history is rejected even if another worker has already created the group again. Otherwise
 //! its worker would keep it, and take a later deletion for that loss.
 
+use comb_storage::format::ledger::ContractDef;
+use comb_storage::types::{GroupId, QueueId, WallTime};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::broker::evidence::lost_interval::period;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Pop, PopTarget};
-use crate::broker::protocol::registration::{RegisteredContract, Registration, StaleRegistration};
-use crate::broker::state::{Group, State};
-use crate::format::ledger::ContractDef;
-use crate::types::{GroupId, QueueId, WallTime};
+use crate::evidence::lost_interval::period;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::{Pop, PopTarget};
+use crate::protocol::registration::{RegisteredContract, Registration, StaleRegistration};
+use crate::state::{Group, State};
 
 pub(super) fn issue(state: &State, group: &Group) -> Option<Registration> {
     Some(Registration {

@@ -6,50 +6,51 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::{Contract, Order};
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::types::{GroupId, QueueId, WallTime};
+
 use super::Dispatcher;
 use super::contracts::{Consequences, PutContract};
 use super::registration::RegisterGroup;
 use super::worker_checks::issue;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::evidence::{ContractRefusal, ContractView};
-use crate::broker::protocol::pop::StartRequest;
-use crate::broker::protocol::registration::Registration;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Group, State};
-use crate::format::contract::{Contract, Order};
-use crate::format::delta::StartPolicy;
-use crate::types::{GroupId, QueueId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::evidence::{ContractRefusal, ContractView};
+use crate::protocol::pop::StartRequest;
+use crate::protocol::registration::Registration;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::consumers::Consumer;
+use crate::state::store::counts::Position;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Group, State};
 
 /// Maximum number of cursors that one step examines.
 const CURSORS_PER_STEP: usize = 1024;
 
 /// The consumer group that a worker asks for.
 #[derive(Clone, Debug)]
-pub(crate) struct WorkerGroup {
-    pub(crate) queue: String,
-    pub(crate) group: String,
+pub struct WorkerGroup {
+    pub queue: String,
+    pub group: String,
     /// Applies if the group is new. Without it, the group starts at the first message unless it has a [`Predecessor`].
-    pub(crate) start: Option<StartRequest>,
+    pub start: Option<StartRequest>,
     /// The other groups that the worker declares on this queue, sorted. They are not predecessors.
-    pub(crate) other_groups: Vec<String>,
-    pub(crate) is_effect: bool,
+    pub other_groups: Vec<String>,
+    pub is_effect: bool,
 }
 
 /// A group whose finished messages a new group would handle again.
 #[derive(Clone, Debug)]
-pub(crate) struct Predecessor {
-    pub(crate) name: Arc<str>,
+pub struct Predecessor {
+    pub name: Arc<str>,
     /// It had a contract, and was deleted.
-    pub(crate) is_deleted: bool,
+    pub is_deleted: bool,
 }
 
 /// What the task does if the group may start.
-pub(crate) enum WorkerAction {
+pub enum WorkerAction {
     Read,
     /// Registers the group if its contract is still the version from `seen`, and stores `contract` if there is one.
     Register {
@@ -59,7 +60,7 @@ pub(crate) enum WorkerAction {
     },
 }
 
-pub(crate) enum WorkerOutcome {
+pub enum WorkerOutcome {
     /// The result of `WorkerAction::Read`. It is `None` if the group is not registered.
     Start(Option<StartPolicy>),
     StartRequired(Predecessor),
@@ -73,14 +74,14 @@ pub(crate) enum WorkerOutcome {
     },
 }
 
-pub(crate) struct RegisterWorker {
+pub struct RegisterWorker {
     worker: WorkerGroup,
     action: WorkerAction,
     search: Option<Search>,
 }
 
 impl RegisterWorker {
-    pub(crate) fn new(worker: WorkerGroup, action: WorkerAction) -> RegisterWorker {
+    pub fn new(worker: WorkerGroup, action: WorkerAction) -> RegisterWorker {
         RegisterWorker { worker, action, search: None }
     }
 

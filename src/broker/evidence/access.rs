@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::Operation;
+use comb_storage::types::OperationId;
+
 use super::keeper::EvidenceKeeper;
 use super::view::{sees_operation, view_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::format::contract::Contract;
-use crate::format::ledger::Operation;
-use crate::types::OperationId;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 const OPERATIONS_PER_STEP: usize = 256;
 
 impl EvidenceKeeper {
     /// Like `recall`, for an id that comes from a request.
-    pub(in crate::broker) fn recall_visible(
+    pub(crate) fn recall_visible(
         &self,
         cx: &Staging<'_>,
         id: OperationId,
@@ -25,13 +26,13 @@ impl EvidenceKeeper {
 }
 
 /// Finds the contract that names each operation's owner: its group's current one, or else the one that it ran under.
-pub(crate) struct GoverningContracts {
+pub struct GoverningContracts {
     operations: Vec<OperationId>,
     found: Vec<Option<Arc<Contract>>>,
 }
 
 impl GoverningContracts {
-    pub(crate) fn new(operations: Vec<OperationId>) -> GoverningContracts {
+    pub fn new(operations: Vec<OperationId>) -> GoverningContracts {
         GoverningContracts { operations, found: Vec::new() }
     }
 }

@@ -12,6 +12,11 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::{Contract, Route};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::format::ledger::{CountedDelivery, Event, EventKind, Operation, Place, Settlement};
+use comb_storage::types::{LeaseId, Offset, OperationId, PartitionId, UNLIMITED};
+
 use super::extend::taken_at;
 use super::gate::{self, Passage};
 use super::holes::held_up_by;
@@ -22,29 +27,20 @@ use super::lane::put_aside;
 use super::owners::owner_lives;
 use super::privacy;
 use super::stage::Ahead;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::{
-    budget, failure_step, history, local_commit, no_effect, unproven, unresolved,
-};
-use crate::broker::protocol::evidence::AckEvidence;
-use crate::broker::protocol::evidence::StepRequest;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
-use crate::broker::rules::dead_letter::client_reason;
-use crate::broker::rules::decide::{Decision, Fate, Found, Item};
-use crate::broker::rules::long_retries;
-use crate::broker::staging::stamps::minted_at;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::format::contract::{Contract, Route};
-use crate::format::delta::{Cause, CursorState};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::parts::CountedDelivery;
-use crate::format::ledger::{Operation, Place, Settlement};
-use crate::types::{LeaseId, Offset, OperationId, PartitionId, UNLIMITED};
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::steps::{self, Standing};
+use crate::operation::{budget, failure_step, history, local_commit, no_effect, unproven, unresolved};
+use crate::protocol::evidence::{AckEvidence, StepRequest};
+use crate::protocol::step::Wait;
+use crate::protocol::{AckItem, AckRefusal, AckStatus, AckVerdict, Reference};
+use crate::rules::dead_letter::client_reason;
+use crate::rules::decide::{Decision, Fate, Found, Item};
+use crate::rules::long_retries;
+use crate::staging::stamps::minted_at;
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::cursors::{CursorKey, live_lease};
 
 /// The reason of a failure that nobody gave one.
 const NO_REASON: &str = "failed";
@@ -52,7 +48,7 @@ const NO_REASON: &str = "failed";
 const WITHHELD_REASON: &str = "failed (the reason is withheld by privacy.forbid)";
 
 /// The error of an ack, unless the contract forbids storing it.
-pub(in crate::broker) fn storable_error<'a>(contract: &Contract, error: &'a str) -> &'a str {
+pub(crate) fn storable_error<'a>(contract: &Contract, error: &'a str) -> &'a str {
     privacy::check_value(contract, "error", error).map_or(WITHHELD_REASON, |()| error)
 }
 
@@ -62,7 +58,7 @@ const FAILURE_STEP_RETRY_MS: u32 = 1000;
 
 /// The retry delay of a nacked message, where `asked` is the ack's. If the operation awaits its failure step, a delay that
 /// was meant for the next attempt does not apply.
-pub(in crate::broker) fn retry_delay(
+pub(crate) fn retry_delay(
     state: &State,
     ((partition, group), changed): (CursorKey, &Ahead),
     item: &Item<'_>,
@@ -82,7 +78,7 @@ pub(in crate::broker) fn retry_delay(
 
 /// The delay that `long_retries` chooses for a `failed` ack, by the failures of its operation. The local commit and the
 /// failure step have their own counts and no limit.
-pub(in crate::broker) fn long_retry_delay(
+pub(crate) fn long_retry_delay(
     state: &State,
     ((partition, group), changed): (CursorKey, &Ahead),
     item: &Item<'_>,
@@ -191,7 +187,7 @@ impl Changes<'_, '_> {
 
 impl EvidenceKeeper {
     /// Decides a group of acknowledgements under a contract, and what it does to operations.
-    pub(in crate::broker) fn judge_acks<'a>(
+    pub(crate) fn judge_acks<'a>(
         &self,
         cx: &Staging<'_>,
         addressed: &Addressed,
@@ -301,7 +297,7 @@ impl EvidenceKeeper {
 }
 
 /// The contract that acknowledgements of a cursor are judged by. A lease that was taken before there was one is not.
-pub(in crate::broker) fn contract_over<'a>(
+pub(crate) fn contract_over<'a>(
     cx: View<'a>,
     (_, group): CursorKey,
     cursor: &CursorState,
@@ -313,7 +309,7 @@ pub(in crate::broker) fn contract_over<'a>(
 
 /// Operations were decided on for a unit, and part of that unit is staged by now. What cursors and lanes did to their
 /// messages meanwhile stays as it is. `partition`: where the messages are that were decided on.
-pub(in crate::broker) fn follow_unit(state: &State, partition: PartitionId, operations: &mut Ahead) {
+pub(crate) fn follow_unit(state: &State, partition: PartitionId, operations: &mut Ahead) {
     for operation in operations.values_mut() {
         let Some(known) = state.ledger().operations.get(&operation.id) else { continue };
         let operation = Arc::make_mut(operation);

@@ -18,6 +18,11 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::alike::Batch;
+use comb_storage::format::ledger::{
+    Cause, CitedVersion, Conflict, CountedDelivery, Delivery, Effect, Operation, Place, Settlement,
+};
+use comb_storage::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId};
 use hashbrown::{HashMap, HashSet};
 use indexmap::map::Entry;
 use smallvec::SmallVec;
@@ -34,22 +39,18 @@ use super::owners::{holds, owner_lives};
 use super::stage::{Ahead, ledger_room, stage_operation, stage_operations};
 use super::tokens::owner_token;
 use super::view::{record_bytes, view_of};
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::{Standing, give_up, may_be_attempted};
-use crate::broker::operation::{failure_step, history, stale_commit, unresolved};
-use crate::broker::protocol::evidence::{
+use crate::operation::step::Step;
+use crate::operation::steps::{Standing, give_up, may_be_attempted};
+use crate::operation::{failure_step, history, stale_commit, unresolved};
+use crate::protocol::evidence::{
     Admission, Admit, Admitted, DifferingPush, Intent, MessageDetails, PushedAgain,
 };
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::{LIGHT_ITEMS, tasks};
-use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::places::PassedMessages;
-use crate::format::alike::Batch;
-use crate::format::ledger::parts::{CitedVersion, Conflict, CountedDelivery};
-use crate::format::ledger::{Cause, Delivery, Effect, Operation, Place, Settlement};
-use crate::types::{GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId};
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::staging::task::{LIGHT_ITEMS, tasks};
+use crate::state::State;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::ledger::places::PassedMessages;
 
 /// Messages admitted in one step.
 const ADMITTED_PER_STEP: usize = 2048;
@@ -305,11 +306,7 @@ impl EvidenceKeeper {
     }
 
     /// Records pushes that were taken for repeats of a message and say something else: intents that nobody will see.
-    pub(in crate::broker) fn note_differing(
-        &self,
-        cx: &mut Staging<'_>,
-        pushes: &[DifferingPush],
-    ) -> Result<(), Wait> {
+    pub(crate) fn note_differing(&self, cx: &mut Staging<'_>, pushes: &[DifferingPush]) -> Result<(), Wait> {
         for push in pushes {
             let Intent { operation, is_keyed, fingerprint } = push.intent;
             let id = if is_keyed { another(&push.intent) } else { operation };

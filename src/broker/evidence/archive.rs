@@ -14,28 +14,29 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::alike::{OperationEncoder, OperationRef};
+use comb_storage::format::delta::{Delta, PartitionDef, QueueDef};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
+use comb_storage::format::run::{Packing, RUN_HEADER_BYTES};
+use comb_storage::index::Lookup;
+use comb_storage::types::{
+    GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, WallTime,
+};
+
 use super::create::{Asked, new_operation};
 use super::keeper::EvidenceKeeper;
 use super::lane::is_lane_of;
 use super::owners::holds;
-use crate::broker::operation::lookup::is_kept_for_recheck;
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::messages::Fetched;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::archive_options;
-use crate::broker::state::ledger::rows::Row;
-use crate::broker::state::ledger::unresolved::is_parked;
-use crate::broker::state::{Partition, State};
-use crate::format::alike::{OperationEncoder, OperationRef};
-use crate::format::delta::{Delta, PartitionDef, QueueDef};
-use crate::format::entry::Entry;
-use crate::format::ledger::{Delivery, Effect, LedgerDelta, Operation, Place};
-use crate::format::run::{Packing, RUN_HEADER_BYTES};
-use crate::index::Lookup;
-use crate::types::{
-    GroupId, IdHash, LogTime, MessageId, Offset, OperationId, PartitionId, QueueId, WallTime,
-};
+use crate::operation::lookup::is_kept_for_recheck;
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::messages::Fetched;
+use crate::staging::{Staging, View};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::ledger::archive_options;
+use crate::state::ledger::rows::Row;
+use crate::state::ledger::unresolved::is_parked;
+use crate::state::{Partition, State};
 
 /// The fingerprint of what cannot be read. No hash comes out like this.
 pub(super) const UNREADABLE: [u8; 32] = [0; 32];
@@ -57,7 +58,7 @@ pub(super) struct Archived {
 
 impl Archived {
     /// Bytes of their run.
-    pub(in crate::broker) fn run_bytes(&self) -> u64 {
+    pub(crate) fn run_bytes(&self) -> u64 {
         (RUN_HEADER_BYTES + self.entries.len()) as u64
     }
 }
@@ -112,11 +113,7 @@ fn horizon_us(operation: &Operation) -> u64 {
 
 impl EvidenceKeeper {
     /// An operation, from memory or the archive.
-    pub(in crate::broker) fn recall(
-        &self,
-        cx: &Staging<'_>,
-        id: OperationId,
-    ) -> Result<Option<Arc<Operation>>, Wait> {
+    pub(crate) fn recall(&self, cx: &Staging<'_>, id: OperationId) -> Result<Option<Arc<Operation>>, Wait> {
         if let Some(known) = cx.state.ledger().operations.get(&id) {
             return Ok(Some(Arc::clone(known)));
         }
@@ -279,7 +276,7 @@ impl EvidenceKeeper {
 }
 
 /// The partition of each archive.
-pub(in crate::broker) fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
+pub(crate) fn archive_partitions(state: &State) -> impl Iterator<Item = PartitionId> {
     state.ledger().archives.iter().filter_map(|queue| archive_of(state, *queue))
 }
 

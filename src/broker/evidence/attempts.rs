@@ -5,23 +5,24 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::Effect;
+use comb_storage::types::OperationId;
+
 use super::holes::step_bytes;
 use super::keeper::MESSAGES_PER_TURN;
 use super::stage::{ledger_room, stage_operation};
-use crate::broker::operation::step::Step;
-use crate::broker::protocol::evidence::StepRequest;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::format::ledger::Effect;
-use crate::types::OperationId;
+use crate::operation::step::Step;
+use crate::protocol::evidence::StepRequest;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::tasks;
 
 /// The operations and the ids of the attempts among the steps of a request. Run it after that request's commit.
-pub(crate) struct RepeatAttempts(Vec<(OperationId, String)>);
+pub struct RepeatAttempts(Vec<(OperationId, String)>);
 
 impl RepeatAttempts {
     /// `None` if no step is an attempt.
-    pub(crate) fn among(steps: &[StepRequest]) -> Option<RepeatAttempts> {
+    pub fn among(steps: &[StepRequest]) -> Option<RepeatAttempts> {
         let attempts = steps.iter().filter_map(|it| match &it.step {
             Step::Attempt { id } => Some((it.operation, id.clone())),
             _ => None,

@@ -5,22 +5,24 @@
 
 use std::sync::Arc;
 
+use comb_storage::enum_table;
+use comb_storage::format::ledger::Operation;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{Offset, OperationId, PartitionId, WallTime};
+
 use super::archive::{archive_partitions, newest_entry};
 use super::keeper::EvidenceKeeper;
 use super::view::view_of;
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{failure_step, held, local_commit, lookup};
-use crate::broker::protocol::evidence::{ContractQuery, OperationView};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::Partition;
-use crate::broker::state::ledger::rests_from;
-use crate::format::ledger::Operation;
-use crate::index::Lookup;
-use crate::sorted::SortedMap;
-use crate::types::{Offset, OperationId, PartitionId, WallTime, enum_table};
+use crate::operation::steps::Standing;
+use crate::operation::verdict::Verdict;
+use crate::operation::{failure_step, held, local_commit, lookup};
+use crate::protocol::evidence::{ContractQuery, OperationView};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::Partition;
+use crate::state::ledger::rests_from;
 
 const ARCHIVED_PER_STEP: usize = 256;
 const IN_MEMORY_PER_STEP: usize = 2048;
@@ -31,15 +33,15 @@ const STEPS_PER_PAGE: usize = 256;
 enum_table! {
     /// What an operation waits for, beyond what its state says.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(crate) enum Awaiting {
+    pub enum Awaiting {
         LocalCommit => "local_commit",
         Recheck => "recheck",
         FailureStep => "failure_step",
         Release => "release",
     }
 
-    pub(crate) const ALL;
-    pub(crate) fn name(self) -> &'static str;
+    pub const ALL;
+    pub fn name(self) -> &'static str;
 }
 
 impl Awaiting {
@@ -56,20 +58,20 @@ impl Awaiting {
 /// Conditions on an operation; all that are set must hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    pub(crate) state: Option<Standing>,
-    pub(crate) settled: Option<bool>,
-    pub(crate) verdict: Option<Verdict>,
-    pub(crate) awaiting: Option<Awaiting>,
+    pub state: Option<Standing>,
+    pub settled: Option<bool>,
+    pub verdict: Option<Verdict>,
+    pub awaiting: Option<Awaiting>,
     /// This needs the clock, so `matches` ignores it, and only `ListOperations` applies it.
-    pub(crate) is_overdue: bool,
+    pub is_overdue: bool,
     /// Settled at or after this time.
-    pub(crate) from: Option<WallTime>,
+    pub from: Option<WallTime>,
     /// Settled before this time.
-    pub(crate) to: Option<WallTime>,
+    pub to: Option<WallTime>,
 }
 
 impl Filter {
-    pub(crate) fn matches(&self, operation: &Operation) -> bool {
+    pub fn matches(&self, operation: &Operation) -> bool {
         let state = Standing::of(operation);
         self.state.is_none_or(|wanted| wanted == state)
             && self.settled.is_none_or(|wanted| wanted == state.is_settled())
@@ -82,25 +84,25 @@ impl Filter {
 
 /// How far an audit has come. It refers only to durable state, so it stays valid across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct AuditCursor {
+pub struct AuditCursor {
     /// When the audit began; 0 before its first page. Operations that settle later are left out.
-    pub(crate) began: WallTime,
+    pub began: WallTime,
     /// The last settled operation that was examined in memory.
-    pub(crate) memory: (WallTime, OperationId),
+    pub memory: (WallTime, OperationId),
     /// The next offset in each archive.
-    pub(crate) archives: SortedMap<PartitionId, Offset>,
+    pub archives: SortedMap<PartitionId, Offset>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct AuditPage {
-    pub(crate) operations: Vec<OperationView>,
+pub struct AuditPage {
+    pub operations: Vec<OperationView>,
     /// Corrupt archive entries that were skipped.
-    pub(crate) unreadable: u64,
-    pub(crate) next: Option<AuditCursor>,
+    pub unreadable: u64,
+    pub next: Option<AuditCursor>,
 }
 
 /// Lists a page of settled operations.
-pub(crate) struct Audit {
+pub struct Audit {
     names: ContractQuery,
     filter: Filter,
     limit: usize,
@@ -129,7 +131,7 @@ impl Task for Audit {
 }
 
 impl Audit {
-    pub(crate) fn new(names: ContractQuery, filter: Filter, limit: usize, cursor: AuditCursor) -> Audit {
+    pub fn new(names: ContractQuery, filter: Filter, limit: usize, cursor: AuditCursor) -> Audit {
         Audit { names, filter, limit, cursor, steps: 0, page: AuditPage::default() }
     }
 

@@ -2,22 +2,21 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{ContractOptions, ContractVersion, HistorySince, IdOrigin, Owner};
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::ContractDef;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, QueueId, WallTime};
+
 use super::details::same_fingerprint;
 use super::stage::ledger_room;
-use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::report::RetainedVersion;
-use crate::format::attribute::Owner;
-use crate::format::attribute::catalog::{ContractVersion, HistorySince};
-use crate::format::attribute::contract_options::{ContractOptions, IdOrigin};
-use crate::format::contract::Contract;
-use crate::format::ledger::ContractDef;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, QueueId, WallTime};
+use crate::protocol::evidence::ContractQuery;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::ledger::report::RetainedVersion;
 
 /// Versions that are kept in addition to the current ones.
 pub(super) const FORMER_VERSIONS_MAX: usize = 4096;
@@ -29,17 +28,17 @@ const FORMER_FINGERPRINTS_MAX: usize = 8;
 const POINTER_BYTES: u64 = 255;
 
 /// Upper bound on the bytes that `store` stages, and on those of the version's `IdOrigin`.
-pub(in crate::broker) fn stored_bytes(cx: &Staging<'_>, contract: &Contract) -> u64 {
+pub(crate) fn stored_bytes(cx: &Staging<'_>, contract: &Contract) -> u64 {
     contract_bytes(contract) + 2 * cx.settings.name_bytes + POINTER_BYTES + 3 * DELTA_BYTES
 }
 
 /// Upper bound on the bytes of a contract's `ContractOptions`.
-pub(in crate::broker) fn options_bytes(contract: &Contract) -> u64 {
+pub(crate) fn options_bytes(contract: &Contract) -> u64 {
     DELTA_BYTES + contract.supported_schema_versions.iter().map(|text| text.len() as u64 + 5).sum::<u64>()
 }
 
 /// Stores a version that applies to its group from this time on.
-pub(in crate::broker) fn store(cx: &mut Staging<'_>, def: &ContractDef, from: WallTime) {
+pub(crate) fn store(cx: &mut Staging<'_>, def: &ContractDef, from: WallTime) {
     begin_history(cx);
     let Some(group) = cx.state.groups().get(&def.group) else { return };
     let Some(queue) = cx.state.queues().get(&group.queue) else { return };
@@ -78,12 +77,7 @@ fn drop_oldest(cx: &mut Staging<'_>) {
 
 /// The origin of the ids under a group's next contract version. It is inherited from the group's latest version, even
 /// if that has ended or its queue was deleted, so that the same key keeps leading to the same operation.
-pub(in crate::broker) fn next_origin(
-    state: &State,
-    queue: &str,
-    group: &str,
-    id: Option<GroupId>,
-) -> IdOrigin {
+pub(crate) fn next_origin(state: &State, queue: &str, group: &str, id: Option<GroupId>) -> IdOrigin {
     let latest = || {
         let own = state.versions_in(queue).rfind(|version| Some(version.def.group) == id);
         own.or_else(|| state.versions_in(queue).rfind(|version| *version.group == *group))
@@ -108,7 +102,7 @@ fn is_stored(state: &State, def: &ContractDef) -> bool {
 }
 
 /// At startup, stores the contracts of a ledger from before format version 3.
-pub(in crate::broker) fn upgrade(cx: &mut Staging<'_>) {
+pub(crate) fn upgrade(cx: &mut Staging<'_>) {
     let ledger = cx.state.ledger();
     let current = ledger.contracts.values().filter_map(|bound| bound.current());
     let groups: Vec<GroupId> = current.filter(|def| !is_stored(cx.state, def)).map(|def| def.group).collect();
@@ -152,7 +146,7 @@ impl Task for Upgrade {
 }
 
 /// Checks that a group's contract can be handed to its successor together with records of so many bytes.
-pub(in crate::broker) fn room_to_hand_on(cx: &Staging<'_>, group: GroupId, bytes: u64) -> Result<(), Wait> {
+pub(crate) fn room_to_hand_on(cx: &Staging<'_>, group: GroupId, bytes: u64) -> Result<(), Wait> {
     let Some(def) = cx.state.ledger().current(group) else {
         return Ok(());
     };
@@ -160,7 +154,7 @@ pub(in crate::broker) fn room_to_hand_on(cx: &Staging<'_>, group: GroupId, bytes
 }
 
 /// Lists the retained versions by queue, oldest first. Each has the latest name of its group.
-pub(crate) struct Versions(pub(crate) ContractQuery);
+pub struct Versions(pub ContractQuery);
 
 impl Task for Versions {
     type Output = Vec<RetainedVersion>;
@@ -184,7 +178,7 @@ impl Task for Versions {
 }
 
 /// Reads a version, and the latest earlier ones that have the same operation ids but other fingerprints.
-pub(crate) struct Lineage(pub(crate) QueueId, pub(crate) WallTime);
+pub struct Lineage(pub QueueId, pub WallTime);
 
 impl Task for Lineage {
     type Output = Option<(RetainedVersion, Vec<Arc<Contract>>)>;
@@ -215,7 +209,7 @@ impl Task for Lineage {
 }
 
 /// Bytes that a contract's record takes at most, apart from its texts.
-pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
+pub(crate) fn contract_bytes(contract: &Contract) -> u64 {
     let lists = contract.fingerprint_fields.iter().chain(&contract.forbidden);
     let lists = lists.chain(contract.retryable_reasons.iter().flatten());
     let texts = [
@@ -232,15 +226,16 @@ pub(in crate::broker) fn contract_bytes(contract: &Contract) -> u64 {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use comb_storage::engine::Machine as _;
+    use comb_storage::format::attribute::AttributeRecord;
+    use comb_storage::format::contract::Order;
+    use comb_storage::format::delta::Delta;
+    use comb_storage::format::ledger::LedgerDelta;
+
     use super::*;
-    use crate::broker::protocol::BrokerError;
-    use crate::broker::tests::bench::Bench;
-    use crate::broker::tests::harness::put_contract;
-    use crate::engine::machine::Machine as _;
-    use crate::format::attribute::AttributeRecord;
-    use crate::format::contract::Order;
-    use crate::format::delta::Delta;
-    use crate::format::ledger::LedgerDelta;
+    use crate::protocol::BrokerError;
+    use crate::tests::bench::Bench;
+    use crate::tests::harness::put_contract;
 
     #[test]
     fn the_order_block_named_waits_until_every_member_can_read_it() {

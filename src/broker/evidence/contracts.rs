@@ -8,30 +8,31 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::delta::Delta;
+use comb_storage::format::ledger::{ContractDef, LedgerDelta, Operation};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{GroupId, Offset, PartitionId, QueueOptions};
+
 use super::catalog;
 use super::judge::{follow_termination, note_live_run};
 use super::keeper::MESSAGES_PER_TURN;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
-use crate::broker::operation::history;
-use crate::broker::operation::steps::{self, Standing};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::{ContractQuery, ContractRefusal, ContractView, Gap};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::Bound;
-use crate::format::delta::Delta;
-use crate::format::ledger::{ContractDef, LedgerDelta, Operation};
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, Offset, PartitionId, QueueOptions};
+use crate::operation::history;
+use crate::operation::steps::{self, Standing};
+use crate::protocol::BrokerError;
+use crate::protocol::evidence::{ContractQuery, ContractRefusal, ContractView, Gap};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::ledger::Bound;
 
 /// Operations that are given up in one step.
 const GIVEN_UP_PER_STEP: usize = 256;
 
 /// The longest time after which a message can come back once it was settled, in seconds; none where there is no limit.
-pub(in crate::broker) fn redelivery_seconds(options: &QueueOptions) -> Option<u64> {
+pub(crate) fn redelivery_seconds(options: &QueueOptions) -> Option<u64> {
     let age =
         (options.retention_enabled && options.retention_seconds > 0).then_some(options.retention_seconds);
     let wait = (options.max_wait_seconds > 0).then_some(options.max_wait_seconds);
@@ -39,7 +40,7 @@ pub(in crate::broker) fn redelivery_seconds(options: &QueueOptions) -> Option<u6
 }
 
 /// Lists contracts by queue and group.
-pub(in crate::broker) fn contracts(state: &State, query: &ContractQuery) -> Vec<ContractView> {
+pub(crate) fn contracts(state: &State, query: &ContractQuery) -> Vec<ContractView> {
     let all = state.ledger().contracts.iter();
     let mut views: Vec<ContractView> = all
         .filter_map(|(group, bound)| Some(contract_view(state, *group, bound.current()?)))
@@ -49,7 +50,7 @@ pub(in crate::broker) fn contracts(state: &State, query: &ContractQuery) -> Vec<
     views
 }
 
-pub(in crate::broker) fn contract_view(state: &State, group: GroupId, def: &ContractDef) -> ContractView {
+pub(crate) fn contract_view(state: &State, group: GroupId, def: &ContractDef) -> ContractView {
     let known = state.groups().get(&group);
     let queue = known.and_then(|group| state.queues().get(&group.queue));
     let contract = &def.contract;
@@ -80,7 +81,7 @@ pub(in crate::broker) fn contract_view(state: &State, group: GroupId, def: &Cont
 }
 
 /// Ends a contract; whether there was one.
-pub(in crate::broker) fn delete_contract(
+pub(crate) fn delete_contract(
     cx: &mut Staging<'_>,
     queue: &str,
     group: &str,
@@ -100,11 +101,7 @@ pub(in crate::broker) fn delete_contract(
 }
 
 /// Groups are to go: their open operations are given up, or keep them.
-pub(in crate::broker) fn end_operations(
-    cx: &mut Staging<'_>,
-    groups: &[GroupId],
-    force: bool,
-) -> Result<(), Interrupt> {
+pub(crate) fn end_operations(cx: &mut Staging<'_>, groups: &[GroupId], force: bool) -> Result<(), Interrupt> {
     let open: u64 = groups.iter().map(|group| cx.state.ledger().unfinished(*group)).sum();
     if open > 0 && !force {
         return Err(BrokerError::OperationsOpen { open }.into());
@@ -113,7 +110,7 @@ pub(in crate::broker) fn end_operations(
 }
 
 /// Gives up what is open of a group, or of a span of one of its partitions. Call again after a wait.
-pub(in crate::broker) fn give_up_open(
+pub(crate) fn give_up_open(
     cx: &mut Staging<'_>,
     group: GroupId,
     span: Option<(PartitionId, std::ops::Range<Offset>)>,
@@ -151,7 +148,7 @@ pub(in crate::broker) fn give_up_open(
 }
 
 /// Stages the contract of a group for the one that takes its place.
-pub(in crate::broker) fn hand_contract_on(cx: &mut Staging<'_>, bound: &Bound, group: GroupId) {
+pub(crate) fn hand_contract_on(cx: &mut Staging<'_>, bound: &Bound, group: GroupId) {
     if let Some(current) = bound.current() {
         let def = ContractDef { group, ..current.clone() };
         let from = cx.stamp();

@@ -1,10 +1,11 @@
 //! Creates the operation that a message asks for.
 
-use crate::broker::protocol::evidence::Intent;
-use crate::broker::staging::Staging;
-use crate::format::ledger::{Operation, Times};
-use crate::format::sha256;
-use crate::types::{GroupId, OperationId, QueueId};
+use comb_storage::format::ledger::{Operation, Times};
+use comb_storage::format::sha256;
+use comb_storage::types::{GroupId, OperationId, QueueId};
+
+use crate::protocol::evidence::Intent;
+use crate::staging::Staging;
 
 /// What an operation is about before anybody did anything.
 pub(super) struct Asked {

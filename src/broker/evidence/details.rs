@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::evidence::{Admission, PushedAgain};
-use crate::broker::state::ledger::places;
-use crate::format::contract::Contract;
-use crate::format::ledger::Operation;
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::Operation;
+
+use crate::protocol::evidence::{Admission, PushedAgain};
+use crate::state::ledger::places;
 
 /// Whether two contracts of a group give a message the same operation id, and thus the same provider key.
 pub(crate) fn same_provider_keys(one: &Contract, other: &Contract) -> bool {

@@ -5,26 +5,27 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::Operation;
+use comb_storage::format::sha256;
+use comb_storage::meters::EvidenceEvent;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{GroupId, Offset, OperationId, PartitionId};
+
 use super::create::{Asked, new_operation};
 use super::horizon::first_unpassed;
 use super::keeper::EvidenceKeeper;
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
-use crate::broker::operation::steps;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::{Group, Partition, Queue, State};
-use crate::format::contract::Contract;
-use crate::format::ledger::Operation;
-use crate::format::sha256;
-use crate::meters::evidence::EvidenceEvent;
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, Offset, OperationId, PartitionId};
+use crate::operation::steps;
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::{Group, Partition, Queue, State};
 
 impl EvidenceKeeper {
     /// How far a partition may expire if the messages below `expired` are too old, and which messages to park first.
-    pub(in crate::broker) fn expiry_limit(
+    pub(crate) fn expiry_limit(
         &self,
         cx: &Staging<'_>,
         partition: &Partition,
@@ -74,11 +75,7 @@ fn first_undelivered(state: &State, partition: &Partition, group: &Group) -> Off
 }
 
 /// Records the undelivered messages below `start` as given up, and leaves room for the record that expires them.
-pub(in crate::broker) fn record_expiry(
-    cx: &mut Staging<'_>,
-    partition: PartitionId,
-    start: Offset,
-) -> Result<(), Wait> {
+pub(crate) fn record_expiry(cx: &mut Staging<'_>, partition: PartitionId, start: Offset) -> Result<(), Wait> {
     let Some(partition) = cx.state.loaded(partition) else { return Ok(()) };
     let Some(queue) = cx.state.queues().get(&partition.queue) else { return Ok(()) };
     let groups = contracted_groups(cx.state, queue).into_iter();

@@ -2,16 +2,17 @@
 //!
 //! Must not: know what an extension does to cursors.
 
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{ExtendRefusal, LeaseLeft};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::format::contract::Contract;
-use crate::format::ledger::{LeaseUse, Operation};
-use crate::types::{LeaseId, Offset, WallTime};
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{LeaseUse, Operation};
+use comb_storage::types::{LeaseId, Offset, WallTime};
+
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{ExtendRefusal, LeaseLeft};
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
 
 /// When a lease was taken: its id says so, to the millisecond.
-pub(in crate::broker) fn taken_at(lease: LeaseId) -> WallTime {
+pub(crate) fn taken_at(lease: LeaseId) -> WallTime {
     WallTime(u64::try_from(lease.0 >> 80).unwrap_or(u64::MAX).saturating_mul(1000))
 }
 
@@ -35,7 +36,7 @@ fn least<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {
 ///
 /// # Errors
 /// What speaks against it.
-pub(in crate::broker) fn judge_extension(
+pub(crate) fn judge_extension(
     cx: &Staging<'_>,
     lease: LeaseId,
     held: impl Iterator<Item = CursorKey>,

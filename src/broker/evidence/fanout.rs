@@ -4,13 +4,14 @@
 //! waiting acknowledgements commit, and blocked partitions become ready, a few steps later. Recovery queues every wide
 //! operation that it loads, so a crash between two slices loses nothing.
 
+use comb_storage::format::ledger::Place;
+use comb_storage::types::OperationId;
+
 use super::holes::{PASSING_BYTES, close_hole, hand_unknown_back};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::Touched;
-use crate::broker::state::ledger::fanout::MESSAGES_PER_SLICE;
-use crate::format::ledger::Place;
-use crate::types::OperationId;
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::Staging;
+use crate::state::Touched;
+use crate::state::ledger::fanout::MESSAGES_PER_SLICE;
 
 /// Handles one slice of any queued operation.
 pub(super) fn fan_out_some(cx: &mut Staging<'_>) -> Result<(), NoRoom> {

@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::Operation;
+use comb_storage::index::IdQuery;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{GroupId, IdHash, OperationId};
+
 use super::archive::{UNREADABLE, archive_partitions, conflict_alias};
 use super::create::another;
 use super::keeper::EvidenceKeeper;
 use super::view::view_of;
-use crate::broker::protocol::evidence::{Admission, OperationView};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::ledger::places;
-use crate::format::ledger::Operation;
-use crate::index::search::IdQuery;
-use crate::sorted::SortedSet;
-use crate::types::{GroupId, IdHash, OperationId};
+use crate::protocol::evidence::{Admission, OperationView};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::ledger::places;
 
 /// Maximum number of conflicting operations of one key that are taken from memory, and from each archive.
 const CONFLICTS_MAX: usize = 16;
@@ -23,7 +24,7 @@ const CONFLICTS_MAX: usize = 16;
 const FOUND_PER_STEP: usize = 32;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Probe {
+pub enum Probe {
     /// The operation that a key hashes to, and those that conflict with it.
     Key(OperationId),
     /// The operation of a message in one consumer group.
@@ -31,16 +32,16 @@ pub(crate) enum Probe {
 }
 
 /// Returns the operations of each probe. Probes are made from contract versions, which are already limited to the caller's queues.
-pub(crate) struct Find {
+pub struct Find {
     probes: Vec<Probe>,
     found: Vec<Vec<OperationView>>,
 }
 
 impl Find {
     /// Maximum probes per task. Each may load a run that is held until the task ends.
-    pub(crate) const PROBES_MAX: usize = 128;
+    pub const PROBES_MAX: usize = 128;
 
-    pub(crate) fn new(probes: Vec<Probe>) -> Find {
+    pub fn new(probes: Vec<Probe>) -> Find {
         Find { probes, found: Vec::new() }
     }
 }

@@ -11,6 +11,11 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Boundary;
+use comb_storage::format::delta::{Cause, CursorState, Lease};
+use comb_storage::format::ledger::{Effect, Event, EventKind, Operation, Place};
+use comb_storage::types::{GroupId, LogTime, Offset};
+
 use super::contracts::give_up_open;
 use super::extend::taken_at;
 use super::fanout::fan_out_some;
@@ -21,24 +26,19 @@ use super::lane::{is_bound_for_dead_letters, parks_in};
 use super::owners::{contract_for, owner_lives};
 use super::stage::{ledger_room, stage_operation, stage_operations};
 use super::view::record_bytes;
-use crate::broker::operation::budget::{self, charge};
-use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::{failure_step, local_commit, unresolved};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::rules::failures::{HISTORY_BYTES, stage_expiry};
-use crate::broker::staging::{Signal, Staging, View};
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::{Partition, State};
-use crate::format::contract::Boundary;
-use crate::format::delta::{Cause, CursorState, Lease};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Effect, Operation, Place};
-use crate::types::{GroupId, LogTime, Offset};
+use crate::operation::budget::{self, charge};
+use crate::operation::steps::{self, Standing};
+use crate::operation::{failure_step, local_commit, unresolved};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::rules::failures::{HISTORY_BYTES, stage_expiry};
+use crate::staging::{Signal, Staging, View};
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::DELTA_BYTES;
+use crate::state::{Partition, State};
 
 impl EvidenceKeeper {
     /// A pair of partition and group was looked at: is there something that ends, or is to go out of the way?
-    pub(in crate::broker) fn watch(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
+    pub(crate) fn watch(&mut self, cx: &mut Staging<'_>, key: CursorKey) {
         let (partition, group) = key;
         let Some(contract) = cx.state.ledger().current(group) else {
             return;
@@ -70,7 +70,7 @@ impl EvidenceKeeper {
     }
 
     /// Has a message go to a lane, if it is not there or on its way.
-    pub(in crate::broker) fn park_soon(&mut self, cx: &mut Staging<'_>, key: CursorKey, offset: Offset) {
+    pub(crate) fn park_soon(&mut self, cx: &mut Staging<'_>, key: CursorKey, offset: Offset) {
         let is_lane = cx.state.loaded(key.0).is_none_or(|known| known.lane_of().is_some());
         if !is_lane {
             self.move_soon(cx, key, offset);
@@ -84,7 +84,7 @@ impl EvidenceKeeper {
     }
 
     /// Records the ends of expired leases, and retries within the provider's window.
-    pub(in crate::broker) fn end_lapsed(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
+    pub(crate) fn end_lapsed(&mut self, cx: &mut Staging<'_>) -> Result<(), NoRoom> {
         while let Some(key) = self.lapsed.front().copied() {
             release_expired(cx, key)?;
             if let Some(retried) = retried(cx, key) {
@@ -97,12 +97,12 @@ impl EvidenceKeeper {
     }
 
     /// Ends the holds of relays that ran out before they finished, and continues the fan-out of wide operations.
-    pub(in crate::broker) fn end_claims(&mut self, cx: &mut Staging<'_>) {
+    pub(crate) fn end_claims(&mut self, cx: &mut Staging<'_>) {
         self.claims_wait = try_to_end_claims(cx).and_then(|()| fan_out_some(cx)).is_err();
     }
 
     /// When the first hold of a relay runs out; now if a fan-out is in progress.
-    pub(in crate::broker) fn claims_due(&self, cx: View<'_>) -> Option<LogTime> {
+    pub(crate) fn claims_due(&self, cx: View<'_>) -> Option<LogTime> {
         if !cx.state.ledger().fanout.is_empty() && !self.claims_wait {
             return Some(cx.now);
         }
@@ -124,7 +124,7 @@ fn retried(cx: &Staging<'_>, key: CursorKey) -> Option<Arc<Operation>> {
 }
 
 /// Moves a cursor over messages that went elsewhere.
-pub(in crate::broker) fn pass_aside(cx: &mut Staging<'_>, key: CursorKey) -> Result<(), NoRoom> {
+pub(crate) fn pass_aside(cx: &mut Staging<'_>, key: CursorKey) -> Result<(), NoRoom> {
     let (partition, group) = key;
     let ledger = cx.state.ledger();
     if ledger.contract(group).is_none() {
@@ -151,7 +151,7 @@ pub(in crate::broker) fn pass_aside(cx: &mut Staging<'_>, key: CursorKey) -> Res
 
 /// How far a cursor is moved that somebody wants at `next`. Under a contract what nobody proved is only passed where they
 /// said so (`skip`), and its operations are given up.
-pub(in crate::broker) fn skip_to(
+pub(crate) fn skip_to(
     cx: &mut Staging<'_>,
     key: CursorKey,
     next: Offset,
@@ -172,12 +172,7 @@ pub(in crate::broker) fn skip_to(
 }
 
 /// How many messages from a cursor on can be handed out at most: none behind one that holds the group up.
-pub(in crate::broker) fn most_under_contract(
-    state: &State,
-    partition: &Partition,
-    group: GroupId,
-    next: Offset,
-) -> u32 {
+pub(crate) fn most_under_contract(state: &State, partition: &Partition, group: GroupId, next: Offset) -> u32 {
     let ledger = state.ledger();
     let mut known = ledger.within(group, partition.id, next..partition.next);
     let held_up = known.find(|(offset, _)| ledger.holds_up(group, partition, *offset));
@@ -204,7 +199,7 @@ fn release_expired(cx: &mut Staging<'_>, key @ (_, group): CursorKey) -> Result<
 }
 
 /// Under `attempt: "optional"`, the worker of an expired lease may have run any of its messages. Call again after `NoRoom`.
-pub(in crate::broker) fn note_unannounced_runs(
+pub(crate) fn note_unannounced_runs(
     cx: &mut Staging<'_>,
     (partition, group): CursorKey,
     lease: &Lease,

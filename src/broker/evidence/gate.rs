@@ -14,12 +14,13 @@
 
 use std::sync::Arc;
 
-use crate::broker::operation::local_commit;
-use crate::broker::protocol::{AckRefusal, AckStatus};
-use crate::broker::rules::decide::Found;
-use crate::format::contract::{Boundary, Contract};
-use crate::format::ledger::{Effect, Operation, Place, Settlement};
-use crate::types::Offset;
+use comb_storage::format::contract::{Boundary, Contract};
+use comb_storage::format::ledger::{Effect, Operation, Place, Settlement};
+use comb_storage::types::Offset;
+
+use crate::operation::local_commit;
+use crate::protocol::{AckRefusal, AckStatus};
+use crate::rules::decide::Found;
 
 /// What the ledger says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::format::ledger::{Operation, Place, Settlement};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::Offset;
 use smallvec::SmallVec;
 
 use super::gate::{self, Passage};
@@ -9,23 +13,19 @@ use super::lane::parks_in;
 use super::owners::contract_for;
 use super::stage::{Ahead, stage_operations};
 use super::view::record_bytes;
-use crate::broker::operation::steps::Standing;
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::delta::{Cause, CursorState};
-use crate::format::ledger::{Operation, Place, Settlement};
-use crate::sorted::SharedSort as _;
-use crate::types::Offset;
+use crate::operation::steps::Standing;
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::ledger::fanout::is_wide;
 
 /// Bytes that a step may stage for one partition: a cursor that passes a message, and one that hands the rest back.
 pub(super) const PASSING_BYTES: u64 = 2 * DELTA_BYTES;
 
 /// Stages the acknowledgements that waited for changes of these operations, which were staged before. They change operations,
 /// too, and cursors, so nothing may be staged behind it that was decided on those.
-pub(in crate::broker) fn close_holes(cx: &mut Staging<'_>, operations: &[Arc<Operation>]) {
+pub(crate) fn close_holes(cx: &mut Staging<'_>, operations: &[Arc<Operation>]) {
     for operation in operations {
         for key in keys(operation) {
             close_hole(cx, key);
@@ -59,7 +59,7 @@ fn passage(state: &State, (partition, group): CursorKey, offset: Offset) -> Pass
 }
 
 /// Commits acknowledgements that waited for a message below them, as far as they can be now.
-pub(in crate::broker) fn close_hole(cx: &mut Staging<'_>, key: CursorKey) {
+pub(crate) fn close_hole(cx: &mut Staging<'_>, key: CursorKey) {
     let (partition, group) = key;
     let Some(target) = cx.state.ledger().last_intended(group, partition) else { return };
     let Some(cursor) = cx.state.cursor(key) else { return };
@@ -77,7 +77,7 @@ pub(in crate::broker) fn close_hole(cx: &mut Staging<'_>, key: CursorKey) {
 }
 
 /// Ends a lease that is left with nothing but a message for the lane: its worker can do no more, and others wait.
-pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_>, key: CursorKey) {
+pub(crate) fn hand_unknown_back(cx: &mut Staging<'_>, key: CursorKey) {
     let (partition, group) = key;
     if cx.state.ledger().contract(group).is_none() {
         return;
@@ -97,7 +97,7 @@ pub(in crate::broker) fn hand_unknown_back(cx: &mut Staging<'_>, key: CursorKey)
 
 /// Stages some of the evidence that came with acknowledgements, more than a group commit holds, ahead of their cursor;
 /// whether the rest is to be decided again. Nothing else may go ahead: a failure would count twice.
-pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_>, operations: &Ahead) -> bool {
+pub(crate) fn stage_evidence(cx: &mut Staging<'_>, operations: &Ahead) -> bool {
     let known = &cx.state.ledger().operations;
     let is_evidence = |operation: &&Arc<Operation>| {
         let failures = known.get(&operation.id).map_or(0, |known| known.failures);
@@ -121,7 +121,7 @@ pub(in crate::broker) fn stage_evidence(cx: &mut Staging<'_>, operations: &Ahead
 }
 
 /// Bytes that a step may stage, of which this operation comes: its record, and what waited for it.
-pub(in crate::broker) fn step_bytes(operation: &Operation) -> u64 {
+pub(crate) fn step_bytes(operation: &Operation) -> u64 {
     record_bytes(operation) + PASSING_BYTES * keys(operation).len() as u64
 }
 

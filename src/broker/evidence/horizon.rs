@@ -4,14 +4,15 @@
 //! group has yet to pass is older. A sliced scan refreshes these times. They are not stored, and no evidence expires after a
 //! start until the first scan has finished.
 
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::store::counts::{Detail, Position};
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Group, Partition, Queue, State};
-use crate::index::Lookup;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+
+use crate::staging::{Staging, View};
+use crate::state::consumers::Consumer;
+use crate::state::store::counts::{Detail, Position};
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Group, Partition, Queue, State};
 
 /// Partitions examined in one step.
 const PARTITIONS_PER_STEP: usize = 512;

@@ -5,6 +5,11 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use comb_storage::format::alike::{AlikeMember, Batch};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::format::ledger::{Evidence, Operation, Place};
+use comb_storage::types::Offset;
+
 use super::judge::requires_local_commit;
 use super::judged::{Addressed, Judged, commit_report};
 use super::keeper::EvidenceKeeper;
@@ -13,17 +18,13 @@ use super::privacy;
 use super::stage::Ahead;
 use super::tokens::proved_fence;
 use super::view::batch_bytes;
-use crate::broker::operation::steps::{self, Context, Standing};
-use crate::broker::operation::{history, local_commit, result_id};
-use crate::broker::protocol::{AckItem, AckStatus, AckVerdict, Reference};
-use crate::broker::rules::decide::{Decision, Fate, Found, Item};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::alike::{AlikeMember, Batch};
-use crate::format::delta::{Cause, CursorState};
-use crate::format::ledger::{Evidence, Operation, Place};
-use crate::types::Offset;
+use crate::operation::steps::{self, Context, Standing};
+use crate::operation::{history, local_commit, result_id};
+use crate::protocol::{AckItem, AckStatus, AckVerdict, Reference};
+use crate::rules::decide::{Decision, Fate, Found, Item};
+use crate::staging::Staging;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 impl EvidenceKeeper {
     /// Decides the acks if all of them confirm their operation and move the cursor.

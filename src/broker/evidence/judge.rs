@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{Effect, Operation, Place, Settlement};
+
 use super::archive::{is_ahead, is_awaited};
 use super::keeper::EvidenceKeeper;
 use super::lost_interval::period::may_be_earlier;
@@ -10,25 +13,23 @@ use super::lost_interval::waiting::doubt_reopened;
 use super::owners::{contract_for, is_delivered_under, owner_lives};
 use super::tokens::proved_fence;
 use super::{privacy, relay};
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::{self, Context, Standing};
-use crate::broker::operation::unresolved::{self, Window};
-use crate::broker::operation::{
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::steps::{self, Context, Standing};
+use crate::operation::unresolved::{self, Window};
+use crate::operation::{
     decisions, failure_step, held, history, local_commit, lookup, result_id, revision, stale_commit,
 };
-use crate::broker::protocol::evidence::StepRequest;
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::format::contract::Contract;
-use crate::format::ledger::{Effect, Operation, Place, Settlement};
+use crate::protocol::evidence::StepRequest;
+use crate::staging::Staging;
+use crate::state::State;
 
 /// The result of a requested step.
-pub(in crate::broker) struct Taken {
+pub(crate) struct Taken {
     /// The new version of the operation, if it changes. A rejected step can change it too.
-    pub(in crate::broker) operation: Option<Arc<Operation>>,
+    pub(crate) operation: Option<Arc<Operation>>,
     /// Whether the step was taken, now or before.
-    pub(in crate::broker) verdict: Result<(), Rejection>,
+    pub(crate) verdict: Result<(), Rejection>,
 }
 
 /// Whether the operation's contract version, or the group's current one, requires a local commit.
@@ -71,7 +72,7 @@ pub(super) fn note_live_run(cx: &Staging<'_>, before: &Operation, terminated: &m
 
 impl EvidenceKeeper {
     /// Decides a step. One that names a revision applies as stated, or is rejected and changes nothing.
-    pub(in crate::broker) fn take_step(
+    pub(crate) fn take_step(
         &self,
         cx: &Staging<'_>,
         operation: &Arc<Operation>,

@@ -1,43 +1,44 @@
 //! The input and the result of deciding acks under a contract.
 
+use comb_storage::format::alike::Batch;
+use comb_storage::format::delta::CursorState;
+use comb_storage::types::{LeaseId, OperationId};
+
 use super::stage::Ahead;
-use crate::broker::operation::step::Report;
-use crate::broker::protocol::Reference;
-use crate::broker::protocol::evidence::AckEvidence;
-use crate::broker::rules::decide::Decision;
-use crate::broker::state::cursors::CursorKey;
-use crate::format::alike::Batch;
-use crate::format::delta::CursorState;
-use crate::types::{LeaseId, OperationId};
+use crate::operation::step::Report;
+use crate::protocol::Reference;
+use crate::protocol::evidence::AckEvidence;
+use crate::rules::decide::Decision;
+use crate::state::cursors::CursorKey;
 
 /// What a group of acknowledgements is about.
-pub(in crate::broker) struct Addressed {
-    pub(in crate::broker) key: CursorKey,
-    pub(in crate::broker) cursor: CursorState,
+pub(crate) struct Addressed {
+    pub(crate) key: CursorKey,
+    pub(crate) cursor: CursorState,
     /// The lease that its items name.
-    pub(in crate::broker) lease: Reference<LeaseId>,
+    pub(crate) lease: Reference<LeaseId>,
     /// Whether the decision is staged before anything else looks at its operations, so that they may be in `Judged::batch`.
-    pub(in crate::broker) is_alone: bool,
+    pub(crate) is_alone: bool,
 }
 
 /// What a group of acknowledgements under a contract comes to.
 #[derive(Debug)]
-pub(in crate::broker) struct Judged<'a> {
+pub(crate) struct Judged<'a> {
     /// The cursor, and what each item is answered.
-    pub(in crate::broker) decision: Decision<'a>,
+    pub(crate) decision: Decision<'a>,
     /// Operations that change with it.
-    pub(in crate::broker) operations: Ahead,
+    pub(crate) operations: Ahead,
     /// More of them.
-    pub(in crate::broker) batch: Option<Box<Batch>>,
+    pub(crate) batch: Option<Box<Batch>>,
     /// The operation of the message that is given up, if it goes to the lane and not to the dead letters.
-    pub(in crate::broker) parked: Option<OperationId>,
+    pub(crate) parked: Option<OperationId>,
     /// Cursors with an acknowledgement that may have waited for this.
-    pub(in crate::broker) held_up: Vec<CursorKey>,
+    pub(crate) held_up: Vec<CursorKey>,
 }
 
 impl<'a> Judged<'a> {
     /// A decision without a contract.
-    pub(in crate::broker) fn plain(decision: Decision<'a>) -> Judged<'a> {
+    pub(crate) fn plain(decision: Decision<'a>) -> Judged<'a> {
         Judged { decision, operations: Ahead::default(), batch: None, parked: None, held_up: Vec::new() }
     }
 

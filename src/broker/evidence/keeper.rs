@@ -3,13 +3,13 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
+use comb_storage::format::attribute::Run;
+use comb_storage::types::{GroupId, Offset, OperationId, WallTime};
 use hashbrown::HashSet;
 
 use super::horizon::Backlogs;
 use super::pace::Pace;
-use crate::broker::state::cursors::CursorKey;
-use crate::format::attribute::lost_interval::Run;
-use crate::types::{GroupId, Offset, OperationId, WallTime};
+use crate::state::cursors::CursorKey;
 
 /// Steps end their turn, and let others go first, when their operations have so many messages together.
 pub(super) const MESSAGES_PER_TURN: usize = 1000;
@@ -33,7 +33,7 @@ pub struct EvidenceKeeper {
     /// The time between the last record of the previous run and the start of this one.
     pub(super) downtime_us: u64,
     /// This run, if a storage thread serves it.
-    pub(in crate::broker) run: Option<Run>,
+    pub(crate) run: Option<Run>,
     /// The log lists its runs, and this one has to be added even if no worker asks for a position.
     pub(super) is_run_unlisted: bool,
     /// The unreleased groups that have popped in this run.
@@ -52,7 +52,7 @@ pub(super) struct HoldProgress {
 
 impl EvidenceKeeper {
     /// Whether something waits for room.
-    pub(in crate::broker) fn wants_room(&self) -> bool {
+    pub(crate) fn wants_room(&self) -> bool {
         !self.lapsed.is_empty() || self.claims_wait
     }
 }

@@ -11,31 +11,31 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::{Contract, Order, Route};
+use comb_storage::format::delta::{Cause, CursorState, Delta, PartitionDef};
+use comb_storage::format::ledger::{Delivery, Event, EventKind, Operation, Place};
+use comb_storage::format::run::Packing;
+use comb_storage::types::{DEFAULT_PARTITION, GroupId, LeaseId, Offset, PartitionId, is_automatic};
+
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::owners::{contract_for, end_lease, holds};
 use super::stage::stage_operation;
 use super::view::record_bytes;
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::{failure_step, history};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::rules::dead_letter::stage_dead_letter;
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::{Copy, Fetched};
-use crate::broker::state::State;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::ledger::fanout::is_wide;
 use crate::encryption::stored_text_bytes;
-use crate::format::contract::{Contract, Order, Route};
-use crate::format::delta::{Cause, CursorState, Delta, PartitionDef};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Delivery, Operation, Place};
-use crate::format::run::Packing;
-use crate::types::{DEFAULT_PARTITION, GroupId, LeaseId, Offset, PartitionId, is_automatic};
+use crate::operation::steps::Standing;
+use crate::operation::{failure_step, history};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::rules::dead_letter::stage_dead_letter;
+use crate::staging::Staging;
+use crate::staging::messages::{Copy, Fetched};
+use crate::state::State;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::ledger::fanout::is_wide;
 
 impl EvidenceKeeper {
     /// Moves an unleased message to a lane, or to the dead letters if that is the route of its exhausted operation.
-    pub(in crate::broker) fn park_message(
+    pub(crate) fn park_message(
         &mut self,
         cx: &mut Staging<'_>,
         key: CursorKey,
@@ -162,7 +162,7 @@ fn with_idle_messages_aside(cx: &Staging<'_>, mut operation: Arc<Operation>) -> 
 }
 
 /// Stages the lane of an operation with the copy of its message, and the operation.
-pub(in crate::broker) fn stage_lane(
+pub(crate) fn stage_lane(
     cx: &mut Staging<'_>,
     operation: &Operation,
     (partition, group): CursorKey,

@@ -36,7 +36,7 @@ mod horizon;
 mod in_order;
 mod judge;
 pub(super) mod judged;
-pub(in crate::broker) mod keeper;
+pub(crate) mod keeper;
 pub(super) mod lane;
 pub(crate) mod lost_interval;
 mod overflow;
@@ -46,21 +46,34 @@ pub(crate) mod perform;
 mod privacy;
 mod relay;
 pub(crate) mod release;
-pub mod replay;
-pub mod restore;
+pub(crate) mod replay;
+pub(crate) mod restore;
 pub(super) mod stage;
-pub mod tasks;
+pub(crate) mod tasks;
 mod tokens;
 pub(crate) mod view;
 
-pub(crate) use self::keeper::EvidenceKeeper;
-pub use self::view::LedgerCounts;
+pub use self::access::GoverningContracts;
+pub use self::attempts::RepeatAttempts;
+pub use self::audit::{Audit, AuditCursor, AuditPage, Awaiting, Filter};
+pub use self::catalog::{Lineage, Versions};
+pub use self::find::{Find, Probe};
+pub use self::lost_interval::period::{ArchiveLoss, EndPeriod, Loss, LossCause, ReportLoss};
+pub use self::lost_interval::report::{HeldGroup, LossReport, ShowLoss};
+pub use self::lost_interval::runs::CheckPosition;
+pub use self::perform::TakeSteps;
+pub use self::release::{Release, Released};
+pub use self::replay::{AskedAgain, GroupsOfLetter};
+pub use self::restore::{LostGroup, mark_lost_interval};
+pub use self::tasks::{DeleteContract, ListOperations, NoteDiffering, ReadOperation};
 
+use comb_storage::types::{LogTime, WallTime};
+
+pub(crate) use self::keeper::EvidenceKeeper;
 use self::lost_interval::{holding, runs};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::types::{LogTime, WallTime};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
 
 impl Feature for EvidenceKeeper {
     type Uses<'a> = ();

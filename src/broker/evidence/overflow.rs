@@ -3,17 +3,18 @@
 //! A batch ends before a message that its operation cannot list. That message stays in its partition and is delivered after
 //! others of the operation have been passed.
 
+use comb_storage::format::delta::{Cause, Lease};
+use comb_storage::format::ledger::Operation;
+use comb_storage::types::Offset;
+
 use super::holes::PASSING_BYTES;
 use super::stage::ledger_room;
 use super::view::record_bytes;
-use crate::broker::protocol::step::Wait;
-use crate::broker::rules::retry::{Nack, stage_nack};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::delta::{Cause, Lease};
-use crate::format::ledger::Operation;
-use crate::types::Offset;
+use crate::protocol::step::Wait;
+use crate::rules::retry::{Nack, stage_nack};
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 /// What one more message of an operation takes in its record at most.
 pub(super) const DELIVERY_BYTES: u64 = 48;

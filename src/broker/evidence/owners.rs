@@ -2,13 +2,14 @@
 
 use std::sync::LazyLock;
 
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::contract::Contract;
-use crate::format::ledger::{Operation, Place};
-use crate::types::{LeaseId, Offset};
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{Operation, Place};
+use comb_storage::types::{LeaseId, Offset};
+
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::ledger::fanout::is_wide;
 
 /// The contract that an operation runs under. Where that is gone, so is whatever it asked for.
 pub(super) fn contract_for<'a>(state: &'a State, operation: &Operation) -> &'a Contract {

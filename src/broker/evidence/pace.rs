@@ -3,7 +3,7 @@
 //! They normally stay in memory for a minute. When too many settle for that, they are archived in small batches while they
 //! are still in the processor's cache, until the load falls.
 
-use crate::types::LogTime;
+use comb_storage::types::LogTime;
 
 /// How long a settled operation stays in memory, in microseconds. Most duplicates arrive soon.
 const REST_US: u64 = 60_000_000;

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::Operation;
 use smallvec::SmallVec;
 
 use super::fanout::await_fanout;
@@ -18,32 +19,30 @@ use super::owners::end_lease;
 use super::stage::{ledger_room, stage_operation};
 use super::tokens::owner_token;
 use super::view::view_of;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::{failure_step, held};
-use crate::broker::protocol::evidence::StepRequest;
-use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::rules::retry::end_backoff;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::State;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::fanout::is_wide;
-use crate::format::ledger::Operation;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::{failure_step, held};
+use crate::protocol::evidence::{StepRequest, StepVerdict};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::rules::retry::end_backoff;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::State;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::ledger::fanout::is_wide;
 
 /// Takes steps in order.
 #[derive(Debug, Default)]
-pub(crate) struct TakeSteps {
-    pub(in crate::broker) steps: Vec<StepRequest>,
+pub struct TakeSteps {
+    pub(crate) steps: Vec<StepRequest>,
     outcomes: Vec<StepVerdict>,
     /// The last step is waiting for its fan-out.
     is_fanning_out: bool,
 }
 
 impl TakeSteps {
-    pub(crate) fn new(steps: Vec<StepRequest>) -> TakeSteps {
+    pub fn new(steps: Vec<StepRequest>) -> TakeSteps {
         TakeSteps { steps, ..TakeSteps::default() }
     }
 }
@@ -56,7 +55,7 @@ tasks! {
 
 impl TakeSteps {
     /// `may_attempt` decides on each new attempt that is otherwise valid, and is not asked about a resent one.
-    pub(in crate::broker) fn take(
+    pub(crate) fn take(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &EvidenceKeeper,
@@ -156,7 +155,7 @@ fn takes_ownership(request: &StepRequest) -> bool {
 }
 
 /// What is answered to a step that was taken.
-pub(in crate::broker) fn step_verdict(
+pub(crate) fn step_verdict(
     cx: &Staging<'_>,
     operation: &Arc<Operation>,
     request: &StepRequest,

@@ -4,11 +4,12 @@
 
 use std::borrow::Cow;
 
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::staging::Staging;
-use crate::format::contract::Contract;
-use crate::format::ledger::{Evidence, Operation};
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{Evidence, Operation};
+
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::staging::Staging;
 
 /// Looks at every text that a step brings.
 ///

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Effect, HandoffAck, Operation, Settlement};
+use comb_storage::types::WallTime;
+
 use super::lost_interval::waiting::doubt_reopened;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::Standing;
-use crate::broker::staging::Staging;
-use crate::format::ledger::parts::HandoffAck;
-use crate::format::ledger::{Effect, Operation, Settlement};
-use crate::types::WallTime;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::steps::Standing;
+use crate::staging::Staging;
 
 /// Whether this is a relay's step after the ack. `proved` is the fence of its token.
 pub(super) fn continues_handoff(

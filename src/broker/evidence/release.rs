@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{LostInterval, Owner, Undelivered};
+use comb_storage::format::ledger::{Event, EventKind, Place, Settlement};
+use comb_storage::types::GroupId;
+
 use super::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
 use super::lost_interval::count::UndeliveredCount;
 use super::lost_interval::period;
@@ -10,22 +14,17 @@ use super::lost_interval::waiting::{has_handoffs_in_doubt, lost_since};
 use super::stage::{ledger_room, stage_operation};
 use super::view::record_bytes;
 use super::{privacy, relay};
-use crate::broker::operation::held;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LostInterval, Undelivered};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Place, Settlement};
-use crate::types::GroupId;
+use crate::operation::held;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::protocol::evidence::ContractQuery;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::journal::DELTA_BYTES;
 
 /// Releases a group's lost interval. Repeating it finishes a release that a crash interrupted.
-pub(crate) struct Release {
+pub struct Release {
     group: GroupId,
     by: String,
     reason: String,
@@ -36,19 +35,19 @@ pub(crate) struct Release {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Released {
-    pub(crate) operations: u64,
+pub struct Released {
+    pub operations: u64,
     /// Those that only the later commits of a restore's source knew. Nothing delivers them until their push is repeated.
-    pub(crate) without_message: u64,
+    pub without_message: u64,
 }
 
 impl Release {
-    pub(crate) fn new(group: GroupId, by: String, reason: String) -> Release {
+    pub fn new(group: GroupId, by: String, reason: String) -> Release {
         Release { group, by, reason, preview: None, next_row: 0, released: Released::default() }
     }
 
     /// Makes the release depend on a comma-separated list of revisions. `names` are those of the group.
-    pub(crate) fn only_if(self, names: ContractQuery, revisions: Option<&str>) -> Release {
+    pub fn only_if(self, names: ContractQuery, revisions: Option<&str>) -> Release {
         Release { preview: revisions.map(|list| (ShowLoss::new(names, true), list.to_owned())), ..self }
     }
 

@@ -5,26 +5,26 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::alike::OperationRef;
+use comb_storage::format::ledger::{Delivery, Event, EventKind, Operation, Place};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{GroupId, IdHash, LeaseId, Offset, OperationId, QueueId, WallTime};
+
 use super::admit::{check_unlisted, lose_evidence};
 use super::archive::{Archived, encode_archived, stage_archived};
 use super::keeper::EvidenceKeeper;
 use super::lost_interval::waiting::doubt_if_restored;
 use super::stage::{Ahead, stage_operation};
 use super::view::record_bytes;
-use crate::broker::operation::history;
-use crate::broker::operation::steps::may_be_attempted;
-use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::evidence::Admission;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::ledger::places;
-use crate::format::alike::OperationRef;
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Delivery, Operation, Place};
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, IdHash, LeaseId, Offset, OperationId, QueueId, WallTime};
+use crate::operation::history;
+use crate::operation::steps::may_be_attempted;
+use crate::protocol::PushGroup;
+use crate::protocol::evidence::Admission;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::ledger::places;
 
 /// Maximum number of groups that are read from the trail of a message, in each archive.
 const TRAIL_MAX: usize = 1024;
@@ -41,7 +41,7 @@ pub struct AskedAgain {
 }
 
 /// An operation of a dead letter that is being replayed.
-pub(in crate::broker) struct Again {
+pub(crate) struct Again {
     operation: Arc<Operation>,
     /// What leads to it from the message's new transaction id, for as long as evidence is kept.
     alias: Option<Archived>,
@@ -51,7 +51,7 @@ pub(in crate::broker) struct Again {
 
 impl Again {
     /// Bytes of runs and of records that staging it takes.
-    pub(in crate::broker) fn cost(&self) -> (u64, u64) {
+    pub(crate) fn cost(&self) -> (u64, u64) {
         let run_bytes = self.alias.as_ref().map_or(0, Archived::run_bytes);
         (run_bytes, record_bytes(&self.operation) + 2 * DELTA_BYTES)
     }
@@ -59,7 +59,7 @@ impl Again {
 
 impl EvidenceKeeper {
     /// The operations of a dead letter that is about to be pushed as `moved`.
-    pub(in crate::broker) fn operations_of(
+    pub(crate) fn operations_of(
         &self,
         cx: &Staging<'_>,
         asked: &[AskedAgain],
@@ -121,7 +121,7 @@ impl EvidenceKeeper {
 }
 
 /// Binds those operations to the message's new place: its new transaction id must not make a new effect of it.
-pub(in crate::broker) fn stage_replayed(
+pub(crate) fn stage_replayed(
     cx: &mut Staging<'_>,
     queue: &str,
     partition: &str,
@@ -147,11 +147,11 @@ pub(in crate::broker) fn stage_replayed(
 
 /// Finds the contracted groups in which a dead letter's message has an operation, each with the queue and creation time of
 /// its current contract version. It ignores the caller's scope, because the result is not shown.
-pub(crate) struct GroupsOfLetter {
+pub struct GroupsOfLetter {
     /// The queue in which the message failed.
-    pub(crate) queue: Arc<str>,
+    pub queue: Arc<str>,
     /// The hash of its transaction id, if an earlier replay gave it that id.
-    pub(crate) trail: Option<IdHash>,
+    pub trail: Option<IdHash>,
 }
 
 impl Task for GroupsOfLetter {

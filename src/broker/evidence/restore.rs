@@ -5,20 +5,21 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::Machine;
+use comb_storage::format::attribute::{AttributeRecord, LostInterval, Owner};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::ledger::{
+    Cause, CitedVersion, Delivery, Effect, LedgerDelta, Operation, Place, Settlement,
+};
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::{GroupId, LogTime, OperationId};
+
 use super::lost_interval::period::{self, Loss, LossCause};
 use super::lost_interval::waiting::{backlog, pending_timers, unread};
-use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::verdict::Verdict;
-use crate::broker::operation::{failure_step, held, local_commit};
-use crate::broker::state::{Group, State};
-use crate::engine::machine::Machine;
-use crate::format::attribute::lost_interval::LostInterval;
-use crate::format::attribute::{AttributeRecord, Owner};
-use crate::format::delta::Delta;
-use crate::format::ledger::parts::CitedVersion;
-use crate::format::ledger::{Cause, Delivery, Effect, LedgerDelta, Operation, Place, Settlement};
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::{GroupId, LogTime, OperationId};
+use crate::operation::steps::{self, Standing};
+use crate::operation::verdict::Verdict;
+use crate::operation::{failure_step, held, local_commit};
+use crate::state::{Group, State};
 
 /// What is in doubt for one consumer group.
 #[derive(Clone, Debug)]

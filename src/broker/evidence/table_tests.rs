@@ -1,12 +1,13 @@
 //! The table of states and steps, pair by pair, and the gate over small spans.
 
+use comb_storage::types::Offset;
+
 use super::gate::{self, Passage};
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::StepKind;
-use crate::broker::operation::steps::{Standing, rule};
-use crate::broker::protocol::{AckRefusal, AckStatus};
-use crate::broker::rules::decide::Found;
-use crate::types::Offset;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::StepKind;
+use crate::operation::steps::{Standing, rule};
+use crate::protocol::{AckRefusal, AckStatus};
+use crate::rules::decide::Found;
 
 /// One line for each state, one word for each step in the order of `StepKind::BY_STATE`: `ok`, or the code of the refusal.
 const TABLE: [(Standing, &str); 10] = [

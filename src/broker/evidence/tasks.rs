@@ -1,15 +1,16 @@
 //! The tasks about contracts and operations that consist of one call.
 
+use comb_storage::types::{Offset, OperationId};
+
 use super::EvidenceKeeper;
 use super::audit::Filter;
 use super::contracts::{contracts, delete_contract};
 use super::view::{is_overdue, list_operations, view_of};
-use crate::broker::protocol::evidence::{
+use crate::protocol::evidence::{
     ContractQuery, ContractRefusal, ContractView, DifferingPush, OperationPage, OperationQuery, OperationView,
 };
-use crate::broker::staging::task::tasks;
-use crate::broker::state::cursors::CursorKey;
-use crate::types::{Offset, OperationId};
+use crate::staging::task::tasks;
+use crate::state::cursors::CursorKey;
 
 /// Ends a contract, and returns whether there was one.
 pub struct DeleteContract {
@@ -23,7 +24,7 @@ pub struct ReadOperation(pub OperationId);
 pub struct ListOperations(pub OperationQuery, pub Filter, pub OperationPage);
 
 /// Records pushes that repeated a transaction id with another payload.
-pub(crate) struct NoteDiffering(pub(crate) Vec<DifferingPush>);
+pub struct NoteDiffering(pub Vec<DifferingPush>);
 
 /// Moves a message to the review queue.
 pub(crate) struct MoveToReview(pub(crate) CursorKey, pub(crate) Offset);

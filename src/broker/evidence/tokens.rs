@@ -3,12 +3,12 @@
 //! A token is a SipHash-2-4 with the log's secret id as its key. The SHA-256 of the same values is accepted too,
 //! because a worker can still hold such a token for a fence that was given out before format version 6.
 
+use comb_storage::format::sha256;
+use comb_storage::types::{LogId, OperationId, OwnerToken};
 use siphasher::sip128::SipHasher24;
 
-use crate::broker::protocol::evidence::OwnerProof;
-use crate::broker::state::State;
-use crate::format::sha256;
-use crate::types::{LogId, OperationId, OwnerToken};
+use crate::protocol::evidence::OwnerProof;
+use crate::state::State;
 
 /// The token that proves ownership of an operation under a fence. It cannot be forged without the log's id.
 pub(super) fn owner_token(state: &State, operation: OperationId, fence: u64) -> OwnerToken {

@@ -4,22 +4,23 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::alike::{Batch, OperationRef};
+use comb_storage::format::ledger::{Evidence, Operation};
+use comb_storage::types::{GroupId, QueueId, WallTime};
+
 use super::owners::holds;
-use crate::broker::operation::history;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::ledger::unresolved_since;
-use crate::format::alike::{Batch, OperationRef};
-use crate::format::ledger::{Evidence, Operation};
-use crate::types::{GroupId, QueueId, WallTime};
+use crate::operation::history;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{OperationPage, OperationQuery, OperationView, PageEnd};
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::ledger::unresolved_since;
 
 /// Operations that one step looks at.
 const LOOKED_AT_PER_STEP: usize = 2048;
 
 /// Bytes that the record of an operation takes at most.
-pub(in crate::broker) fn record_bytes(operation: &Operation) -> u64 {
+pub(crate) fn record_bytes(operation: &Operation) -> u64 {
     let texts = operation.reason.len()
         + operation.handoff.as_ref().map_or(0, |known| known.len())
         + operation.attempt.as_ref().map_or(0, |attempt| attempt.id.len());
@@ -28,7 +29,7 @@ pub(in crate::broker) fn record_bytes(operation: &Operation) -> u64 {
 }
 
 /// The sum of `record_bytes` over the operations of a batch.
-pub(in crate::broker) fn batch_bytes(batch: &Batch) -> u64 {
+pub(crate) fn batch_bytes(batch: &Batch) -> u64 {
     let shared = record_bytes(&batch.first) - OperationRef::Whole(&batch.first).result().len() as u64;
     batch.members().iter().map(|member| shared + batch.result(member).len() as u64).sum()
 }
@@ -51,14 +52,14 @@ pub struct LedgerCounts {
 }
 
 /// Whether an operation has been unresolved for longer than its contract allows.
-pub(in crate::broker) fn is_overdue(cx: &Staging<'_>, operation: &Operation) -> bool {
+pub(crate) fn is_overdue(cx: &Staging<'_>, operation: &Operation) -> bool {
     unresolved_since(operation).zip(cx.state.ledger().contract_of(operation)).is_some_and(
         |(since, contract)| cx.view().age_us(since) > u64::from(contract.unknown_max_seconds) * 1_000_000,
     )
 }
 
 /// Counts what the ledger has in memory.
-pub(in crate::broker) fn count_ledger(cx: &Staging<'_>) -> LedgerCounts {
+pub(crate) fn count_ledger(cx: &Staging<'_>) -> LedgerCounts {
     let ledger = cx.state.ledger();
     let is_overdue = |(_, operation): &(WallTime, &Arc<Operation>)| is_overdue(cx, operation);
     let uncommitted = ledger.uncommitted_after(Default::default()).take(OVERDUE_MAX);
@@ -73,7 +74,7 @@ pub(in crate::broker) fn count_ledger(cx: &Staging<'_>) -> LedgerCounts {
 }
 
 /// An operation with what is known around it. Its reasons are decrypted, so it must not be staged.
-pub(in crate::broker) fn view_of(cx: &Staging<'_>, operation: &Arc<Operation>) -> OperationView {
+pub(crate) fn view_of(cx: &Staging<'_>, operation: &Arc<Operation>) -> OperationView {
     let owner = operation.owner;
     let lease = owner.and_then(|owner| owner.lease());
     let lease_ends = lease.and_then(|id| {
@@ -97,7 +98,7 @@ pub(in crate::broker) fn view_of(cx: &Staging<'_>, operation: &Arc<Operation>) -
 }
 
 /// Goes on with a page: operations in memory.
-pub(in crate::broker) fn list_operations(
+pub(crate) fn list_operations(
     cx: &Staging<'_>,
     query: &mut OperationQuery,
     page: &mut OperationPage,

@@ -10,11 +10,11 @@ const TEXT_BYTES_MAX: usize = 400;
 
 /// A number with 18 decimal places. Its range, about ±1.7e20, includes every 64-bit integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Decimal(i128);
+pub struct Decimal(i128);
 
 impl Decimal {
     /// Parses a JSON number, rounding half away from zero. `None` for another JSON value or a number out of range.
-    pub(crate) fn parse(json: &[u8]) -> Option<Decimal> {
+    pub fn parse(json: &[u8]) -> Option<Decimal> {
         let text = str::from_utf8(Some(json).filter(|json| json.len() <= TEXT_BYTES_MAX)?).ok()?;
         let (sign, text) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));

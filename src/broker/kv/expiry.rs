@@ -1,11 +1,12 @@
 //! Frees expired entries in bounded steps. Reads hide them from the moment that they expire.
 
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::rows::record_bytes;
-use crate::format::row::Space;
-use crate::types::LogTime;
+use comb_storage::format::row::Space;
+use comb_storage::types::LogTime;
+
+use crate::protocol::step::NoRoom;
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
+use crate::state::rows::record_bytes;
 
 /// Maximum entries removed in one step.
 const BATCH: usize = 512;
@@ -19,7 +20,7 @@ pub(crate) struct KeyExpiry {
 
 impl KeyExpiry {
     /// Ends the pause, so that this step removes what has expired.
-    pub(in crate::broker) fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         self.paused_until = LogTime(0);
     }
 }

@@ -13,28 +13,32 @@ pub(crate) mod namespaces;
 #[cfg(test)]
 mod tests;
 
-use self::decimal::Decimal;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::ownership::Parts;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::rows::{Row, RowTable, namespace_of, record_bytes};
-use crate::format::row::Space;
-use crate::shards::{shard_in_key, tag};
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::{WallTime, enum_table};
+pub use self::decimal::Decimal;
+pub use self::namespaces::ListNamespaces;
+
+use comb_storage::enum_table;
+use comb_storage::format::row::Space;
+use comb_storage::shards::{shard_in_key, tag};
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::WallTime;
+
+use crate::protocol::step::Interrupt;
+use crate::staging::ownership::Parts;
+use crate::staging::rows::TableFull;
+use crate::staging::task::Task;
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::rows::{Row, RowTable, namespace_of, record_bytes};
 
 /// The namespace of lock permits. No scoped token may use it.
-pub(crate) const LOCK_NAMESPACE: &str = "queen-locks";
+pub const LOCK_NAMESPACE: &str = "queen-locks";
 
 /// A namespace, a NUL and a name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key(String);
+pub struct Key(String);
 
 impl Key {
-    pub(crate) fn new(namespace: &str, name: &str) -> Key {
+    pub fn new(namespace: &str, name: &str) -> Key {
         Key([namespace, "\0", name].concat())
     }
 
@@ -42,13 +46,13 @@ impl Key {
         self.0.as_bytes()
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         self.0.split_once('\0').unwrap_or_default().1
     }
 }
 
 /// A row's key without its namespace.
-pub(crate) fn name_of(row: &Row) -> &str {
+pub fn name_of(row: &Row) -> &str {
     let name = row.key().get(namespace_of(row.key()).len() + 1..);
     name.and_then(|name| str::from_utf8(name).ok()).unwrap_or_default()
 }
@@ -73,16 +77,16 @@ fn expiry_of(cx: View<'_>, version: u64, ttl_seconds: Option<u64>) -> Option<Wal
 
 /// A validated operation.
 #[derive(Clone, Debug)]
-pub(crate) struct Op {
+pub struct Op {
     /// For `GetPrefix` its name is the prefix, and for `GetMany` its name is empty.
-    pub(crate) key: Key,
-    pub(crate) action: Action,
+    pub key: Key,
+    pub action: Action,
     /// If the operation is not applied, the whole call is rejected.
-    pub(crate) required: bool,
+    pub required: bool,
 }
 
 /// Lists the keys that a shard must own. A lock's key belongs with its lock.
-pub(in crate::broker) fn list(ops: &[Op], parts: &mut Parts<'_>) {
+pub(crate) fn list(ops: &[Op], parts: &mut Parts<'_>) {
     for op in ops {
         let keys = if let Action::GetMany(keys) = &op.action { keys } else { std::slice::from_ref(&op.key) };
         for key in keys {
@@ -103,7 +107,7 @@ pub(in crate::broker) fn list(ops: &[Op], parts: &mut Parts<'_>) {
 
 /// `expect` is the version that the key must have; 0 means that it must not exist.
 #[derive(Clone, Debug)]
-pub(crate) enum Action {
+pub enum Action {
     Get,
     /// The keys are distinct.
     GetMany(Vec<Key>),
@@ -136,18 +140,18 @@ pub(crate) enum Action {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Increment {
-    pub(crate) delta: Decimal,
-    pub(crate) min: Option<Decimal>,
-    pub(crate) max: Option<Decimal>,
+pub struct Increment {
+    pub delta: Decimal,
+    pub min: Option<Decimal>,
+    pub max: Option<Decimal>,
     /// Applies only if the counter is created.
-    pub(crate) ttl_seconds: Option<u64>,
+    pub ttl_seconds: Option<u64>,
 }
 
 enum_table! {
     /// Why a write or check was not applied.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(crate) enum Reason {
+    pub enum Reason {
         Exists => "exists",
         Absent => "absent",
         Version => "version",
@@ -155,12 +159,12 @@ enum_table! {
         Type => "type",
     }
 
-    pub(crate) fn name(self) -> &'static str;
+    pub fn name(self) -> &'static str;
 }
 
 /// An entry, or the key that has none.
 #[derive(Clone, Debug)]
-pub(crate) enum Entry {
+pub enum Entry {
     Found(Row),
     Missing(Key),
 }
@@ -170,14 +174,14 @@ impl Entry {
         row.map_or_else(|| Entry::Missing(key.clone()), |row| Entry::Found(row.clone()))
     }
 
-    pub(crate) fn row(&self) -> Option<&Row> {
+    pub fn row(&self) -> Option<&Row> {
         match self {
             Entry::Found(row) => Some(row),
             Entry::Missing(_) => None,
         }
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         match self {
             Entry::Found(row) => name_of(row),
             Entry::Missing(key) => key.name(),
@@ -187,7 +191,7 @@ impl Entry {
 
 /// The operations that are either applied or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub enum Verb {
     Put,
     PutIfAbsent,
     Delete,
@@ -197,7 +201,7 @@ pub(crate) enum Verb {
 
 /// The result of one operation.
 #[derive(Clone, Debug)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Get(Entry),
     Many {
         rows: Vec<Row>,
@@ -215,7 +219,7 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// The rows that a response shows.
-    pub(crate) fn rows(&self) -> &[Row] {
+    pub fn rows(&self) -> &[Row] {
         match self {
             Outcome::Get(entry) | Outcome::Decided { entry, .. } => {
                 entry.row().map(std::slice::from_ref).unwrap_or_default()
@@ -247,30 +251,30 @@ impl Outcome {
 
 /// One page of a prefix scan.
 #[derive(Clone, Debug)]
-pub(crate) struct Page {
-    pub(crate) rows: Vec<Row>,
+pub struct Page {
+    pub rows: Vec<Row>,
     /// The row after which the scan continues; `None` on the last page.
-    pub(crate) next_after: Option<Row>,
-    pub(crate) keys_only: bool,
+    pub next_after: Option<Row>,
+    pub keys_only: bool,
 }
 
 /// Why a call changed nothing.
 #[derive(Clone, Debug)]
-pub(crate) enum Rejection {
+pub enum Rejection {
     Precondition(Precondition),
     Full(TableFull),
 }
 
 /// A required operation that was not applied.
 #[derive(Clone, Debug)]
-pub(crate) struct Precondition {
-    pub(crate) index: usize,
-    pub(crate) reason: Reason,
-    pub(crate) current: Option<Row>,
+pub struct Precondition {
+    pub index: usize,
+    pub reason: Reason,
+    pub current: Option<Row>,
 }
 
 /// Runs operations atomically.
-pub(crate) struct Batch(pub(crate) Vec<Op>);
+pub struct Batch(pub Vec<Op>);
 
 impl Task for Batch {
     type Output = Result<Vec<Outcome>, Rejection>;

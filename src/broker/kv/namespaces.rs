@@ -1,23 +1,24 @@
 //! Lists the namespaces that the caller may see.
 
+use comb_storage::format::row::Space;
+
 use super::LOCK_NAMESPACE;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::rows::Usage;
-use crate::format::row::Space;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::rows::Usage;
 
 /// Maximum namespaces examined in one step.
 const SLICE: usize = 2048;
 
-pub(crate) struct ListNamespaces {
+pub struct ListNamespaces {
     after: Vec<u8>,
     limit: usize,
     found: Vec<(String, Usage)>,
 }
 
 impl ListNamespaces {
-    pub(crate) fn new(after: &str, limit: usize) -> ListNamespaces {
+    pub fn new(after: &str, limit: usize) -> ListNamespaces {
         ListNamespaces { after: after.into(), limit, found: Vec::new() }
     }
 }

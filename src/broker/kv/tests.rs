@@ -2,7 +2,7 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use super::*;
-use crate::broker::tests::bench::Bench;
+use crate::tests::bench::Bench;
 
 fn op(name: &str, action: Action) -> Op {
     Op { key: Key::new("n", name), action, required: false }

@@ -2,27 +2,28 @@
 //!
 //! A call is decided and staged in one step, so an acquire never misses a free slot and an error changes nothing.
 
-use crate::broker::kv::{self, Key};
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::{Task, tasks};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::rows::{Row, record_bytes};
-use crate::format::row::Space;
-use crate::sorted::SharedSort as _;
-use crate::types::WallTime;
+use comb_storage::format::row::Space;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::WallTime;
 
-pub(crate) const NAMESPACE: &str = kv::LOCK_NAMESPACE;
+use crate::kv::{self, Key};
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
+use crate::staging::task::{Task, tasks};
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::rows::{Row, record_bytes};
+
+pub const NAMESPACE: &str = kv::LOCK_NAMESPACE;
 /// Maximum permits of one semaphore.
-pub(crate) const SLOTS_MAX: u32 = 1024;
+pub const SLOTS_MAX: u32 = 1024;
 
 /// The start of a permit's value, up to the end of its first field, `owner`.
-pub(crate) struct Owner(Option<String>);
+pub struct Owner(Option<String>);
 
 impl Owner {
     /// `json` is the owner's name as a JSON string.
-    pub(crate) fn new(json: Option<String>) -> Owner {
+    pub fn new(json: Option<String>) -> Owner {
         Owner(json.map(|json| format!("{{\"owner\":{json}")))
     }
 
@@ -36,16 +37,16 @@ impl Owner {
     }
 }
 
-pub(crate) enum Action {
+pub enum Action {
     Acquire { owner: Owner, ttl_seconds: u64, limit: u32 },
     Renew { owner: Owner, ttl_seconds: u64, slot: u32, token: u64 },
     Release { slot: u32, token: u64 },
     Get,
 }
 
-pub(crate) struct Permit {
-    pub(crate) slot: u32,
-    pub(crate) row: Row,
+pub struct Permit {
+    pub slot: u32,
+    pub row: Row,
 }
 
 impl Permit {
@@ -57,12 +58,12 @@ impl Permit {
         (!row.is_due(now)).then(|| Permit { slot, row: row.clone() })
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         kv::name_of(&self.row).split('#').next().unwrap_or_default()
     }
 }
 
-pub(crate) enum Outcome {
+pub enum Outcome {
     Acquired(Permit),
     AlreadyOwned(Permit),
     /// Every slot is taken.
@@ -90,10 +91,10 @@ impl Outcome {
 }
 
 /// Operations on distinct locks.
-pub(crate) struct LockCall {
-    pub(crate) operations: Vec<(String, Action)>,
+pub struct LockCall {
+    pub operations: Vec<(String, Action)>,
     /// Formats the `since` of a new permit.
-    pub(crate) format_time: fn(WallTime) -> String,
+    pub format_time: fn(WallTime) -> String,
 }
 
 impl LockCall {
@@ -202,10 +203,10 @@ fn stage(cx: &mut Staging<'_>, outcome: &Outcome) {
 }
 
 /// Reads the permits among the next `limit` keys, and the key to continue after.
-pub(crate) struct ListPermits {
-    pub(crate) prefix: String,
-    pub(crate) after: Option<String>,
-    pub(crate) limit: usize,
+pub struct ListPermits {
+    pub prefix: String,
+    pub after: Option<String>,
+    pub limit: usize,
 }
 
 impl ListPermits {

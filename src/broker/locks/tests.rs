@@ -1,7 +1,7 @@
 //! Tokens under a clock that the test controls.
 
 use super::*;
-use crate::broker::tests::bench::Bench;
+use crate::tests::bench::Bench;
 
 fn run(bench: &mut Bench, action: Action) -> u64 {
     let call =

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Compensations, Event, EventKind, Events, Heartbeat, Operation};
+
 use super::history;
 use super::rejection::Rejection;
 use super::step::StepKind;
 use super::steps::{self, Context, Standing};
 use super::verdict::{Verdict, may_have_happened};
-use crate::format::ledger::Operation;
-use crate::format::ledger::event::{Event, EventKind, Events};
-use crate::format::ledger::parts::{Compensations, Heartbeat};
 
 /// No compensation is added once there are this many, or their texts are this long.
 const COMPENSATIONS_MAX: usize = 32;

@@ -4,14 +4,14 @@
 //! An expired lease counts against the first unfinished message of its partition only, because the worker may never have
 //! reached the others. When the budget is used up the broker itself sends the message along the terminal route.
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{Delivery, Effect, Event, EventKind, Operation, Place, Settlement};
+use comb_storage::types::WallTime;
+
 use super::{failure_step, history, steps, unresolved};
-use crate::format::contract::Contract;
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Delivery, Effect, Operation, Place, Settlement};
-use crate::types::WallTime;
 
 /// Counts a failure, and gives the operation up if the contract allows no more.
-pub(in crate::broker) fn charge(operation: &mut Operation, contract: &Contract, cause: &str, time: WallTime) {
+pub(crate) fn charge(operation: &mut Operation, contract: &Contract, cause: &str, time: WallTime) {
     history::record(operation, Event::new(EventKind::Failed, time).decided("", cause));
     count_failure(operation, contract, cause, time);
 }
@@ -31,7 +31,7 @@ pub(super) fn count_failure(operation: &mut Operation, contract: &Contract, caus
 }
 
 /// Whether a reconciler or a retry within the provider's window already counted the failure that a worker now reports for this delivery.
-pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) -> bool {
+pub(crate) fn is_counted(operation: &Operation, delivery: &Delivery) -> bool {
     let decided = operation.trail.decisions.as_ref().map(|decisions| decisions.at);
     operation.effect == Effect::Pending
         && operation.owner.is_none()
@@ -40,7 +40,7 @@ pub(in crate::broker) fn is_counted(operation: &Operation, delivery: &Delivery) 
 }
 
 /// Whether the broker has to send this message along the terminal route. A replayed dead letter is delivered once first.
-pub(in crate::broker) fn awaits_routing(operation: &Operation, delivery: &Delivery) -> bool {
+pub(crate) fn awaits_routing(operation: &Operation, delivery: &Delivery) -> bool {
     operation.settlement == Settlement::Terminal
         && (operation.termination.exhausted.is_some() || operation.termination.concluded.is_some())
         && !failure_step::is_missing(operation)

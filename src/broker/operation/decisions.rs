@@ -3,12 +3,12 @@
 //! A decision about one attempt must not apply to a later one. A request can name its attempt. In addition, a request that
 //! allowed another attempt is remembered by its digest and never applied twice.
 
+use comb_storage::format::ledger::{Decisions, Operation};
+use comb_storage::format::sha256;
+use comb_storage::types::WallTime;
+
 use super::rejection::Rejection;
 use super::step::Step;
-use crate::format::ledger::Operation;
-use crate::format::ledger::parts::Decisions;
-use crate::format::sha256;
-use crate::types::WallTime;
 
 /// Digests kept per operation. With this many, a request has to name its attempt.
 const DIGESTS_MAX: usize = 32;
@@ -16,7 +16,7 @@ const DIGESTS_MAX: usize = 32;
 /// Part of the stored digest of a request that names its subject. Bit 0 is set for a fence, and bit 1 for an attempt.
 const SUBJECT_TAG: u64 = u64::from_be_bytes(*b"subject\0");
 
-pub(in crate::broker) fn digest(parts: &[&[u8]]) -> u64 {
+pub(crate) fn digest(parts: &[&[u8]]) -> u64 {
     let mut input = Vec::new();
     for part in parts {
         input.extend_from_slice(&(part.len() as u64).to_le_bytes());
@@ -71,7 +71,7 @@ fn applied(operation: &Operation) -> impl Iterator<Item = u64> {
 }
 
 /// Rejects a decision that is not about the operation's current attempt.
-pub(in crate::broker) fn check_subject(operation: &Operation, named: Subject) -> Result<(), Rejection> {
+pub(crate) fn check_subject(operation: &Operation, named: Subject) -> Result<(), Rejection> {
     let current = Subject::of(operation);
     if named.attempt.is_some() && named.attempt != current.attempt {
         return Err(Rejection::StaleAttempt);
@@ -83,7 +83,7 @@ pub(in crate::broker) fn check_subject(operation: &Operation, named: Subject) ->
 }
 
 /// Like `check_subject`, and also rejects a decision that was already applied.
-pub(in crate::broker) fn check(operation: &Operation, step: &Step, named: Subject) -> Result<(), Rejection> {
+pub(crate) fn check(operation: &Operation, step: &Step, named: Subject) -> Result<(), Rejection> {
     check_subject(operation, named)?;
     let Some(digest) = request_digest(step, named) else { return Ok(()) };
     let may_be_forgotten = named == Subject::default() && applied(operation).count() >= DIGESTS_MAX;
@@ -94,7 +94,7 @@ pub(in crate::broker) fn check(operation: &Operation, step: &Step, named: Subjec
 }
 
 /// Remembers an applied decision.
-pub(in crate::broker) fn remember(operation: &mut Operation, step: &Step, named: Subject, time: WallTime) {
+pub(crate) fn remember(operation: &mut Operation, step: &Step, named: Subject, time: WallTime) {
     let Some(digest) = request_digest(step, named) else { return };
     let digests = [digest].into_iter().chain(applied(operation)).take(DIGESTS_MAX).collect();
     operation.trail.edit().decisions = Some(Box::new(Decisions { digests, at: time }));

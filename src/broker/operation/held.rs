@@ -10,23 +10,22 @@
 //! | its outcome was unknown | `held` | its outcome is unknown, and a lookup may decide |
 //! | it awaited its failure step | `restored`, `held` with `was_terminated` | it is terminated again, and the step is due |
 
+use comb_storage::format::ledger::{Effect, Event, Held, Operation, Settlement};
+use comb_storage::types::WallTime;
+
 use super::steps::{self, Standing};
 use super::{failure_step, history, unproven};
-use crate::format::ledger::event::Event;
-use crate::format::ledger::parts::Held;
-use crate::format::ledger::{Effect, Operation, Settlement};
-use crate::types::WallTime;
 
 const IN_DOUBT: &str =
     "restored: the effect may have happened in the interval that a restore or salvage lost";
 
-pub(crate) fn is_held(operation: &Operation) -> bool {
+pub fn is_held(operation: &Operation) -> bool {
     Standing::of(operation) == Standing::Indeterminate
         && (operation.doubt.restored.is_some() || operation.doubt.held.is_some())
 }
 
 /// Holds the operation, unless its effect is confirmed or nothing can follow from it. Repeating this changes nothing.
-pub(in crate::broker) fn hold(operation: &mut Operation, time: WallTime) {
+pub(crate) fn hold(operation: &mut Operation, time: WallTime) {
     if failure_step::is_awaited(operation) {
         return suspend_termination(operation, time);
     }
@@ -51,7 +50,7 @@ pub(in crate::broker) fn hold(operation: &mut Operation, time: WallTime) {
 }
 
 /// Makes an operation that awaits its failure step indeterminate, because it may have been reopened and have succeeded.
-pub(in crate::broker) fn suspend_termination(operation: &mut Operation, time: WallTime) {
+pub(crate) fn suspend_termination(operation: &mut Operation, time: WallTime) {
     let reason = operation.reason.clone();
     history::doubt(operation, IN_DOUBT, time);
     operation.reason = reason;
@@ -62,7 +61,7 @@ pub(in crate::broker) fn suspend_termination(operation: &mut Operation, time: Wa
 }
 
 /// Terminates `after` for its original reason if `before` was a suspended termination.
-pub(in crate::broker) fn resume_termination(before: &Operation, after: &mut Operation, time: WallTime) {
+pub(crate) fn resume_termination(before: &Operation, after: &mut Operation, time: WallTime) {
     if before.doubt.held.is_some_and(|held| held.was_terminated)
         && Standing::of(after) == Standing::PendingEffect
     {
@@ -78,7 +77,7 @@ pub(super) fn end(operation: &mut Operation) {
 }
 
 /// The held operation after an operator has released it with this event.
-pub(in crate::broker) fn release(held: &Operation, event: Event) -> Operation {
+pub(crate) fn release(held: &Operation, event: Event) -> Operation {
     let (mut next, time) = (held.clone(), event.at);
     history::record(&mut next, event.clone());
     end(&mut next);

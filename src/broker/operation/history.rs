@@ -6,13 +6,10 @@
 //!
 //! Record an event **before** changing the fields that it is about.
 
+use comb_storage::format::ledger::{Effect, Event, EventKind, Events, History, Operation, Settlement};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::WallTime;
 use smol_str::format_smolstr;
-
-use crate::format::ledger::event::{Event, EventKind, Events};
-use crate::format::ledger::parts::History;
-use crate::format::ledger::{Effect, Operation, Settlement};
-use crate::sorted::SharedSort as _;
-use crate::types::WallTime;
 
 /// Maximum number of stored events, and the maximum total length of their texts.
 const EVENTS_MAX: usize = 64;
@@ -25,14 +22,14 @@ const FIRST_KEPT: usize = 4;
 const TEXT_BYTES_MAX: usize = 256;
 
 /// Appends an event.
-pub(in crate::broker) fn record(operation: &mut Operation, event: Event) {
+pub(crate) fn record(operation: &mut Operation, event: Event) {
     let mut events = steps(operation);
     events.list.push(event);
     store(operation, events);
 }
 
 /// Appends an event of the ordinary sequence, unless the fields will tell it and lose nothing by it.
-pub(in crate::broker) fn record_routine(
+pub(crate) fn record_routine(
     operation: &mut Operation,
     kind: EventKind,
     event: impl FnOnce(EventKind) -> Event,
@@ -49,7 +46,7 @@ pub(in crate::broker) fn record_routine(
 }
 
 /// Makes the effect indeterminate and records why.
-pub(in crate::broker) fn doubt(operation: &mut Operation, reason: &str, time: WallTime) {
+pub(crate) fn doubt(operation: &mut Operation, reason: &str, time: WallTime) {
     let open = operation.attempt.as_ref().filter(|_| operation.effect == Effect::Attempted);
     let (attempt, fence) = open.map(|attempt| (attempt.id.clone(), attempt.fence)).unwrap_or_default();
     record(
@@ -60,7 +57,7 @@ pub(in crate::broker) fn doubt(operation: &mut Operation, reason: &str, time: Wa
 }
 
 /// Attributes the events between two versions of an operation to the subject of the request that caused them.
-pub(in crate::broker) fn attribute(before: &Operation, after: &mut Operation, subject: Option<&str>) {
+pub(crate) fn attribute(before: &Operation, after: &mut Operation, subject: Option<&str>) {
     if !after.trail.history.is_stored() {
         if after.trail.history.worker().map(|worker| worker.as_str()) == subject {
             return;
@@ -81,13 +78,13 @@ pub(in crate::broker) fn attribute(before: &Operation, after: &mut Operation, su
 }
 
 /// Upper bound on the bytes by which one more event without texts grows the operation's record.
-pub(in crate::broker) fn growth(operation: &Operation) -> u64 {
+pub(crate) fn growth(operation: &Operation) -> u64 {
     let unstored = if operation.trail.history.is_stored() { Events::default() } else { derive(operation) };
     ((unstored.list.len() + 1) * Event::FIXED_BYTES + unstored.text_bytes()) as u64
 }
 
 /// The whole history.
-pub(crate) fn of(operation: &Operation) -> Events {
+pub fn of(operation: &Operation) -> Events {
     let mut events = steps(operation);
     let heartbeat = operation.progress.heartbeat.as_ref();
     let progress = heartbeat.map_or("", |heartbeat| &heartbeat.progress);
@@ -116,7 +113,7 @@ pub(crate) fn of(operation: &Operation) -> Events {
 }
 
 /// A copy in which `replace` has replaced reasons, or `None` if it has replaced none.
-pub(in crate::broker) fn with_reasons(
+pub(crate) fn with_reasons(
     operation: &Operation,
     replace: impl Fn(&str) -> Option<String>,
 ) -> Option<Operation> {
@@ -179,7 +176,7 @@ fn derive(operation: &Operation) -> Events {
 }
 
 /// The longest prefix of a text that has at most this many bytes.
-pub(in crate::broker) fn prefix(text: &str, bytes: usize) -> &str {
+pub(crate) fn prefix(text: &str, bytes: usize) -> &str {
     (0..=bytes.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
@@ -200,12 +197,13 @@ fn store(operation: &mut Operation, mut events: Events) {
 mod tests {
     use std::sync::Arc;
 
+    use comb_storage::format::contract::Contract;
+    use comb_storage::format::ledger::Evidence;
+    use comb_storage::types::{LeaseId, LogTime};
+
     use super::*;
-    use crate::broker::operation::step::Step;
-    use crate::broker::operation::steps::{Context, take};
-    use crate::format::contract::Contract;
-    use crate::format::ledger::Evidence;
-    use crate::types::{LeaseId, LogTime};
+    use crate::operation::step::Step;
+    use crate::operation::steps::{Context, take};
 
     /// Reserves, attempts and confirms, with a subject for each of the last two steps.
     fn carry_out(operation: Operation, [attempted, confirmed]: [Option<&str>; 2]) -> Arc<Operation> {

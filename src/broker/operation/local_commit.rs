@@ -4,36 +4,35 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{CommitReport, Effect, Event, EventKind, Events, Operation};
+
 use super::rejection::Rejection;
 use super::step::Report;
 use super::steps::{Context, Standing};
 use super::{failure_step, history, stale_commit};
-use crate::format::contract::Contract;
-use crate::format::ledger::event::{Event, EventKind, Events};
-use crate::format::ledger::parts::CommitReport;
-use crate::format::ledger::{Effect, Operation};
 
 /// Whether the effect is confirmed and a required local commit is not recorded.
 #[inline]
-pub(crate) fn is_missing(operation: &Operation) -> bool {
+pub fn is_missing(operation: &Operation) -> bool {
     operation.effect == Effect::Confirmed && operation.commit.is_required && operation.commit.report.is_none()
 }
 
 /// Whether the operation cannot settle before its local commit.
 #[inline]
-pub(in crate::broker) fn is_awaited(operation: &Operation) -> bool {
+pub(crate) fn is_awaited(operation: &Operation) -> bool {
     is_missing(operation) && !Standing::of(operation).is_settled()
 }
 
 /// Requires a local commit, unless the operation is already acknowledged.
-pub(in crate::broker) fn require(operation: &mut Arc<Operation>) {
+pub(crate) fn require(operation: &mut Arc<Operation>) {
     if Standing::of(operation) != Standing::Acknowledged && !operation.commit.is_required {
         Arc::make_mut(operation).commit.edit().is_required = true;
     }
 }
 
 /// Records the commit. The report's result, if it has one, must be the confirmed one.
-pub(in crate::broker) fn record(
+pub(crate) fn record(
     operation: &mut Arc<Operation>,
     report: &Report,
     context: &Context<'_>,
@@ -57,18 +56,18 @@ pub(in crate::broker) fn record(
 }
 
 /// How often a worker failed, or lost its lease, while the local commit was awaited.
-pub(crate) fn failures(operation: &Operation) -> u64 {
+pub fn failures(operation: &Operation) -> u64 {
     operation.commit.failures.into()
 }
 
 /// Records such a failure. It never terminates the operation.
-pub(in crate::broker) fn count_failure(operation: &mut Operation, event: Event) {
+pub(crate) fn count_failure(operation: &mut Operation, event: Event) {
     history::record(operation, event);
     operation.commit.edit().failures = operation.commit.failures.saturating_add(1);
 }
 
 /// Whether the commit, or the failure step, has failed so often that its message is parked like an unknown outcome.
-pub(in crate::broker) fn has_failed_too_often(operation: &Operation, contract: &Contract) -> bool {
+pub(crate) fn has_failed_too_often(operation: &Operation, contract: &Contract) -> bool {
     let is_spent = |failures: u64| (1..=failures).contains(&contract.terminal_after.into());
     (is_awaited(operation) && is_spent(failures(operation)))
         || (failure_step::is_missing(operation) && is_spent(failure_step::failures(operation)))

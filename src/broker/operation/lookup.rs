@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Effect, Evidence, LookupClaim, Operation, Recheck, Settlement};
+use comb_storage::types::WallTime;
+
 use super::rejection::Rejection;
 use super::step::Step;
 use super::steps::{self, Context, Standing};
-use crate::format::ledger::parts::{LookupClaim, Recheck};
-use crate::format::ledger::{Effect, Evidence, Operation, Settlement};
-use crate::types::WallTime;
 
 /// How long a settled operation stays in memory for its recheck.
 const RECHECK_SECONDS: u32 = 3600;
 
 /// Whether a result that a lookup missed may still appear.
-pub(crate) fn awaits_recheck(operation: &Operation) -> bool {
+pub fn awaits_recheck(operation: &Operation) -> bool {
     operation.doubt.recheck.as_ref().is_some_and(|recheck| {
         operation.settlement == Settlement::Terminal
             || (operation.effect == Effect::Confirmed && operation.attempts > recheck.attempts)
@@ -24,7 +24,7 @@ pub(crate) fn awaits_recheck(operation: &Operation) -> bool {
 }
 
 /// Whether an operation that has rested for `age_us` has to stay in memory, where workers list it.
-pub(in crate::broker) fn is_kept_for_recheck(operation: &Operation, age_us: u64) -> bool {
+pub(crate) fn is_kept_for_recheck(operation: &Operation, age_us: u64) -> bool {
     let kept_us = u64::from(RECHECK_SECONDS.min(operation.horizon_seconds)) * 1_000_000;
     awaits_recheck(operation) && age_us < kept_us
 }
@@ -35,17 +35,17 @@ fn latest_claim(operation: &Operation) -> Option<&LookupClaim> {
 }
 
 /// When the latest claim ends or ended.
-pub(crate) fn claimed_until(operation: &Operation) -> Option<WallTime> {
+pub fn claimed_until(operation: &Operation) -> Option<WallTime> {
     latest_claim(operation).map(|claim| claim.until)
 }
 
 /// Whether there is anything to look up.
-pub(in crate::broker) fn is_needed(operation: &Operation) -> bool {
+pub(crate) fn is_needed(operation: &Operation) -> bool {
     Standing::of(operation) == Standing::Indeterminate || awaits_recheck(operation)
 }
 
 /// Takes or renews the claim for `seconds`. Without them, it ends the claim and the recheck.
-pub(in crate::broker) fn claim(
+pub(crate) fn claim(
     operation: &mut Arc<Operation>,
     holder: u64,
     seconds: Option<u32>,
@@ -72,7 +72,7 @@ pub(in crate::broker) fn claim(
 }
 
 /// Checks that an empty lookup proves something: it ran under the latest claim, after the call must have ended.
-pub(in crate::broker) fn check_absence(operation: &Operation, holder: u64) -> Result<(), Rejection> {
+pub(crate) fn check_absence(operation: &Operation, holder: u64) -> Result<(), Rejection> {
     let claim = latest_claim(operation).filter(|claim| claim.holder == holder);
     let taken = claim.ok_or(Rejection::LookupClaimed)?.taken;
     match operation.attempt.as_ref().is_some_and(|attempt| taken <= attempt.call_before) {
@@ -82,14 +82,14 @@ pub(in crate::broker) fn check_absence(operation: &Operation, holder: u64) -> Re
 }
 
 /// Remembers that a lookup, not an operator, decided that the effect did not happen.
-pub(in crate::broker) fn record_absence(operation: &mut Operation, time: WallTime) {
+pub(crate) fn record_absence(operation: &mut Operation, time: WallTime) {
     if operation.doubt.recheck.is_none() {
         operation.doubt.edit().recheck = Some(Box::new(Recheck { attempts: operation.attempts, at: time }));
     }
 }
 
 /// Records a result that a lookup found. It confirms the effect if the state allows that, and is kept otherwise.
-pub(in crate::broker) fn found(
+pub(crate) fn found(
     operation: &mut Arc<Operation>,
     evidence: &Evidence,
     by: &str,

@@ -2,19 +2,25 @@
 
 mod annotation;
 pub(super) mod budget;
-pub mod decisions;
-pub(crate) mod failure_step;
-pub(crate) mod held;
-pub(crate) mod history;
-pub(crate) mod local_commit;
-pub(crate) mod lookup;
-pub(crate) mod no_effect;
-pub mod rejection;
+pub(crate) mod decisions;
+pub mod failure_step;
+pub mod held;
+pub mod history;
+pub mod local_commit;
+pub mod lookup;
+pub mod no_effect;
+pub(crate) mod rejection;
 pub(crate) mod result_id;
-pub(crate) mod revision;
+pub mod revision;
 pub(super) mod stale_commit;
-pub mod step;
+pub(crate) mod step;
 pub mod steps;
 pub(super) mod unproven;
-pub(crate) mod unresolved;
+pub mod unresolved;
 pub(crate) mod verdict;
+
+pub use self::decisions::Subject;
+pub use self::rejection::Rejection;
+pub use self::result_id::{UNUSABLE_RESULT_PATTERN, is_unusable_result};
+pub use self::step::{Report, Step, StepKind};
+pub use self::verdict::{Verdict, result_ids};

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Event, EventKind, NoEffect, Operation, Postponed, Settlement};
+use comb_storage::types::LeaseId;
+
 use super::history;
 use super::rejection::Rejection;
 use super::step::{Step, StepKind};
 use super::steps::{self, Context, Standing};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::parts::{NoEffect, Postponed};
-use crate::format::ledger::{Operation, Settlement};
-use crate::types::LeaseId;
 
 /// The limit of a contract that sets no `postponement.maxSeconds`.
 const POSTPONEMENT_SECONDS: u32 = 86_400;
@@ -23,7 +22,7 @@ fn is_owned_under(operation: &Operation, lease: Option<LeaseId>) -> bool {
 }
 
 /// Whether the holder of this lease, or of the claim, has reported that nothing happened.
-pub(in crate::broker) fn is_reported(operation: &Operation, lease: Option<LeaseId>) -> bool {
+pub(crate) fn is_reported(operation: &Operation, lease: Option<LeaseId>) -> bool {
     let has_denied_attempt =
         operation.attempt.as_ref().is_some_and(|attempt| attempt.fence == operation.fence);
     is_owned_under(operation, lease) && (has_denied_attempt || is_run_denied(operation))
@@ -34,12 +33,12 @@ fn is_run_postponed(operation: &Operation) -> bool {
 }
 
 /// Whether the holder of this lease has postponed the operation.
-pub(in crate::broker) fn is_postponed(operation: &Operation, lease: LeaseId) -> bool {
+pub(crate) fn is_postponed(operation: &Operation, lease: LeaseId) -> bool {
     is_owned_under(operation, Some(lease)) && is_run_postponed(operation)
 }
 
 /// The number of postponements since the operation was received or reopened.
-pub(crate) fn postponements(operation: &Operation) -> u64 {
+pub fn postponements(operation: &Operation) -> u64 {
     operation.runs.postponed.as_ref().map_or(0, |postponed| postponed.count)
 }
 

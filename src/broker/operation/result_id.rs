@@ -2,16 +2,16 @@
 
 use std::sync::LazyLock;
 
+use comb_storage::format::ledger::Operation;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::rejection::Rejection;
 use super::step::Step;
-use crate::format::ledger::Operation;
 
 /// Matches the texts that are not accepted as a result id. It is applied as a search that ignores case.
 ///
 /// Workers receive it and apply it too, so its syntax must be common to Python, JavaScript and Rust.
-pub(crate) const UNUSABLE_RESULT_PATTERN: &str = concat!(
+pub const UNUSABLE_RESULT_PATTERN: &str = concat!(
     r#"^[\s"]*(?:"#,
     // A missing value that was converted to text, also after a prefix. "plan-none" can be an id.
     r"false|no|missing|<?nil>?|#?n/a|[-?]+|(?:[a-z]+[_:])?none|(?:[a-z]+[_:-])?(?:null|undefined|nan)",
@@ -45,7 +45,7 @@ fn is_write_status(id: &str) -> bool {
 }
 
 /// Checks the id that a step reports. One that the operation already has stays valid, so that it can be sent again.
-pub(in crate::broker) fn check(operation: &Operation, step: &Step) -> Result<(), Rejection> {
+pub(crate) fn check(operation: &Operation, step: &Step) -> Result<(), Rejection> {
     match step {
         Step::Confirm { evidence }
         | Step::Found { evidence, .. }
@@ -70,9 +70,10 @@ pub(in crate::broker) fn check(operation: &Operation, step: &Step) -> Result<(),
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::format::ledger::Evidence;
+    use comb_storage::types::WallTime;
+
     use super::*;
-    use crate::format::ledger::Evidence;
-    use crate::types::WallTime;
 
     #[test]
     fn placeholders_statuses_and_documents_are_unusable() {

@@ -3,13 +3,14 @@
 //! The fence and the attempt do not suffice, because a decision, a late result or a compensation changes neither. Lookup
 //! claims, heartbeats and deliveries are left out, so that running workers do not invalidate a decision.
 
+use comb_storage::format::ledger::Operation;
+use comb_storage::types::WallTime;
+
 use super::decisions::digest;
 use super::held;
 use super::steps::Standing;
-use crate::format::ledger::Operation;
-use crate::types::WallTime;
 
-pub(crate) fn of(operation: &Operation) -> u64 {
+pub fn of(operation: &Operation) -> u64 {
     let Operation { times, termination, .. } = operation;
     let time = |time: Option<WallTime>| time.map_or(0, |time| time.0);
     let numbers = [

@@ -6,33 +6,33 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{CommitDoubt, Operation, Place};
+
 use super::local_commit;
 use super::rejection::Rejection;
 use super::step::Report;
 use super::steps::Standing;
-use crate::format::ledger::parts::CommitDoubt;
-use crate::format::ledger::{Operation, Place};
 
 fn has_waiting_message(operation: &Operation) -> bool {
     operation.deliveries.iter().rev().any(|known| known.place == Place::Waiting)
 }
 
 /// Call it for each operation that the ledger has when a loss is recorded.
-pub(in crate::broker) fn expect_delivery(operation: &mut Operation) {
+pub(crate) fn expect_delivery(operation: &mut Operation) {
     if local_commit::is_awaited(operation) {
         operation.commit.edit().doubt = Some(CommitDoubt::Undelivered);
     }
 }
 
 /// Call it when a lookup or an operator has found a result that may be from the lost interval.
-pub(in crate::broker) fn note_found(operation: &mut Operation) {
+pub(crate) fn note_found(operation: &mut Operation) {
     if local_commit::is_awaited(operation) {
         operation.commit.edit().doubt = Some(CommitDoubt::Delivered);
     }
 }
 
 /// Call it when a message is delivered whose local commit is in doubt.
-pub(in crate::broker) fn note_delivery(operation: &mut Operation) {
+pub(crate) fn note_delivery(operation: &mut Operation) {
     if Standing::of(operation).is_settled() || operation.commit.doubt == Some(CommitDoubt::Withdrawn) {
         return;
     }

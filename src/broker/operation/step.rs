@@ -1,11 +1,10 @@
 //! The steps that workers, relays and operators can take on an operation. [`steps`](super::steps) applies them.
 
+use comb_storage::format::ledger::{Event, EventKind, Evidence};
+use comb_storage::types::{LeaseId, WallTime};
 use smol_str::SmolStr;
 
 use super::steps::Context;
-use crate::format::ledger::Evidence;
-use crate::format::ledger::event::{Event, EventKind};
-use crate::types::{LeaseId, WallTime};
 
 /// A step of an operation. A text is empty if the client did not give it.
 ///
@@ -110,12 +109,12 @@ impl StepKind {
     };
 
     /// Whether the step decides about one attempt, so that it must not apply to a later one.
-    pub(crate) fn is_decision(self) -> bool {
+    pub fn is_decision(self) -> bool {
         matches!(self, StepKind::Reconcile | StepKind::Reopen | StepKind::Terminate)
     }
 
     /// Whether the step needs the reconcile permission.
-    pub(crate) fn needs_reconciler(self) -> bool {
+    pub fn needs_reconciler(self) -> bool {
         self.is_decision() || matches!(self, StepKind::Lookup | StepKind::Found | StepKind::Compensate)
     }
 }
@@ -123,11 +122,11 @@ impl StepKind {
 /// What a client reports about an action of the application.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    pub(crate) result: SmolStr,
-    pub(crate) source: SmolStr,
-    pub(crate) observed: WallTime,
-    pub(crate) by: SmolStr,
-    pub(crate) reason: SmolStr,
+    pub result: SmolStr,
+    pub source: SmolStr,
+    pub observed: WallTime,
+    pub by: SmolStr,
+    pub reason: SmolStr,
 }
 
 impl Report {

@@ -14,16 +14,19 @@
 
 use std::sync::Arc;
 
+use comb_storage::enum_table;
+use comb_storage::format::contract::{Attempts, Contract};
+use comb_storage::format::ledger::{
+    Attempt, Cause, Effect, Event, EventKind, Evidence, Operation, Owner, Settlement,
+};
+use comb_storage::types::{LeaseId, LogTime, WallTime};
+
 use super::rejection::Rejection;
 use super::step::{Step, StepKind};
 use super::{
     annotation, budget, decisions, failure_step, held, history, local_commit, lookup, no_effect, unproven,
     unresolved,
 };
-use crate::format::contract::{Attempts, Contract};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Attempt, Cause, Effect, Evidence, Operation, Owner, Settlement};
-use crate::types::{LeaseId, LogTime, WallTime, enum_table};
 
 /// Contradicting results kept per operation. More of them is a flood, of which the first ones stay and the newest.
 const ANOMALIES_MAX: usize = 32;
@@ -341,7 +344,7 @@ pub fn take(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) 
 
 /// Like `take`, for a caller who knows what the record says. Its result confirms an operation that shows no effect, instead of
 /// making it indeterminate.
-pub(in crate::broker) fn take_informed(
+pub(crate) fn take_informed(
     operation: &mut Arc<Operation>,
     step: &Step,
     context: &Context<'_>,
@@ -357,7 +360,7 @@ pub(in crate::broker) fn take_informed(
 
 /// An operation will not be attempted again. What was being attempted is unknown, and so it stays. What happened is no
 /// failure: only its acknowledgement will never come.
-pub(in crate::broker) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
+pub(crate) fn give_up(operation: &mut Operation, reason: &str, by: &str, time: WallTime) {
     let kind = if operation.effect == Effect::Confirmed { EventKind::Settled } else { EventKind::Terminated };
     history::record(operation, Event::new(kind, time).decided(by, reason));
     if operation.effect == Effect::Attempted || unproven::lease(operation).is_some() {
@@ -381,7 +384,7 @@ fn fenced(operation: &Operation, context: &Context<'_>) -> Result<(), Rejection>
 }
 
 /// The caller is the present owner, and its lease is live.
-pub(in crate::broker) fn active(operation: &Operation, context: &Context<'_>) -> Result<(), Rejection> {
+pub(crate) fn active(operation: &Operation, context: &Context<'_>) -> Result<(), Rejection> {
     fenced(operation, context)?;
     if context.owner_lives { Ok(()) } else { Err(Rejection::LeaseEnded) }
 }
@@ -432,7 +435,7 @@ fn settle(operation: &mut Operation, settlement: Settlement, context: &Context<'
 }
 
 /// Whether evidence is what the contract asks for.
-pub(in crate::broker) fn check_attested(evidence: &Evidence, contract: &Contract) -> Result<(), Rejection> {
+pub(crate) fn check_attested(evidence: &Evidence, contract: &Contract) -> Result<(), Rejection> {
     if contract.require_result && evidence.result.is_empty() {
         return Err(Rejection::ResultRequired);
     }
@@ -455,7 +458,7 @@ fn attested(evidence: &Evidence, context: &Context<'_>) -> Result<Evidence, Reje
 
 /// Takes evidence in. Whoever brings it, it is kept; whether it decides anything depends on the fence and on what the
 /// row says.
-pub(in crate::broker) fn confirm(
+pub(crate) fn confirm(
     operation: &mut Arc<Operation>,
     standing: Standing,
     evidence: &Evidence,
@@ -504,7 +507,7 @@ pub(in crate::broker) fn confirm(
 }
 
 /// Keeps the evidence of a step that is rejected as stale.
-pub(in crate::broker) fn keep_evidence(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) {
+pub(crate) fn keep_evidence(operation: &mut Arc<Operation>, step: &Step, context: &Context<'_>) {
     if let Step::Reconcile { happened: Some(evidence), by, .. } = step
         && let Ok(evidence) = attested(evidence, context)
         && !is_settled_by(operation, &evidence)
@@ -558,7 +561,7 @@ fn contest(operation: &mut Arc<Operation>, evidence: Evidence, by: &str, context
 
 /// Whether the end of a hold changes the operation: of a lease, or without one of the claim of somebody without a message.
 /// An attempt is unknown when its owner's hold ends; an acknowledgement waits for as long as its lease lives.
-pub(in crate::broker) fn ends_with(operation: &Operation, lease: Option<LeaseId>) -> bool {
+pub(crate) fn ends_with(operation: &Operation, lease: Option<LeaseId>) -> bool {
     match (operation.settlement, operation.effect) {
         (Settlement::Open, Effect::Attempted) => operation.owner.is_some_and(|owner| owner.lease() == lease),
         (Settlement::Open, _) => lease.is_some() && unproven::lease(operation) == lease,
@@ -570,7 +573,7 @@ pub(in crate::broker) fn ends_with(operation: &Operation, lease: Option<LeaseId>
 }
 
 /// What the end of a hold makes of an operation that `ends_with` it.
-pub(in crate::broker) fn lease_end(operation: &mut Operation, time: WallTime) {
+pub(crate) fn lease_end(operation: &mut Operation, time: WallTime) {
     if operation.settlement == Settlement::Intended {
         operation.settlement = Settlement::Open;
         operation.times.settled = WallTime(0);
@@ -643,7 +646,7 @@ fn reconcile(
 }
 
 /// Whether a worker may cause the effect of an operation, now or as soon as an open attempt is denied.
-pub(in crate::broker) fn may_be_attempted(operation: &Operation) -> bool {
+pub(crate) fn may_be_attempted(operation: &Operation) -> bool {
     use Standing::{AttemptOpen, PendingEffect, Received, Reserved};
     matches!(Standing::of(operation), Received | Reserved | PendingEffect | AttemptOpen)
 }

@@ -6,17 +6,18 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::{Attempts, Contract};
+use comb_storage::format::ledger::{
+    AttemptWindow, Cause, Effect, Event, EventKind, Operation, UnresolvedCall,
+};
+use comb_storage::types::{LeaseId, LogTime, WallTime};
+
 use super::steps::{Context, Standing};
 use super::{held, history, no_effect};
-use crate::format::contract::{Attempts, Contract};
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::parts::{AttemptWindow, UnresolvedCall};
-use crate::format::ledger::{Cause, Effect, Operation};
-use crate::types::{LeaseId, LogTime, WallTime};
 
 /// The provider's deduplication window for an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::broker) enum Window {
+pub(crate) enum Window {
     /// The contract names none, or no call has started one.
     None,
     Open,
@@ -25,7 +26,7 @@ pub(in crate::broker) enum Window {
 
 impl Window {
     /// `age_us` tells the time since a timestamp. A call needs time to reach the provider, so the window closes a little early.
-    pub(in crate::broker) fn of(
+    pub(crate) fn of(
         operation: &Operation,
         contract: &Contract,
         age_us: impl FnOnce(WallTime) -> u64,
@@ -51,7 +52,7 @@ fn attempt_seconds(operation: &Operation, contract: &Contract) -> u64 {
 }
 
 /// Moves `callBefore` to `seconds` after the latest attempt, if that is later.
-pub(in crate::broker) fn extend_attempt(operation: &mut Arc<Operation>, seconds: u32, context: &Context<'_>) {
+pub(crate) fn extend_attempt(operation: &mut Arc<Operation>, seconds: u32, context: &Context<'_>) {
     let more = u64::from(seconds).saturating_sub(attempt_seconds(operation, context.contract));
     if more == 0 || operation.attempt.is_none() {
         return;
@@ -62,23 +63,19 @@ pub(in crate::broker) fn extend_attempt(operation: &mut Arc<Operation>, seconds:
 }
 
 /// Lets the latest attempt's window begin again at `time`, unless it ends later anyway.
-pub(in crate::broker) fn restart_attempt_window(
-    operation: &mut Operation,
-    contract: &Contract,
-    time: LogTime,
-) {
+pub(crate) fn restart_attempt_window(operation: &mut Operation, contract: &Contract, time: LogTime) {
     let end = time.plus_seconds(attempt_seconds(operation, contract));
     operation.attempt.iter_mut().for_each(|attempt| attempt.call_before = attempt.call_before.max(end));
 }
 
 /// When the call was made that may have had an effect, although the state does not say so.
-pub(crate) fn since(operation: &Operation) -> Option<WallTime> {
+pub fn since(operation: &Operation) -> Option<WallTime> {
     let call = operation.runs.unresolved_call?;
     (!call.is_reconciled && operation.effect != Effect::Confirmed).then_some(call.began)
 }
 
 /// When the provider forgets the first call with an unknown outcome.
-pub(crate) fn window_end(operation: &Operation, contract: &Contract) -> Option<WallTime> {
+pub fn window_end(operation: &Operation, contract: &Contract) -> Option<WallTime> {
     let window_us = u64::from(contract.provider_dedup_seconds) * 1_000_000;
     let began = first_call(operation)?;
     (window_us > 0 && operation.effect != Effect::Confirmed).then_some(WallTime(began.0 + window_us))
@@ -89,11 +86,7 @@ fn may_run(operation: &Operation) -> bool {
 }
 
 /// Makes the operation indeterminate if its next call would come after the window. Returns whether it did.
-pub(in crate::broker) fn stop_after_window(
-    operation: &mut Arc<Operation>,
-    window: Window,
-    time: WallTime,
-) -> bool {
+pub(crate) fn stop_after_window(operation: &mut Arc<Operation>, window: Window, time: WallTime) -> bool {
     let is_late = window == Window::Closed && may_run(operation);
     if is_late {
         let next = Arc::make_mut(operation);
@@ -106,12 +99,7 @@ pub(in crate::broker) fn stop_after_window(
 }
 
 /// Follows a `did_not_happen`. After the window it is the operator's decision to call again, which starts a new one.
-pub(in crate::broker) fn reconciled(
-    before: &Operation,
-    after: &mut Operation,
-    window: Window,
-    time: WallTime,
-) {
+pub(crate) fn reconciled(before: &Operation, after: &mut Operation, window: Window, time: WallTime) {
     match first_call(before) {
         Some(began) if window == Window::Open => {
             after.runs.edit().unresolved_call = Some(UnresolvedCall { began, is_reconciled: true, at: time })
@@ -121,11 +109,7 @@ pub(in crate::broker) fn reconciled(
 }
 
 /// Whether the holder of this lease, or of the claim, may have caused the effect without announcing it, and that is not recorded.
-pub(in crate::broker) fn may_have_run(
-    operation: &Operation,
-    lease: Option<LeaseId>,
-    contract: &Contract,
-) -> bool {
+pub(crate) fn may_have_run(operation: &Operation, lease: Option<LeaseId>, contract: &Contract) -> bool {
     contract.attempts == Attempts::Optional
         && may_run(operation)
         && since(operation).is_none()
@@ -133,14 +117,14 @@ pub(in crate::broker) fn may_have_run(
 }
 
 /// Notes such a run, which began at `began` or later.
-pub(in crate::broker) fn note_run(operation: &mut Operation, began: WallTime, time: WallTime) {
+pub(crate) fn note_run(operation: &mut Operation, began: WallTime, time: WallTime) {
     let began = operation.runs.unresolved_call.map_or(began, |call| call.began);
     operation.runs.edit().unresolved_call = Some(UnresolvedCall { began, is_reconciled: false, at: time });
 }
 
 /// Whether the outcome of an attempt is unknown, and the provider would recognise a repeat. The last failure of the budget is
 /// not spent on that, so the operation stays open for a lookup.
-pub(in crate::broker) fn may_retry(operation: &Operation, contract: &Contract, window: Window) -> bool {
+pub(crate) fn may_retry(operation: &Operation, contract: &Contract, window: Window) -> bool {
     let is_about_attempt = || {
         let events = history::steps(operation).list;
         let doubt = events.iter().rfind(|event| event.kind == EventKind::Indeterminate);
@@ -156,7 +140,7 @@ pub(in crate::broker) fn may_retry(operation: &Operation, contract: &Contract, w
 }
 
 /// Allows another attempt at an operation that `may_retry`, and counts a failure.
-pub(in crate::broker) fn retry(operation: &mut Operation, time: WallTime) {
+pub(crate) fn retry(operation: &mut Operation, time: WallTime) {
     let event = Event::new(EventKind::Failed, time);
     history::record(operation, event.decided("", "the call is repeated within providerDedupSeconds"));
     note_run(operation, first_call(operation).unwrap_or(time), time);
@@ -165,7 +149,7 @@ pub(in crate::broker) fn retry(operation: &mut Operation, time: WallTime) {
 }
 
 /// Whether `retry` was the last change, so that the owner of that attempt may still report on it.
-pub(in crate::broker) fn is_retrying(operation: &Operation) -> bool {
+pub(crate) fn is_retrying(operation: &Operation) -> bool {
     operation.effect == Effect::Pending
         && operation.owner.is_none()
         && since(operation).is_some()

@@ -1,15 +1,15 @@
 //! The verdict on an operation: one word for what its record amounts to.
 
+use comb_storage::enum_table;
+use comb_storage::format::ledger::{Effect, Operation};
 use smallvec::SmallVec;
 
 use super::steps::Standing;
 use super::{local_commit, unresolved};
-use crate::format::ledger::{Effect, Operation};
-use crate::types::enum_table;
 
 enum_table! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub(crate) enum Verdict {
+    pub enum Verdict {
         Complete => "complete",
         InProgress => "in_progress",
         /// The effect may have happened, whether or not the operation was terminated.
@@ -22,12 +22,12 @@ enum_table! {
         DoubleEffect => "double_effect",
     }
 
-    pub(crate) const ALL;
-    pub(crate) fn name(self) -> &'static str;
+    pub const ALL;
+    pub fn name(self) -> &'static str;
 }
 
 impl Verdict {
-    pub(crate) fn of(operation: &Operation) -> Verdict {
+    pub fn of(operation: &Operation) -> Verdict {
         let newest_result = operation.contrary_results().map(|result| result.recorded).max();
         let compensated = operation.termination.compensations.as_ref().map(|known| known.at);
         let settled = Some(operation.times.settled);
@@ -44,7 +44,7 @@ impl Verdict {
 }
 
 /// Whether a terminated operation may have had its effect.
-pub(in crate::broker) fn may_have_happened(operation: &Operation) -> bool {
+pub(crate) fn may_have_happened(operation: &Operation) -> bool {
     operation.effect == Effect::Unknown
         || operation.contrary_results().any(|result| result.recorded >= operation.times.settled)
         || unresolved::since(operation).is_some()
@@ -52,7 +52,7 @@ pub(in crate::broker) fn may_have_happened(operation: &Operation) -> bool {
 }
 
 /// The distinct result ids on record, the accepted one first.
-pub(crate) fn result_ids(operation: &Operation) -> SmallVec<[&str; 2]> {
+pub fn result_ids(operation: &Operation) -> SmallVec<[&str; 2]> {
     let mut ids = SmallVec::new();
     for evidence in operation.evidence.iter().chain(operation.contrary_results()) {
         if !evidence.result.is_empty() && !ids.contains(&&*evidence.result) {

@@ -5,50 +5,50 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{OwnOptions, Owner, PolicyDefinition};
+use comb_storage::format::options::COMPLETED_BYTES_VERSION;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{QueueId, QueueOptions};
+
 use super::upkeep::PolicyUpkeep;
 use super::{QUEUES_PER_STEP, enforce};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, Configure};
-use crate::broker::queue::queues::{QueueChange, plan_change, stage_change};
-use crate::broker::rules::create::{options_on_use, own_on_use};
-use crate::broker::rules::option_checks::check_delay;
-use crate::broker::rules::own_options::{Resolved, own_options};
-use crate::broker::staging::Staging;
-use crate::broker::staging::policies::{Forcing, Rule};
-use crate::broker::staging::task::Task;
-use crate::broker::state::Queue;
-use crate::broker::state::age::is_limited;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy_definition::{OwnOptions, PolicyDefinition};
-use crate::format::options::COMPLETED_BYTES_VERSION;
-use crate::sorted::SortedMap;
-use crate::types::{QueueId, QueueOptions};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, Configure};
+use crate::queue::queues::{QueueChange, plan_change, stage_change};
+use crate::rules::create::{options_on_use, own_on_use};
+use crate::rules::option_checks::check_delay;
+use crate::rules::own_options::{Resolved, own_options};
+use crate::staging::Staging;
+use crate::staging::policies::{Forcing, Rule};
+use crate::staging::task::Task;
+use crate::state::Queue;
+use crate::state::age::is_limited;
+use crate::state::journal::DELTA_BYTES;
 
-pub(crate) const POLICIES_MAX: usize = 256;
+pub const POLICIES_MAX: usize = 256;
 const EXAMPLES_MAX: usize = 20;
 const DISTINCT_MAX: usize = 256;
 const PATTERNS_MAX: usize = 64;
 
 /// What a change of policies does.
 #[derive(Debug, Default)]
-pub(crate) struct PolicyEffect {
+pub struct PolicyEffect {
     /// The policies of the request that existed, by name.
-    pub(crate) before: SortedMap<String, PolicyDefinition>,
+    pub before: SortedMap<String, PolicyDefinition>,
     /// The queues of the request, by name.
-    pub(crate) queues: Vec<(String, QueueChange)>,
+    pub queues: Vec<(String, QueueChange)>,
     /// Existing queues whose options change.
-    pub(crate) queues_changed: u64,
+    pub queues_changed: u64,
     /// Those among them whose retention changes.
-    pub(crate) retention_changed: u64,
+    pub retention_changed: u64,
     /// Some of the changed queues, with their old and new options.
-    pub(crate) examples: Vec<(Arc<str>, [QueueOptions; 2])>,
+    pub examples: Vec<(Arc<str>, [QueueOptions; 2])>,
     /// One queue for each different change, among those that the request does not list, and the request's patterns.
-    pub(crate) distinct: Vec<(Arc<str>, [QueueOptions; 2])>,
+    pub distinct: Vec<(Arc<str>, [QueueOptions; 2])>,
     /// The new options of the queues that may lose messages.
-    pub(crate) limited: Vec<(QueueId, QueueOptions)>,
+    pub limited: Vec<(QueueId, QueueOptions)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
-    pub(crate) kept: SortedMap<&'static str, (u64, Arc<str>, QueueOptions)>,
+    pub kept: SortedMap<&'static str, (u64, Arc<str>, QueueOptions)>,
 }
 
 impl PolicyEffect {
@@ -85,7 +85,7 @@ impl PolicyEffect {
 
 /// It needs no free disk space or memory, because a policy can be the remedy for their lack.
 #[derive(Default)]
-pub(crate) struct ChangePolicies {
+pub struct ChangePolicies {
     /// `None` deletes a policy.
     policies: SortedMap<String, Option<Rule>>,
     /// Queues that do not exist are only planned.
@@ -98,7 +98,7 @@ pub(crate) struct ChangePolicies {
 }
 
 impl ChangePolicies {
-    pub(crate) fn new(
+    pub fn new(
         policies: SortedMap<String, Option<PolicyDefinition>>,
         queues: SortedMap<String, Configure>,
         is_dry_run: bool,

@@ -4,13 +4,17 @@ pub(crate) mod change;
 pub(crate) mod partition_quotas;
 pub(super) mod upkeep;
 
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::rules::own_options::{Resolved, own_options};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::{Delta, QueueDef};
-use crate::meters::quotas::PolicyReport;
+pub use self::change::{ChangePolicies, POLICIES_MAX, PolicyEffect};
+pub use self::partition_quotas::CheckPartitionQuotas;
+
+use comb_storage::format::delta::{Delta, QueueDef};
+use comb_storage::meters::PolicyReport;
+
+use crate::protocol::step::{NoRoom, Wait};
+use crate::rules::own_options::{Resolved, own_options};
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::journal::DELTA_BYTES;
 
 const QUEUES_PER_STEP: usize = 128;
 
@@ -35,7 +39,7 @@ fn enforce(cx: &mut Staging<'_>) -> Result<bool, NoRoom> {
 }
 
 /// Lists all policies, whatever the caller's scope.
-pub(crate) struct ListPolicies;
+pub struct ListPolicies;
 
 tasks! {
     impl Task for ListPolicies => Vec<PolicyReport> {

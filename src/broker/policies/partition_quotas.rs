@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{EACH, PolicyDefinition, Quota};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::QueueOptions;
+
 use super::QUEUES_PER_STEP;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::rules::own_options::own_options;
-use crate::broker::staging::Staging;
-use crate::broker::staging::policies::{Forcing, Rule};
-use crate::broker::staging::task::Task;
-use crate::format::attribute::dispatch::EACH;
-use crate::format::attribute::policy_definition::{PolicyDefinition, Quota};
-use crate::sorted::SortedMap;
-use crate::types::QueueOptions;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::rules::own_options::own_options;
+use crate::staging::Staging;
+use crate::staging::policies::{Forcing, Rule};
+use crate::staging::task::Task;
 
 /// What the queues under one policy need.
 #[derive(Default)]
@@ -25,7 +25,7 @@ struct Demand {
 
 /// Checks a change, which need not be stored yet.
 #[derive(Default)]
-pub(crate) struct CheckPartitionQuotas {
+pub struct CheckPartitionQuotas {
     /// `None` deletes a policy.
     policies: SortedMap<String, Option<PolicyDefinition>>,
     /// The effective `autoPartitions` of the changed queues.
@@ -37,7 +37,7 @@ pub(crate) struct CheckPartitionQuotas {
 }
 
 impl CheckPartitionQuotas {
-    pub(crate) fn new(
+    pub fn new(
         policies: SortedMap<String, Option<PolicyDefinition>>,
         queues: SortedMap<String, u32>,
     ) -> CheckPartitionQuotas {

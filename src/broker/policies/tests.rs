@@ -1,13 +1,13 @@
 //! Interrupted changes of policies, and own values that a policy has overwritten.
 
+use comb_storage::format::attribute::{Forced, OwnOptions, Owner, PolicyDefinition};
+use comb_storage::types::QueueOptions;
+
 use super::change::ChangePolicies;
 use super::{QUEUES_PER_STEP, enforce};
-use crate::broker::protocol::Patch;
-use crate::broker::reclaim::retention::forecast::CountExpiring;
-use crate::broker::tests::bench::{Bench, GROUP, pop};
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy_definition::{Forced, OwnOptions, PolicyDefinition};
-use crate::types::QueueOptions;
+use crate::protocol::Patch;
+use crate::reclaim::retention::forecast::CountExpiring;
+use crate::tests::bench::{Bench, GROUP, pop};
 
 /// Sets or deletes policies that force `maxWaitTimeSeconds` on every queue. The longest time has the highest priority.
 fn change(policies: &[(&str, Option<u32>)]) -> ChangePolicies {

@@ -2,22 +2,23 @@
 
 use std::sync::{Arc, Weak};
 
+use comb_storage::format::attribute::{OwnOptions, PolicyDefinition};
+use comb_storage::meters::PolicyReport;
+use comb_storage::types::LogTime;
+
 use super::enforce;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::query::survey::{SurveyQuery, TakeSurvey};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::task::Task;
-use crate::broker::staging::{Staging, View};
-use crate::format::attribute::policy_definition::{OwnOptions, PolicyDefinition};
-use crate::meters::quotas::PolicyReport;
-use crate::types::LogTime;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::query::survey::{SurveyQuery, TakeSurvey};
+use crate::reclaim::retention::Retention;
+use crate::staging::feature::Feature;
+use crate::staging::task::Task;
+use crate::staging::{Staging, View};
 
 /// The pause before a queue is measured again, for each step that its measurement took.
 const REST_PER_STEP_US: u64 = 10_000;
 
-pub(crate) struct PolicyUpkeep {
+pub struct PolicyUpkeep {
     /// `None` without policies.
     due: Option<LogTime>,
     measuring: Weak<()>,

@@ -5,10 +5,11 @@
 use std::fmt;
 use std::sync::Arc;
 
+use comb_storage::format::attribute::Quota;
+use comb_storage::shards::Assignment;
+
 use super::registration::StaleRegistration;
 use crate::encryption::EncryptionError;
-use crate::format::attribute::policy_definition::Quota;
-use crate::shards::Assignment;
 
 /// Why a request was not executed, or why its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -124,7 +125,7 @@ pub enum BrokerError {
     #[error(
         "old messages are in the archive and cannot be read now: {0}; nothing was skipped, so repeat the request"
     )]
-    RemoteUnavailable(crate::io::Unavailable),
+    RemoteUnavailable(comb_storage::io::Unavailable),
     #[error(transparent)]
     WrongShard(Box<WrongShard>),
     /// The request breaks the naming rules of spread queues.
@@ -151,10 +152,10 @@ pub enum BrokerError {
 #[error(
     "{0} read a partition that is on disk without loading it; this is a bug in Comb, so please report it"
 )]
-pub struct MissedLoad(pub(in crate::broker) &'static std::panic::Location<'static>);
+pub struct MissedLoad(pub(crate) &'static std::panic::Location<'static>);
 
 impl BrokerError {
-    pub(crate) fn is_storage_full(&self) -> bool {
+    pub fn is_storage_full(&self) -> bool {
         matches!(self, BrokerError::StorageFull { .. })
     }
 
@@ -172,10 +173,10 @@ impl BrokerError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct WrongShard {
-    pub(crate) text: String,
+    pub text: String,
     /// `None` on a daemon that is not a shard.
-    pub(crate) own: Option<Arc<Assignment>>,
-    pub(crate) owner: Option<u8>,
+    pub own: Option<Arc<Assignment>>,
+    pub owner: Option<u8>,
 }
 
 /// A request would take a team beyond a quota of its policy.
@@ -187,30 +188,30 @@ pub struct WrongShard {
     remedy = .quota.remedy()
 )]
 pub struct QuotaExceeded {
-    pub(crate) policy: String,
-    pub(crate) quota: Quota,
-    pub(crate) used: u64,
-    pub(crate) incoming: u64,
-    pub(crate) limit: u64,
+    pub policy: String,
+    pub quota: Quota,
+    pub used: u64,
+    pub incoming: u64,
+    pub limit: u64,
 }
 
 /// A push would exceed the `maxBacklog` of its queue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct BacklogFull {
-    pub(crate) queue: String,
+    pub queue: String,
     /// `messages` or `bytes`.
     pub(crate) unit: &'static str,
     pub(crate) backlog: u64,
     pub(crate) incoming: u64,
     pub(crate) limit: u64,
     /// The consumer group that holds most of the backlog; none if the backlog is empty or the queue has no group.
-    pub(crate) group: Option<Arc<str>>,
+    pub group: Option<Arc<str>>,
     /// The request would fit if due timers did not wait for the capacity.
     pub(crate) yields_to_timers: bool,
 }
 
 impl BacklogFull {
-    pub(crate) fn is_too_large(&self) -> bool {
+    pub fn is_too_large(&self) -> bool {
         self.incoming > self.limit
     }
 }

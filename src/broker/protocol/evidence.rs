@@ -5,18 +5,18 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{Evidence, Operation};
+use comb_storage::types::{
+    Epoch, GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime,
+};
 use smol_str::SmolStr;
 use thiserror::Error;
 
-use crate::broker::operation::decisions::Subject;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::Standing;
-use crate::format::contract::Contract;
-use crate::format::ledger::{Evidence, Operation};
-use crate::types::{
-    Epoch, GroupId, LeaseId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime,
-};
+use crate::operation::decisions::Subject;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::steps::Standing;
 
 /// Which contracts are meant: all that match whatever is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct ContractQuery {
 }
 
 impl ContractQuery {
-    pub(in crate::broker) fn matches(&self, queue: &str, group: &str) -> bool {
+    pub(crate) fn matches(&self, queue: &str, group: &str) -> bool {
         self.queue.as_deref().is_none_or(|name| name == queue)
             && self.group.as_deref().is_none_or(|name| name == group)
     }
@@ -173,11 +173,11 @@ pub struct Admit {
     /// The worker wants to own what can be owned.
     pub reserve: bool,
     /// The worker cannot look an effect up, so it must not receive work that a lost interval may have done.
-    pub(crate) lacks_lookup: bool,
+    pub lacks_lookup: bool,
     /// All messages of contracted groups, in the order of the claims.
     pub messages: Vec<Admission>,
     /// The results so far. A large admission takes several steps.
-    pub(in crate::broker) done: Vec<Admitted>,
+    pub(crate) done: Vec<Admitted>,
 }
 
 impl Admit {
@@ -217,7 +217,7 @@ pub struct Admission {
     /// What it asks for.
     pub intent: Intent,
     /// `None` for the usual message, which has none. Adjacent messages with equal details share them.
-    pub(crate) details: Option<Arc<MessageDetails>>,
+    pub details: Option<Arc<MessageDetails>>,
 }
 
 impl Admission {
@@ -230,22 +230,22 @@ impl Admission {
 
 /// Facts about a claimed message that only some contracts and messages have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MessageDetails {
+pub struct MessageDetails {
     /// Empty if it is not recorded.
-    pub(crate) schema_version: SmolStr,
+    pub schema_version: SmolStr,
     /// The contract lists the supported schema versions, and the message has none of them.
-    pub(crate) is_unsupported: bool,
+    pub is_unsupported: bool,
     /// The payload has none of the fingerprint's fields, so its fingerprint is a substitute.
-    pub(crate) lacks_fields: bool,
+    pub lacks_fields: bool,
     /// Its fingerprints under earlier versions of the contract that define the fingerprint differently.
-    pub(crate) former: Vec<(Arc<Contract>, [u8; 32])>,
+    pub former: Vec<(Arc<Contract>, [u8; 32])>,
     /// A header marks it as a possible repeat of a message from a lost interval.
-    pub(crate) pushed_again: Option<PushedAgain>,
+    pub pushed_again: Option<PushedAgain>,
 }
 
 /// How a message from a lost interval was pushed again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PushedAgain {
+pub enum PushedAgain {
     /// By a repeated `confirmed` step.
     ByStep,
     /// By `combctl import` or `replay`.

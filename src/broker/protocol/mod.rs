@@ -5,28 +5,38 @@
 //!
 //! Must not: know HTTP or JSON.
 
-pub mod error;
-pub mod evidence;
-pub mod pop;
-pub mod registration;
-pub mod settings;
-pub mod step;
+pub(crate) mod error;
+pub(crate) mod evidence;
+pub(crate) mod pop;
+pub(crate) mod registration;
+pub(crate) mod settings;
+pub(crate) mod step;
+
+pub use self::error::{BrokerError, WrongShard};
+pub use self::evidence::{
+    AckEvidence, Admission, Admit, Admitted, ContractQuery, ContractRefusal, ContractView, DifferingPush,
+    Intent, MessageDetails, OperationPage, OperationQuery, OperationView, OwnerProof, PageEnd, PushedAgain,
+    StepRequest, StepVerdict,
+};
+pub use self::pop::{
+    Autopilot, CLOCK_SKEW_US, Claim, Conflation, Hints, InflatedPlace, Open, Piece, Pop, PopReply, PopTarget,
+    PopTicket, Presence, ResponseMemory, Source, StartRequest, Suspicion,
+};
+pub use self::registration::Registration;
+pub use self::settings::{CoreSettings, OptionsPatch, PageLimits, Patch};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use comb_storage::format::packed;
+use comb_storage::format::run::Packing;
+use comb_storage::types::{IdHash, LeaseId, MessageId, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 use thiserror::Error;
 
-pub use self::error::BrokerError;
-pub(crate) use self::error::WrongShard;
-use self::evidence::{AckEvidence, ExtendRefusal, LeaseLeft, StepRequest, StepVerdict};
-pub use self::settings::{OptionsPatch, Patch};
-use crate::broker::operation::rejection::Rejection;
-use crate::format::packed;
-use crate::format::run::Packing;
-use crate::types::{IdHash, LeaseId, MessageId, Offset, PartitionId, WallTime};
+use self::evidence::{ExtendRefusal, LeaseLeft};
+use crate::operation::rejection::Rejection;
 
 /// Messages for one partition, to be stored together or not at all.
 #[derive(Debug, Default)]
@@ -46,7 +56,7 @@ pub struct PushGroup {
 
 impl PushGroup {
     /// The items with their entries. The entry of a repeat is empty.
-    pub(in crate::broker) fn messages(&self) -> impl Iterator<Item = (&PushItem, &[u8])> {
+    pub(crate) fn messages(&self) -> impl Iterator<Item = (&PushItem, &[u8])> {
         self.items.iter().scan(0, |start, item| {
             let bytes = std::mem::replace(start, item.end as usize)..item.end as usize;
             Some((item, self.entries.get(bytes).expect("ends lie within the entries")))
@@ -121,7 +131,7 @@ pub struct PushVerdict {
 
 impl PushVerdict {
     /// The offset, unless the original is a pending timer.
-    pub(crate) fn stored_at(&self) -> Option<Offset> {
+    pub fn stored_at(&self) -> Option<Offset> {
         (!matches!(self.original, Original::Timer(_))).then_some(self.offset)
     }
 }
@@ -226,13 +236,13 @@ pub struct RetryAfter {
 
 /// How a worker wants all acks of a request to be treated.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AckOptions {
+pub struct AckOptions {
     /// Each failed message has failed by itself, and not with its batch.
-    pub(crate) counts_per_message: bool,
+    pub counts_per_message: bool,
     /// An expired lease counts as live if its cursor is unchanged.
-    pub(crate) accepts_expired: bool,
+    pub accepts_expired: bool,
     /// If neither the ack nor the queue sets a delay, `rules::long_retries` does.
-    pub(crate) long_retries: bool,
+    pub long_retries: bool,
 }
 
 /// Why an acknowledgement cannot act. The texts hold the words that the published clients' tests look for.

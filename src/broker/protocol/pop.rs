@@ -3,15 +3,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub use comb_storage::engine::Source;
+use comb_storage::format::packed::Inflated;
+use comb_storage::format::run::RunHeader;
+use comb_storage::types::{LeaseId, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use super::evidence::Contracted;
 use super::registration::Registration;
 use crate::auth::QueueScope;
-pub use crate::engine::staging::Source;
-use crate::format::packed::Inflated;
-use crate::format::run::RunHeader;
-use crate::types::{LeaseId, Offset, PartitionId, WallTime};
+use crate::config::Subscription;
 
 /// What a pop addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,8 +51,18 @@ pub enum StartRequest {
     Unfinished(Option<WallTime>),
 }
 
+impl From<Subscription> for StartRequest {
+    fn from(default: Subscription) -> StartRequest {
+        match default {
+            Subscription::Unfinished => StartRequest::Unfinished(None),
+            Subscription::New => StartRequest::New,
+            Subscription::All => StartRequest::All,
+        }
+    }
+}
+
 /// Start times that are further apart than this do not differ only by the clocks of a client and the daemon.
-pub(crate) const CLOCK_SKEW_US: u64 = 60_000_000;
+pub const CLOCK_SKEW_US: u64 = 60_000_000;
 
 /// Names a pop or a fetch from its arrival to its answer, so that it can be cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -126,13 +137,13 @@ impl Pop {
     }
 
     /// Returns `Hints::probe` the first time, if it asks for a probe.
-    pub(in crate::broker) fn take_probe(&self) -> Option<u8> {
+    pub(crate) fn take_probe(&self) -> Option<u8> {
         let percent = self.hints?.probe;
         (percent > 0 && !self.presence.has_probed.swap(true, Ordering::Relaxed)).then_some(percent)
     }
 
     /// Lowers the messages and bytes of the pop to what its response has memory for.
-    pub(in crate::broker) fn clamp(&self, messages: u32, bytes: u64) -> (u32, u64) {
+    pub(crate) fn clamp(&self, messages: u32, bytes: u64) -> (u32, u64) {
         self.memory.as_ref().map_or((messages, bytes), |memory| {
             (messages.min(memory.messages()), bytes.min(memory.message_bytes()))
         })

@@ -2,8 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-
-use crate::types::{GroupId, WallTime};
+use comb_storage::types::{GroupId, WallTime};
 
 /// The size of a registration with a contract.
 const BYTES_MAX: usize = 7 * 8;
@@ -56,7 +55,7 @@ pub enum StaleRegistration {
 }
 
 impl StaleRegistration {
-    pub(crate) fn code(self) -> &'static str {
+    pub fn code(self) -> &'static str {
         match self {
             StaleRegistration::GroupDeleted => "group_deleted",
             StaleRegistration::Lost => "registration_lost",
@@ -68,14 +67,14 @@ impl StaleRegistration {
 
 impl Registration {
     /// The text form, which needs no escapes in a URL.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         let group = [self.queue_created.0, self.group.0, self.group_created.0, self.last_loss.0];
         let contract = self.contract.map(|it| [it.identity, it.version, it.provider_keys]);
         let words = group.into_iter().chain(contract.into_iter().flatten());
         URL_SAFE_NO_PAD.encode(words.flat_map(u64::to_le_bytes).collect::<Vec<u8>>())
     }
 
-    pub(crate) fn parse(text: &str) -> Option<Registration> {
+    pub fn parse(text: &str) -> Option<Registration> {
         let mut bytes = [0; BYTES_MAX];
         let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
         let (words, []) = bytes.get(..length)?.as_chunks::<8>() else { return None };

@@ -1,7 +1,8 @@
 //! Limits, defaults and patches of options.
 
+use comb_storage::types::{BacklogLimit, Backoff, QueueOptions, RetryScope};
+
 use super::BrokerError;
-use crate::types::{BacklogLimit, Backoff, QueueOptions, RetryScope};
 
 /// What a page of messages or dead letters may cost.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +49,7 @@ pub struct CoreSettings {
 impl CoreSettings {
     /// Rejects names whose size, from `types::name_bytes`, exceeds the limit.
     #[inline]
-    pub(in crate::broker) fn check_name_bytes(&self, bytes: u64) -> Result<(), BrokerError> {
+    pub(crate) fn check_name_bytes(&self, bytes: u64) -> Result<(), BrokerError> {
         let limit = self.name_bytes;
         if bytes > limit { Err(BrokerError::NameTooLong { bytes, limit }) } else { Ok(()) }
     }
@@ -68,7 +69,7 @@ pub enum Patch<T> {
 
 impl<T: Clone> Patch<T> {
     /// The value after the change. With `replace`, `Keep` restores the default.
-    pub(in crate::broker) fn apply(&self, current: &T, default: &T, replace: bool) -> T {
+    pub(crate) fn apply(&self, current: &T, default: &T, replace: bool) -> T {
         match self {
             Patch::Set(value) => value.clone(),
             Patch::Keep if !replace => current.clone(),
@@ -87,7 +88,7 @@ macro_rules! options_patch {
 
         impl OptionsPatch {
             /// Applies [`Patch::apply`] to every option.
-            pub(in crate::broker) fn apply(&self, current: &QueueOptions, default: &QueueOptions, replace: bool) -> QueueOptions {
+            pub(crate) fn apply(&self, current: &QueueOptions, default: &QueueOptions, replace: bool) -> QueueOptions {
                 QueueOptions { $($name: self.$name.apply(&current.$name, &default.$name, replace),)* }
             }
         }
@@ -127,7 +128,7 @@ options_patch! {
 
 impl OptionsPatch {
     /// The built-in options with these changes.
-    pub(crate) fn over(&self, built_in: &QueueOptions) -> QueueOptions {
+    pub fn over(&self, built_in: &QueueOptions) -> QueueOptions {
         self.apply(built_in, built_in, false)
     }
 }

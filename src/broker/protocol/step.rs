@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::ReasonRead;
+use comb_storage::index::Lookup;
+use comb_storage::types::{Offset, PartitionId};
+
 use super::BrokerError;
-use crate::engine::reasons::read::ReasonRead;
-use crate::index::Lookup;
-use crate::types::{Offset, PartitionId};
 
 /// Identifies a running task, so that its result or wake-up can be routed to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Caller(pub u64);
+pub(crate) struct Caller(pub u64);
 
 /// What a task waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,27 +42,27 @@ pub enum Wait {
 /// Partitions and dead letters to load from tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
-    pub(in crate::broker) ids: Vec<PartitionId>,
+    pub(crate) ids: Vec<PartitionId>,
     /// The hashes of the names of partitions that are requested by name.
-    pub(in crate::broker) names: Vec<u64>,
+    pub(crate) names: Vec<u64>,
     /// The partitions that a task visits in passing, and that need to stay in memory only briefly.
-    pub(in crate::broker) walked: Vec<PartitionId>,
+    pub(crate) walked: Vec<PartitionId>,
     /// Whether the task continues even if some of the partitions cannot be read.
-    pub(in crate::broker) is_optional: bool,
+    pub(crate) is_optional: bool,
 }
 
 impl Wanted {
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ids.len() + self.names.len() + self.walked.len()
     }
 
-    pub(in crate::broker) fn add(&mut self, other: &Wanted) {
+    pub(crate) fn add(&mut self, other: &Wanted) {
         self.ids.extend(&other.ids);
         self.names.extend(&other.names);
         self.walked.extend(&other.walked);
     }
 
-    pub(in crate::broker) fn dedup(&mut self) {
+    pub(crate) fn dedup(&mut self) {
         fn dedup<T: Ord>(list: &mut Vec<T>) {
             list.sort_unstable();
             list.dedup();
@@ -71,7 +72,7 @@ impl Wanted {
         dedup(&mut self.walked);
     }
 
-    pub(in crate::broker) fn all_ids(&self) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn all_ids(&self) -> impl Iterator<Item = PartitionId> {
         self.ids.iter().chain(&self.walked).copied()
     }
 }

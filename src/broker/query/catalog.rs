@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::types::{OperationId, QueueId, QueueOptions, WallTime};
 use hashbrown::HashMap;
 
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::View;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::{Queue, State};
-use crate::format::delta::StartPolicy;
-use crate::types::{OperationId, QueueId, QueueOptions, WallTime};
+use crate::protocol::step::Wait;
+use crate::staging::View;
+use crate::staging::task::tasks;
+use crate::state::{Queue, State};
 
 /// Queues, groups or operations per step.
 const ROWS_PER_STEP: usize = 1024;
@@ -18,37 +18,37 @@ const ROWS_PER_STEP: usize = 1024;
 const MAX_OPERATIONS: usize = 100_000;
 
 #[derive(Default)]
-pub(crate) struct Catalog {
+pub struct Catalog {
     /// In no particular order.
-    pub(crate) queues: HashMap<QueueId, CatalogQueue>,
+    pub queues: HashMap<QueueId, CatalogQueue>,
     /// Namespace, task and options, if a single queue was requested.
-    pub(crate) settings: Option<(String, String, QueueOptions)>,
-    pub(crate) now: WallTime,
+    pub settings: Option<(String, String, QueueOptions)>,
+    pub now: WallTime,
 }
 
 #[derive(Default)]
-pub(crate) struct CatalogQueue {
-    pub(crate) name: Arc<str>,
-    pub(crate) partitions: u64,
-    pub(crate) dead_letters: u64,
-    pub(crate) groups: Vec<CatalogGroup>,
-    pub(crate) indeterminate: u64,
+pub struct CatalogQueue {
+    pub name: Arc<str>,
+    pub partitions: u64,
+    pub dead_letters: u64,
+    pub groups: Vec<CatalogGroup>,
+    pub indeterminate: u64,
     /// Operations that have been indeterminate for longer than their contract allows.
-    pub(crate) overdue: u64,
-    pub(crate) indeterminate_since: Option<WallTime>,
+    pub overdue: u64,
+    pub indeterminate_since: Option<WallTime>,
 }
 
-pub(crate) struct CatalogGroup {
-    pub(crate) name: Arc<str>,
+pub struct CatalogGroup {
+    pub name: Arc<str>,
     /// False if a subscription covers the queue, but the group has not popped from it yet.
-    pub(crate) is_registered: bool,
-    pub(crate) has_contract: bool,
-    pub(crate) conflating: bool,
-    pub(crate) dead_letters: u64,
+    pub is_registered: bool,
+    pub has_contract: bool,
+    pub conflating: bool,
+    pub dead_letters: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct ListCatalog {
+pub struct ListCatalog {
     only: Option<String>,
     /// Positions in the table of queues that remain. It is walked downwards, so a deletion hides no other queue.
     remaining: usize,
@@ -59,7 +59,7 @@ pub(crate) struct ListCatalog {
 
 impl ListCatalog {
     /// Lists one queue, or all.
-    pub(crate) fn new(only: Option<String>) -> ListCatalog {
+    pub fn new(only: Option<String>) -> ListCatalog {
         ListCatalog { only, remaining: usize::MAX, ..ListCatalog::default() }
     }
 
@@ -134,18 +134,18 @@ impl ListCatalog {
 }
 
 /// Lists the name of each registered group of a queue, and whether it conflates. It lists none if there are too many for a step.
-pub(crate) struct ListGroups(pub(crate) String);
+pub struct ListGroups(pub String);
 
 /// Looks a group up in a queue, with the names of as many others as fit a step.
-pub(crate) struct FindGroup {
-    pub(crate) queue: String,
-    pub(crate) name: String,
+pub struct FindGroup {
+    pub queue: String,
+    pub name: String,
 }
 
-pub(crate) struct FoundGroup {
-    pub(crate) exists: bool,
-    pub(crate) starts_in_future: bool,
-    pub(crate) others: Vec<Arc<str>>,
+pub struct FoundGroup {
+    pub exists: bool,
+    pub starts_in_future: bool,
+    pub others: Vec<Arc<str>>,
 }
 
 tasks! {

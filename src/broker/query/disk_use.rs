@@ -2,12 +2,12 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
+use comb_storage::types::{GroupId, Offset, PartitionId};
 use smol_str::SmolStr;
 
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::usage::Tally;
-use crate::broker::state::{Queue, State};
-use crate::types::{GroupId, Offset, PartitionId};
+use crate::protocol::step::Wait;
+use crate::state::usage::Tally;
+use crate::state::{Queue, State};
 
 /// The count of one queue's bytes.
 #[derive(Debug, Default)]

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use comb_storage::types::{Offset, PartitionId, QueueId};
 
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::task::Task;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::archive_shares::{ArchiveShares, Round};
-use crate::broker::state::usage::Tally;
-use crate::types::{Offset, PartitionId, QueueId};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::feature::Feature;
+use crate::staging::task::Task;
+use crate::staging::{Staging, View};
+use crate::state::archive_shares::{ArchiveShares, Round};
+use crate::state::usage::Tally;
 
 /// Entries that one step decodes, and its budget for a tally.
 const UNITS_PER_STEP: usize = 512;

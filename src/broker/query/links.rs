@@ -1,28 +1,28 @@
 //! Locates the messages of operations, and the messages that have a transaction id.
 
+use comb_storage::index::IdQuery;
+use comb_storage::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 use smol_str::SmolStr;
 
 use super::dead_letters::list::copy_of;
-use crate::broker::protocol::evidence::OperationView;
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::ledger::report::{OperationReport, linked_deliveries};
-use crate::index::search::IdQuery;
-use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
+use crate::protocol::evidence::OperationView;
+use crate::protocol::pop::Piece;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::ledger::report::{OperationReport, linked_deliveries};
 
 const REPORTS_PER_STEP: usize = 64;
 const PARTITIONS_PER_STEP: usize = 2048;
 
 /// A retained message, or the copy in its dead letter.
 #[derive(Debug)]
-pub(crate) struct Located {
-    pub(crate) queue: QueueId,
-    pub(crate) partition: PartitionId,
-    pub(crate) partition_name: SmolStr,
-    pub(crate) offset: Offset,
-    pub(crate) piece: Piece,
+pub struct Located {
+    pub queue: QueueId,
+    pub partition: PartitionId,
+    pub partition_name: SmolStr,
+    pub offset: Offset,
+    pub piece: Piece,
 }
 
 fn locate(cx: &Staging<'_>, id: PartitionId, offset: Offset) -> Result<Option<Located>, Interrupt> {
@@ -45,14 +45,14 @@ fn locate(cx: &Staging<'_>, id: PartitionId, offset: Offset) -> Result<Option<Lo
 }
 
 /// Turns views into reports, optionally with their messages.
-pub(crate) struct Describe {
+pub struct Describe {
     views: Vec<OperationView>,
     with_messages: bool,
     done: Vec<(OperationReport, Vec<Located>)>,
 }
 
 impl Describe {
-    pub(crate) fn new(views: Vec<OperationView>, with_messages: bool) -> Describe {
+    pub fn new(views: Vec<OperationView>, with_messages: bool) -> Describe {
         Describe { views, with_messages, done: Vec::new() }
     }
 }
@@ -90,7 +90,7 @@ impl Task for Describe {
 }
 
 /// Searches every partition of some queues for a transaction id, including dead letters and review queues.
-pub(crate) struct WithTransactionId {
+pub struct WithTransactionId {
     hash: IdHash,
     /// The last one is being searched.
     queues: Vec<QueueId>,
@@ -103,9 +103,9 @@ pub(crate) struct WithTransactionId {
 
 impl WithTransactionId {
     /// The search ends after this many messages.
-    pub(crate) const FOUND_MAX: usize = 100;
+    pub const FOUND_MAX: usize = 100;
 
-    pub(crate) fn new(hash: IdHash, queues: Vec<QueueId>) -> WithTransactionId {
+    pub fn new(hash: IdHash, queues: Vec<QueueId>) -> WithTransactionId {
         WithTransactionId { hash, queues, checked: PartitionId(0), candidates: Vec::new(), found: Vec::new() }
     }
 

@@ -1,12 +1,13 @@
 //! Locates the messages that duplicates repeat, so that the caller can compare their payloads.
 
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{Original, PushVerdict};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::rows::Row;
-use crate::types::{Offset, PartitionId};
+use comb_storage::types::{Offset, PartitionId};
+
+use crate::protocol::pop::Piece;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{Original, PushVerdict};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::rows::Row;
 
 const DUPLICATES_PER_STEP: usize = 512;
 
@@ -15,20 +16,20 @@ const TWINS_MAX: usize = 4;
 
 /// The originals that still exist, possibly among other messages.
 #[derive(Default)]
-pub(crate) struct Originals {
-    pub(crate) pieces: Vec<(PartitionId, Piece)>,
-    pub(crate) timers: Vec<Row>,
+pub struct Originals {
+    pub pieces: Vec<(PartitionId, Piece)>,
+    pub timers: Vec<Row>,
 }
 
 /// Finds the originals of these duplicates. Neighbours in the list that are in one run share a piece.
-pub(crate) struct FindOriginals {
+pub struct FindOriginals {
     duplicates: Vec<PushVerdict>,
     done: usize,
     found: Originals,
 }
 
 impl FindOriginals {
-    pub(crate) fn new(duplicates: Vec<PushVerdict>) -> FindOriginals {
+    pub fn new(duplicates: Vec<PushVerdict>) -> FindOriginals {
         FindOriginals { duplicates, done: 0, found: Originals::default() }
     }
 

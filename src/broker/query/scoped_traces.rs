@@ -4,18 +4,19 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Task, tasks};
-use crate::broker::traces::store::NameRow;
-use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceRow};
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{PartitionId, WallTime};
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{PartitionId, WallTime};
+
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::{Task, tasks};
+use crate::traces::store::NameRow;
+use crate::traces::{NamesPage, NamesWork, TracePage, TraceRow};
 
 const SCANNED_BYTES_PER_STEP: u64 = 128 << 10;
 
 /// Whether the caller sees a partition.
-pub(crate) struct SeesPartition(pub(crate) PartitionId);
+pub struct SeesPartition(pub PartitionId);
 
 tasks! {
     impl Task for SeesPartition => bool {
@@ -29,7 +30,7 @@ tasks! {
 
 /// Collects visible traces, oldest first. The default value collects all of them.
 #[derive(Default)]
-pub(in crate::broker) struct ScanTraces {
+pub(crate) struct ScanTraces {
     /// A name, and the positions of the page among its traces.
     wanted: Option<(String, Range<usize>)>,
     scanned: Option<WallTime>,
@@ -38,7 +39,7 @@ pub(in crate::broker) struct ScanTraces {
 }
 
 impl ScanTraces {
-    pub(in crate::broker) fn named(name: String, offset: usize, limit: usize) -> ScanTraces {
+    pub(crate) fn named(name: String, offset: usize, limit: usize) -> ScanTraces {
         ScanTraces { wanted: Some((name, offset..offset.saturating_add(limit))), ..ScanTraces::default() }
     }
 }
@@ -77,7 +78,7 @@ impl Task for ScanTraces {
 }
 
 /// Groups traces by name, most recently used first. Too slow for the storage thread.
-pub(in crate::broker) fn count_names(traces: &TracePage, page: &NamesWork) -> NamesPage {
+pub(crate) fn count_names(traces: &TracePage, page: &NamesWork) -> NamesPage {
     let mut names = SortedMap::<&str, (u64, SortedSet<_>, WallTime)>::new();
     for def in traces.rows.iter().map(|row| row.trace.def()) {
         for name in def.names {

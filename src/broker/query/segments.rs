@@ -1,21 +1,22 @@
 //! Tells the scrub which segments are in use.
 
-use crate::broker::staging::task::tasks;
-use crate::broker::state::State;
-use crate::types::FileNumber;
+use comb_storage::types::FileNumber;
+
+use crate::staging::task::tasks;
+use crate::state::State;
 
 /// Finds the first segment in use with this number or a higher one.
-pub(crate) struct FindSegment(pub(crate) FileNumber);
+pub struct FindSegment(pub FileNumber);
 
-pub(crate) struct LiveSegment {
-    pub(crate) number: FileNumber,
+pub struct LiveSegment {
+    pub number: FileNumber,
     /// These runs are durable when the caller gets the result.
-    pub(crate) runs: u64,
-    pub(crate) is_indexed: bool,
+    pub runs: u64,
+    pub is_indexed: bool,
 }
 
 impl LiveSegment {
-    pub(crate) fn first_from(state: &State, number: FileNumber) -> Option<LiveSegment> {
+    pub fn first_from(state: &State, number: FileNumber) -> Option<LiveSegment> {
         let (number, segment) = state.index().segment_from(number)?;
         Some(LiveSegment { number, runs: state.index().runs_of(number), is_indexed: segment.is_indexed() })
     }

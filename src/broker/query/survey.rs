@@ -18,24 +18,24 @@ mod stored;
 
 use std::sync::Arc;
 
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
 use smol_str::SmolStr;
 
 use super::disk_use::Weighing;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::view::{LedgerCounts, count_ledger};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::reclaim::retention::on_demand::first_kept;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::delta::StartPolicy;
-use crate::index::Lookup;
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::view::{LedgerCounts, count_ledger};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::reclaim::retention::Retention;
+use crate::reclaim::retention::on_demand::first_kept;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::consumers::Consumer;
+use crate::state::cursors::live_lease;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Partition, Queue, State};
 
 /// Pairs of partition and group looked at in one step: about 100 ns each.
 const PAIRS_PER_STEP: usize = 1024;

@@ -2,19 +2,20 @@
 
 use std::ops::ControlFlow;
 
+use comb_storage::types::WallTime;
+
 use super::survey::{Survey, SurveyQuery, TakeSurvey};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::types::WallTime;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// This many index lookups count as one step.
 const LOOKUPS_PER_STEP: usize = 64;
 
 /// Continues a survey for some steps. In the finished survey, `now` is the time of the first step.
-pub(crate) struct SurveySlice {
+pub struct SurveySlice {
     work: TakeSurvey,
     began: Option<WallTime>,
     /// In index lookups.
@@ -22,11 +23,11 @@ pub(crate) struct SurveySlice {
 }
 
 impl SurveySlice {
-    pub(crate) fn new(query: SurveyQuery) -> SurveySlice {
+    pub fn new(query: SurveyQuery) -> SurveySlice {
         SurveySlice { work: TakeSurvey::new(query), began: None, budget: 0 }
     }
 
-    pub(crate) fn steps(self, steps: usize) -> SurveySlice {
+    pub fn steps(self, steps: usize) -> SurveySlice {
         SurveySlice { budget: steps * LOOKUPS_PER_STEP, ..self }
     }
 }

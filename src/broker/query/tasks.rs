@@ -5,7 +5,7 @@ use super::browse::{BrowseWork, MessagePage, browse};
 use super::dead_letters::list::{DeadLetterPage, ListWork, dead_letters};
 use super::reads::changed::{Changed, ChangedWork, changed};
 use super::reads::times::{TimeFound, TimesWork, times};
-use crate::broker::staging::task::tasks;
+use crate::staging::task::tasks;
 
 tasks! {
     impl Task for BrowseWork => MessagePage {

@@ -1,13 +1,13 @@
 //! Stores the declarations of ephemeral queues. Their messages never reach the storage thread.
 
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::memory::queue_bytes;
-use crate::format::attribute::ephemeral::{Declaration, Options, SubscriptionIdle};
-use crate::format::attribute::{Key, Owner};
+use comb_storage::format::attribute::{Declaration, Key, Options, Owner, SubscriptionIdle};
+
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::memory::queue_bytes;
 
 fn stored(state: &State, key: Key) -> Option<Declaration> {
     let mut declaration = state.attributes().get::<Declaration>(key)?.clone();
@@ -16,14 +16,14 @@ fn stored(state: &State, key: Key) -> Option<Declaration> {
     Some(declaration)
 }
 
-pub(in crate::broker) fn declarations(state: &State) -> Vec<Declaration> {
+pub(crate) fn declarations(state: &State) -> Vec<Declaration> {
     state.attributes().of::<Declaration>(Owner::Log).filter_map(|(key, _)| stored(state, key)).collect()
 }
 
 /// Declares an ephemeral queue or replaces its options. If `options` is `None`, it removes the declaration.
-pub(crate) struct Declare {
-    pub(crate) queue: String,
-    pub(crate) options: Option<Options>,
+pub struct Declare {
+    pub queue: String,
+    pub options: Option<Options>,
 }
 
 impl Task for Declare {

@@ -1,8 +1,9 @@
 //! Updates the metrics of pushes and transactions, for the daemon and for each queue.
 
-use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::staging::Staging;
-use crate::meters::Event;
+use comb_storage::meters::Event;
+
+use crate::protocol::{PushGroup, PushVerdict};
+use crate::staging::Staging;
 
 /// Counts one push request, and the messages of those batches that have verdicts.
 pub(super) fn count_push(cx: &mut Staging<'_>, batches: &[PushGroup], verdicts: &[Vec<PushVerdict>]) {

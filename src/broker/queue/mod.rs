@@ -4,14 +4,28 @@
 
 pub(super) mod append;
 pub(crate) mod copy;
-pub mod dead_letters;
+pub(crate) mod dead_letters;
 pub(crate) mod ephemeral;
 mod metering;
 pub mod push;
-pub mod queues;
-pub mod recreation;
-pub mod tasks;
-pub mod transaction;
+pub(crate) mod queues;
+pub(crate) mod recreation;
+pub(crate) mod tasks;
+pub(crate) mod transaction;
 
 #[cfg(test)]
 mod tests;
+
+pub use self::copy::progress::{Advance, ReadCopies};
+pub use self::copy::search::Search;
+pub use self::copy::{Copied, CopyMessages, CopyTerms};
+pub use self::dead_letters::bulk::{LocateLetters, ReplayLetters, ReplayScope, SelectLetters};
+pub use self::dead_letters::removal::{RemovalWork, Replay, Replayed};
+pub use self::ephemeral::Declare;
+pub use self::push::PushWork;
+pub use self::push::check::{BatchHandling, CheckPush};
+pub use self::push::combined::CombinedPush;
+pub use self::queues::{Configuration, OwnChange, QueueChange};
+pub use self::recreation::{FindQueueUsers, QueueUsers};
+pub use self::tasks::{ChangeQueue, DeleteQueue, PreviewChange};
+pub use self::transaction::TransactionWork;

@@ -6,26 +6,26 @@
 //! Queue ids are assigned in ascending order and never reused, so a queue that is deleted and created again does not
 //! get the old queue's messages or cursors. Queues that a push or a pop creates are defined in `rules::create`.
 
-use crate::broker::delivery::subscriptions::remember_groups;
-use crate::broker::evidence::contracts::end_operations;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{BrokerError, Configure, Patch};
-use crate::broker::rules::auto_partitions::remember_count;
-use crate::broker::rules::create::defaults_over;
-use crate::broker::rules::create::{dotted, options_on_use};
-use crate::broker::rules::option_checks::{check_delay, check_retention};
-use crate::broker::rules::own_options::{Resolved, enable_retention, own_options};
-use crate::broker::staging::Staging;
-use crate::broker::staging::policies::Forcing;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::memory::queue_bytes;
-use crate::format::attribute::policy_definition::{Field, Forced, OwnOptions, Quota};
-use crate::format::delta::{Delta, QueueDef};
-use crate::format::options::COMPLETED_BYTES_VERSION;
-use crate::meters::Event;
-use crate::shards::DEFAULT_AUTO_PARTITIONS;
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, QueueId, QueueOptions, name_bytes};
+use comb_storage::format::attribute::{Field, Forced, OwnOptions, Quota};
+use comb_storage::format::delta::{Delta, QueueDef};
+use comb_storage::format::options::COMPLETED_BYTES_VERSION;
+use comb_storage::meters::Event;
+use comb_storage::shards::DEFAULT_AUTO_PARTITIONS;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{GroupId, QueueId, QueueOptions, name_bytes};
+
+use crate::delivery::subscriptions::remember_groups;
+use crate::evidence::contracts::end_operations;
+use crate::protocol::step::Interrupt;
+use crate::protocol::{BrokerError, Configure, Patch};
+use crate::rules::auto_partitions::remember_count;
+use crate::rules::create::{defaults_over, dotted, options_on_use};
+use crate::rules::option_checks::{check_delay, check_retention};
+use crate::rules::own_options::{Resolved, enable_retention, own_options};
+use crate::staging::Staging;
+use crate::staging::policies::Forcing;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::memory::queue_bytes;
 
 /// The record of a queue with ordinary texts is smaller than this.
 const SMALL_RECORD_BYTES: u64 = 2048;
@@ -70,7 +70,7 @@ pub struct OwnChange {
 
 impl QueueChange {
     /// The maximum size of the records that stage this change.
-    pub(in crate::broker) fn bytes(&self, queue: &str) -> u64 {
+    pub(crate) fn bytes(&self, queue: &str) -> u64 {
         let (after, own) = (&self.after, &self.own.after);
         let texts = [
             &after.namespace,
@@ -85,13 +85,13 @@ impl QueueChange {
 /// An option whose value a policy determines.
 #[derive(Debug)]
 pub struct ForcedOption {
-    pub(crate) name: &'static str,
-    pub(crate) policy: String,
-    pub(crate) overrides_request: bool,
+    pub name: &'static str,
+    pub policy: String,
+    pub overrides_request: bool,
 }
 
 /// Computes the effect of a configure request under the policies in `forcing`, without changing anything.
-pub(in crate::broker) fn plan_change(
+pub(crate) fn plan_change(
     cx: &Staging<'_>,
     forcing: &Forcing<'_>,
     change: &Configure,
@@ -184,12 +184,7 @@ pub(in crate::broker) fn plan_change(
 }
 
 /// Stages a planned change. The caller has checked that [`QueueChange::bytes`] fit the open commit.
-pub(in crate::broker) fn stage_change(
-    cx: &mut Staging<'_>,
-    name: &str,
-    planned: &QueueChange,
-    resolved: &Resolved,
-) {
+pub(crate) fn stage_change(cx: &mut Staging<'_>, name: &str, planned: &QueueChange, resolved: &Resolved) {
     let QueueChange { queue, after: Configuration { namespace, task, options }, .. } = planned;
     if planned.before.as_ref() != Some(&planned.after) {
         let created = cx.state.queues().get(queue).map(|queue| queue.created).unwrap_or_else(|| cx.stamp());
@@ -206,10 +201,7 @@ pub(in crate::broker) fn stage_change(
 }
 
 /// Creates a queue or changes one.
-pub(in crate::broker) fn configure(
-    cx: &mut Staging<'_>,
-    change: &Configure,
-) -> Result<QueueChange, Interrupt> {
+pub(crate) fn configure(cx: &mut Staging<'_>, change: &Configure) -> Result<QueueChange, Interrupt> {
     let (planned, resolved) = plan_change(cx, &cx.policies.forcing(&change.queue), change)?;
     let QueueChange { queue, before, after, .. } = &planned;
     if before.as_ref() == Some(after) && resolved.has_own_stored(cx, *queue) {
@@ -236,7 +228,7 @@ pub(in crate::broker) fn configure(
 /// Deletes a queue with everything in it, and returns whether it existed. With `force`, the open operations of its
 /// groups are abandoned. `prepare` removes what refers to the queue by name; it runs once the deletion can no longer be
 /// rejected.
-pub(in crate::broker) fn delete_queue(
+pub(crate) fn delete_queue(
     cx: &mut Staging<'_>,
     name: &str,
     force: bool,

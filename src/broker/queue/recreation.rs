@@ -1,10 +1,11 @@
 //! Finds the streams and consumer groups that use a queue, and could create it again after its deletion.
 
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::format::row::Space;
-use crate::format::stream::{QUERIES, Query};
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{QUERIES, Query};
+
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// Maximum number of names in each list.
 const NAMES_MAX: usize = 20;
@@ -14,12 +15,12 @@ const NAMES_MAX: usize = 20;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct QueueUsers {
     /// The streams that read the queue or write to it.
-    pub(crate) streams: Vec<String>,
-    pub(crate) groups: Vec<String>,
+    pub streams: Vec<String>,
+    pub groups: Vec<String>,
 }
 
 /// Finds the users of the queue with this name, which need not exist.
-pub struct FindQueueUsers(pub(crate) String);
+pub struct FindQueueUsers(pub String);
 
 impl Task for FindQueueUsers {
     type Output = QueueUsers;

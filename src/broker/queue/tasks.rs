@@ -4,11 +4,11 @@ use super::dead_letters::removal::{RemovalWork, remove_letters};
 use super::push::{PushWork, pacing_cost, push, spare};
 use super::queues::{QueueChange, configure, plan_change};
 use super::transaction::{TransactionWork, transaction};
-use crate::broker::delivery::Dispatcher;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::{Configure, Pushed, TransactionReply};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::task::tasks;
+use crate::delivery::Dispatcher;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::{Configure, Pushed, TransactionReply};
+use crate::reclaim::retention::Retention;
+use crate::staging::task::tasks;
 
 /// A finished push with at most this many bytes of messages is freed on its caller's thread (`Task::is_light`).
 const LIGHT_BYTES: usize = 64 << 10;
@@ -17,7 +17,7 @@ const LIGHT_BYTES: usize = 64 << 10;
 pub struct ChangeQueue(pub Configure);
 
 /// Returns what `ChangeQueue` would return, without changing anything.
-pub(crate) struct PreviewChange(pub(crate) Configure);
+pub struct PreviewChange(pub Configure);
 
 /// Deletes a queue, and returns whether it existed. With `force`, the open operations of its groups are abandoned.
 pub struct DeleteQueue {

@@ -16,6 +16,10 @@ pub(crate) mod rider;
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Effect, Operation};
+use comb_storage::meters::Event;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{LeaseId, PartitionId};
 use hashbrown::HashMap;
 
 use self::rider::{Decided, Rider, RiderFootprint};
@@ -25,44 +29,40 @@ use super::append::plan::{AdmittedAppend, AppendPlan, plan_push};
 use super::append::stage::stage_append;
 use super::metering::count_batch;
 use super::push::routing::PushRoutes;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::ack::{
+use crate::delivery::Dispatcher;
+use crate::delivery::ack::{
     self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
 };
-use crate::broker::delivery::metering::count_acked;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::acks::follow_unit;
-use crate::broker::evidence::holes::{close_holes, step_bytes};
-use crate::broker::evidence::lost_interval::holding::is_holding;
-use crate::broker::evidence::perform::step_verdict;
-use crate::broker::evidence::stage::{Ahead, ledger_room, stage_operation, stage_operations};
-use crate::broker::evidence::view::record_bytes;
-use crate::broker::operation::unproven::lease;
-use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{
+use crate::delivery::metering::count_acked;
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::acks::follow_unit;
+use crate::evidence::holes::{close_holes, step_bytes};
+use crate::evidence::lost_interval::holding::is_holding;
+use crate::evidence::perform::step_verdict;
+use crate::evidence::stage::{Ahead, ledger_room, stage_operation, stage_operations};
+use crate::evidence::view::record_bytes;
+use crate::operation::unproven::lease;
+use crate::protocol::evidence::{StepRequest, StepVerdict};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{
     AckItem, AckRefusal, AckStatus, AckVerdict, BrokerError, PushGroup, Reference, RetryAfter,
     RollbackReason, Transaction, TransactionAck, TransactionReply,
 };
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors;
-use crate::broker::state::journal::Fit;
-use crate::format::ledger::{Effect, Operation};
-use crate::meters::Event;
-use crate::sorted::SortedSet;
-use crate::types::{LeaseId, PartitionId};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::state::cursors;
+use crate::state::journal::Fit;
 
 /// A transaction request, with its acks grouped for planning.
 #[derive(Debug)]
 pub struct TransactionWork {
     pub transaction: Transaction,
     /// The acks, grouped by partition, consumer group and lease, in order of first appearance.
-    pub(in crate::broker) ack_groups: Vec<AckSet>,
+    pub(crate) ack_groups: Vec<AckSet>,
     /// The index of the first ack that does not identify a message, and the reason.
     malformed: Option<(usize, AckRefusal)>,
     /// Reports a message that is already stored as a duplicate, as a push does, instead of rolling back.
-    pub(in crate::broker) skips_duplicates: bool,
+    pub(crate) skips_duplicates: bool,
     routes: PushRoutes,
 }
 
@@ -104,7 +104,7 @@ impl TransactionWork {
     }
 
     /// Replaces the acks, for a caller that derives them from the state in each step.
-    pub(in crate::broker) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
+    pub(crate) fn set_acks(&mut self, acks: Vec<TransactionAck>) {
         let transaction = Transaction { acks, ..std::mem::take(&mut self.transaction) };
         let routes = std::mem::take(&mut self.routes);
         *self = Self { routes, skips_duplicates: self.skips_duplicates, ..Self::new(transaction, &[]) };
@@ -150,7 +150,7 @@ struct TransactionPlan<'a> {
 }
 
 /// Runs a transaction and a rider as one unit. Pass the reply to [`TransactionWork::finish`].
-pub(in crate::broker) fn transaction<R: Rider>(
+pub(crate) fn transaction<R: Rider>(
     cx: &mut Staging<'_>,
     dispatcher: &mut Dispatcher,
     keeper: &mut EvidenceKeeper,

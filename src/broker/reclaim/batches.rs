@@ -10,8 +10,8 @@
 //! runs for at most a quarter of the time while there are pushes. The buffer holds one segment, and at most 1/32 of
 //! the memory limit.
 
-use crate::sorted::SortedMap;
-use crate::types::FileNumber;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::FileNumber;
 
 /// Maximum segments of one class that wait, and of one batch.
 const WAITING_MAX: u64 = 32;

@@ -11,20 +11,19 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
+use comb_storage::engine::extraction::{Extracted, Extraction, Kept, SegmentNews, bare_header, header_of};
+use comb_storage::engine::{Machine, ReadError};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::entry;
+use comb_storage::format::index::RunRow;
+use comb_storage::format::lost::is_marker;
+use comb_storage::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
+use comb_storage::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
 use roaring::RoaringBitmap;
 
 use super::liveness::{Stuck, kept_of, load_first};
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::engine::ReadError;
-use crate::engine::extraction::{Extracted, Extraction, Kept, SegmentNews, bare_header, header_of};
-use crate::engine::machine::Machine;
-use crate::format::delta::Delta;
-use crate::format::entry;
-use crate::format::index::RunRow;
-use crate::format::lost::is_marker;
-use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs, put_bare};
-use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, Seq};
+use crate::staging::Staging;
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 /// A commit takes this many bytes of moved runs, or `PACE` times the bytes of its other runs if that is more.
 const COMMIT_BYTES: u64 = 256 << 10;

@@ -3,14 +3,14 @@
 //! Garbage is deleted messages and expired ids. Padding is not, so a copy has no garbage until something more is
 //! deleted, and a wrong estimate cannot make compaction loop.
 
+use comb_storage::engine::extraction::Stretch;
+use comb_storage::index::Segment;
+use comb_storage::types::{FileNumber, LogTime};
 use hashbrown::HashMap;
 
 use super::space::{PADDED_US, SPARSE};
-use crate::broker::staging::Staging;
-use crate::broker::state::age::{Cutoffs, is_swept};
-use crate::engine::extraction::Stretch;
-use crate::index::Segment;
-use crate::types::{FileNumber, LogTime};
+use crate::staging::Staging;
+use crate::state::age::{Cutoffs, is_swept};
 
 /// At most one part in so many of the log is garbage.
 const GARBAGE: u64 = 3;

@@ -2,13 +2,13 @@
 //!
 //! An id that deduplication or an acknowledgement may still ask for is kept without its message.
 
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::cursors::live_lease;
-use crate::engine::extraction::Kept;
-use crate::engine::extraction::Stretch;
-use crate::format::run::{RunForm, RunHeader};
-use crate::types::{FileNumber, Offset, PartitionId};
+use comb_storage::engine::extraction::{Kept, Stretch};
+use comb_storage::format::run::{RunForm, RunHeader};
+use comb_storage::types::{FileNumber, Offset, PartitionId};
+
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::cursors::live_lease;
 
 /// Why a run does not move now.
 pub(super) enum Stuck {

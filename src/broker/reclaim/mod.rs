@@ -11,3 +11,6 @@ pub(super) mod space;
 
 #[cfg(test)]
 mod tests;
+
+pub use self::retention::forecast::{CountExpiring, Forecast};
+pub use self::rounds::RequestCompaction;

@@ -1,14 +1,15 @@
 //! Predicts whether segments stay long enough for their compression to pay.
 
-use crate::broker::state::State;
-use crate::engine::compression::{Outlook, Outlooks};
-use crate::engine::machine::Machine;
-use crate::types::{FileNumber, LogTime, QueueOptions};
+use comb_storage::engine::Machine;
+use comb_storage::engine::compression::{Outlook, Outlooks};
+use comb_storage::types::{FileNumber, LogTime, QueueOptions};
+
+use crate::state::State;
 
 /// Messages that expire within this many seconds are not worth compressing.
 const SOON_SECONDS: u64 = 120;
 
-pub(in crate::broker) fn outlooks(state: &State, now: LogTime, segments: &[FileNumber]) -> Outlooks {
+pub(crate) fn outlooks(state: &State, now: LogTime, segments: &[FileNumber]) -> Outlooks {
     // Nothing in memory says which queues a segment has, so the longest retention counts.
     let retention = state
         .queues()

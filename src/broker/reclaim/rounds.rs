@@ -6,22 +6,22 @@
 //! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
 //! the segments that are still left.
 
+use comb_storage::format::attribute::{DeletedAt, Erasure, Key, Owner};
+use comb_storage::format::row::Space;
+use comb_storage::problems::Code;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{FileNumber, LogTime, PartitionId, Seq, WallTime};
+
 use super::compaction::Mode;
 use super::garbage::{BATCH_MAX, Garbage};
 use super::retention::Retention;
-use crate::broker::protocol::step::{Interrupt, NoRoom};
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::task::tasks;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::key_ranges::KeySearch;
-use crate::format::attribute::erasure::{DeletedAt, Erasure};
-use crate::format::attribute::{Key, Owner};
-use crate::format::row::Space;
-use crate::problems::Code;
-use crate::sorted::SortedSet;
-use crate::types::{FileNumber, LogTime, PartitionId, Seq, WallTime};
+use crate::protocol::step::{Interrupt, NoRoom};
+use crate::staging::feature::Feature;
+use crate::staging::task::tasks;
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::key_ranges::KeySearch;
 
 /// How often a pass checks what it waits for, in microseconds.
 const POLL_US: u64 = 50_000;
@@ -78,9 +78,9 @@ pub(super) enum Work {
 }
 
 #[derive(Debug)]
-pub(crate) struct Rounds {
+pub struct Rounds {
     /// `log.erase_within_seconds`.
-    pub(in crate::broker) within_seconds: u64,
+    pub(crate) within_seconds: u64,
     pass: Option<Pass>,
     due: Option<LogTime>,
     /// `Space` should call `advance` when it is idle.
@@ -94,10 +94,10 @@ fn stored(state: &State) -> Erasure {
 }
 
 /// Starts a compaction or an erasure, and returns its id.
-pub(crate) struct RequestCompaction {
-    pub(crate) erase: bool,
+pub struct RequestCompaction {
+    pub erase: bool,
     /// The segments whose corrupt messages are given up.
-    pub(crate) corrupt: Vec<FileNumber>,
+    pub corrupt: Vec<FileNumber>,
 }
 
 tasks! {
@@ -216,12 +216,12 @@ impl Rounds {
     }
 
     /// Whether a pass waits for a new sweep of stream state, which the caller then begins.
-    pub(in crate::broker) fn begin_stream_sweep(&mut self) -> bool {
+    pub(crate) fn begin_stream_sweep(&mut self) -> bool {
         let due = self.pass.as_mut().filter(|pass| matches!(pass.stage, Stage::StreamsDue));
         due.map(|pass| pass.stage = Stage::Streams).is_some()
     }
 
-    pub(in crate::broker) fn end_stream_sweep(&mut self) {
+    pub(crate) fn end_stream_sweep(&mut self) {
         if let Some(pass @ Pass { stage: Stage::Streams, .. }) = &mut self.pass {
             pass.stage = Stage::Keys(None);
         }

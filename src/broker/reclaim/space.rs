@@ -4,6 +4,11 @@
 //!
 //! Must not: decide what expires (`retention`), remove files (`engine`).
 
+use comb_storage::engine::extraction::{SegmentNews, Stretch};
+use comb_storage::format::delta::Delta;
+use comb_storage::index::Weighed;
+use comb_storage::meters::Debt;
+use comb_storage::types::{FileNumber, LogTime};
 use hashbrown::{HashMap, HashSet};
 
 use super::batches::{Batches, Candidate};
@@ -11,13 +16,8 @@ use super::compaction::{CHECKED_PER_STEP, Compaction, FETCH_US, Mode, drop_segme
 use super::garbage::Garbage;
 use super::liveness::{Stuck, counts, load_first};
 use super::rounds::{Rounds, WORTHWHILE, Work};
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::engine::extraction::{SegmentNews, Stretch};
-use crate::format::delta::Delta;
-use crate::index::Weighed;
-use crate::meters::debts::Debt;
-use crate::types::{FileNumber, LogTime};
+use crate::staging::Staging;
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 /// Time between two looks for something to do when the last one found nothing, in microseconds.
 const LOOK_US: u64 = 1_000_000;
@@ -63,7 +63,7 @@ const REMOTE_US: u64 = 2_000_000;
 const DELETED: u64 = 10;
 
 /// The allowed segments exceed those that can wait for their batches to fill.
-pub(in crate::broker) const NO_DEBT: Debt = Debt { amount: 0, allowed: 128, is_being_paid: false };
+pub(crate) const NO_DEBT: Debt = Debt { amount: 0, allowed: 128, is_being_paid: false };
 
 /// What is being done.
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ struct Left {
 
 /// The state of all this.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Space {
+pub(crate) struct Space {
     task: Task,
     /// Segments that could not be read, or that found no room.
     left: HashMap<FileNumber, Left>,
@@ -139,17 +139,17 @@ pub(in crate::broker) struct Space {
 }
 
 impl Space {
-    pub(in crate::broker) fn debt(&self) -> Debt {
+    pub(crate) fn debt(&self) -> Debt {
         let is_being_paid = matches!(self.task, Task::Compacting(_)) && !self.is_remote_batch;
         Debt { amount: self.debt, is_being_paid, ..NO_DEBT }
     }
 
-    pub(in crate::broker) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         matches!(self.task, Task::Idle)
     }
 
     /// When there is something to do, if nothing else happens before.
-    pub(in crate::broker) fn next_due(&self, changes: u64) -> Option<LogTime> {
+    pub(crate) fn next_due(&self, changes: u64) -> Option<LogTime> {
         match &self.task {
             _ if self.paused.is_some() => self.paused,
             Task::Checking(weighing, stretches) if stretches.len() > 0 && !weighing.awaits_load => {
@@ -165,14 +165,14 @@ impl Space {
         }
     }
 
-    pub(in crate::broker) fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         if let Task::Compacting(compaction) = &self.task { compaction.memory_bytes() } else { 0 }
     }
 }
 
 impl Space {
     /// One step.
-    pub(in crate::broker) fn tend_space(&mut self, cx: &mut Staging<'_>, rounds: &mut Rounds) {
+    pub(crate) fn tend_space(&mut self, cx: &mut Staging<'_>, rounds: &mut Rounds) {
         if let Some(news) = cx.journal.take_segment_news() {
             self.take_news(cx, news);
         }

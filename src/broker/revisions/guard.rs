@@ -6,22 +6,22 @@
 use std::sync::Arc;
 
 use super::Object;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::feature::Slots;
-use crate::broker::staging::task::{AnyTask, ErasedCall, Prepared, Progress, Wakeup};
+use crate::protocol::BrokerError;
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::feature::Slots;
+use crate::staging::task::{AnyTask, ErasedCall, Prepared, Progress, Wakeup};
 
 /// The digest that an object must have.
 #[derive(Debug)]
-pub(crate) struct Precondition {
-    pub(crate) object: Object,
-    pub(crate) digest: u64,
+pub struct Precondition {
+    pub object: Object,
+    pub digest: u64,
 }
 
 impl Precondition {
     /// Makes a task fail with `BrokerError::Changed`, and change nothing, unless this holds.
-    pub(crate) fn guard(self: Arc<Self>, prepared: Prepared) -> Prepared {
+    pub fn guard(self: Arc<Self>, prepared: Prepared) -> Prepared {
         Prepared { task: Box::new(Guarded { task: prepared.task, unmet: Some(self) }), ..prepared }
     }
 }
@@ -84,10 +84,9 @@ impl ErasedCall for Guarded {
         self.task.complete();
     }
 
-    #[cfg(feature = "unstable")]
     fn into_parts(
         self: Box<Self>,
-    ) -> (Box<dyn std::any::Any + Send>, Option<crate::broker::staging::task::Responder>) {
+    ) -> (Box<dyn std::any::Any + Send>, Option<crate::staging::task::Responder>) {
         self.task.into_parts()
     }
 }

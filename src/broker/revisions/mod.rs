@@ -5,26 +5,27 @@
 
 mod guard;
 
+pub use self::guard::Precondition;
+
 use std::fmt::Debug;
 
+use comb_storage::format::attribute::PolicyDefinition;
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, row_key, schedule_key};
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use self::guard::Precondition;
-use crate::broker::delivery::controls::status::{head_of, stored_controls};
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::rows::Row;
-use crate::broker::state::{Queue, State};
-use crate::broker::streams::queries::Stream;
-use crate::broker::timers::recurring::Recurring;
-use crate::format::attribute::policy_definition::PolicyDefinition;
-use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key, schedule_key};
+use crate::delivery::controls::status::{head_of, stored_controls};
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::rows::Row;
+use crate::state::{Queue, State};
+use crate::streams::queries::Stream;
+use crate::timers::recurring::Recurring;
 
 /// Something in the state that a request can depend on. It need not exist; its absence has a digest too.
 #[derive(Clone, Debug)]
-pub(crate) enum Object {
+pub enum Object {
     /// A queue with its consumer groups, contracts and schedules.
     Queue(String),
     /// The options and labels of a queue.
@@ -59,13 +60,13 @@ pub(crate) enum Object {
 }
 
 /// Hashes the debug form of a value. A build that prints it differently only makes a precondition fail.
-pub(crate) fn digest_of(value: &dyn Debug) -> u64 {
+pub fn digest_of(value: &dyn Debug) -> u64 {
     xxh3_64(format!("{value:?}").as_bytes())
 }
 
 impl Object {
     /// The word for it in an error.
-    pub(crate) fn noun(&self) -> &'static str {
+    pub fn noun(&self) -> &'static str {
         match self {
             Object::Queue(_) => "queue",
             Object::Options(_) => "configuration of the queue",
@@ -147,7 +148,7 @@ fn timer_digest(cx: &Staging<'_>, row: &Row) -> Option<u64> {
 }
 
 /// Returns the digest of an object.
-pub(crate) struct ReadDigest(pub(crate) Object);
+pub struct ReadDigest(pub Object);
 
 tasks! {
     impl Task for ReadDigest => u64 {

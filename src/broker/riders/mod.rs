@@ -2,71 +2,68 @@
 
 use std::sync::Arc;
 
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::positions::{self, CursorPosition, Move, PositionError};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::kv;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{RetryAfter, Transaction};
-use crate::broker::queue::transaction::rider::{Decided, Rider, RiderFootprint};
-use crate::broker::queue::transaction::{TransactionWork, transaction};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::ownership::Parts;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::tasks;
-use crate::broker::timers::Timers;
-use crate::broker::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
-use crate::types::{GroupId, QueueId};
+use comb_storage::types::{GroupId, QueueId};
+
+use crate::delivery::Dispatcher;
+use crate::delivery::positions::{self, CursorPosition, Move, PositionError};
+use crate::evidence::EvidenceKeeper;
+use crate::kv;
+use crate::protocol::step::Interrupt;
+use crate::protocol::{RetryAfter, Transaction};
+use crate::queue::transaction::rider::{Decided, Rider, RiderFootprint};
+use crate::queue::transaction::{TransactionWork, transaction};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::ownership::Parts;
+use crate::staging::rows::TableFull;
+use crate::staging::task::tasks;
+use crate::timers::Timers;
+use crate::timers::schedule::{TimerOp, TimerOutcome, TimerRider};
 
 /// Each of these groups costs the request another task.
 const NEW_GROUPS_MAX: usize = 8;
 
 /// The riders of a request, in the order in which they are decided.
 #[derive(Default)]
-pub(crate) struct Riders {
-    pub(crate) positions: Vec<CursorPosition>,
-    pub(crate) kv: Vec<kv::Op>,
-    pub(crate) timers: Vec<TimerOp>,
+pub struct Riders {
+    pub positions: Vec<CursorPosition>,
+    pub kv: Vec<kv::Op>,
+    pub timers: Vec<TimerOp>,
     /// See `Rider::is_split`.
-    pub(crate) is_split: bool,
+    pub is_split: bool,
 }
 
 impl Riders {
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.positions.len() + self.kv.len() + self.timers.len()
     }
 }
 
 #[derive(Default)]
-pub(crate) struct RiderResults {
-    pub(crate) kv: Vec<kv::Outcome>,
-    pub(crate) timers: Vec<TimerOutcome>,
+pub struct RiderResults {
+    pub kv: Vec<kv::Outcome>,
+    pub timers: Vec<TimerOutcome>,
     /// The queue and the name of the first few groups that the positions have registered.
-    pub(crate) new_groups: Vec<(Arc<str>, Arc<str>)>,
+    pub new_groups: Vec<(Arc<str>, Arc<str>)>,
     /// Whether a position names a partition that does not exist.
-    pub(crate) misses_partitions: bool,
+    pub misses_partitions: bool,
 }
 
-pub(crate) enum RiderRejection {
+pub enum RiderRejection {
     Position(usize, PositionError),
     Precondition(kv::Precondition),
     Full(TableFull),
 }
 
-pub(crate) type RiderReply = Decided<RiderResults, RiderRejection>;
+pub type RiderReply = Decided<RiderResults, RiderRejection>;
 
-pub(crate) struct RiderTransaction {
+pub struct RiderTransaction {
     work: TransactionWork,
     riders: Riders,
 }
 
 impl RiderTransaction {
-    pub(crate) fn new(
-        transaction: Transaction,
-        delays: &[Option<RetryAfter>],
-        riders: Riders,
-    ) -> RiderTransaction {
+    pub fn new(transaction: Transaction, delays: &[Option<RetryAfter>], riders: Riders) -> RiderTransaction {
         RiderTransaction { work: TransactionWork::new(transaction, delays), riders }
     }
 }

@@ -2,16 +2,16 @@
 //!
 //! The mapping is part of the stored format: deduplication finds a message only where an earlier build has put it.
 
+use comb_storage::format::attribute::{EACH, FormerCounts};
+use comb_storage::format::entry::peek_transaction_id;
+use comb_storage::index::{IdHit, Lookup};
+use comb_storage::types::{DEFAULT_PARTITION, IdHash, LogTime, PartitionId, QueueId};
 use smallvec::SmallVec;
 use smol_str::{SmolStr, format_smolstr};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::broker::staging::Staging;
-use crate::broker::state::Queue;
-use crate::format::attribute::dispatch::{EACH, FormerCounts};
-use crate::format::entry::peek_transaction_id;
-use crate::index::{IdHit, Lookup};
-use crate::types::{DEFAULT_PARTITION, IdHash, LogTime, PartitionId, QueueId};
+use crate::staging::Staging;
+use crate::state::Queue;
 
 /// A suspended request is stored as it was routed, so a former count is kept this much longer than the window.
 const SLACK_SECONDS: u64 = 600;
@@ -40,7 +40,7 @@ fn own_name(entry: &[u8]) -> SmolStr {
 }
 
 /// Where an encoded message for `partition` is stored, if its queue has `count` automatic partitions.
-pub(in crate::broker) fn destination(partition: &str, entry: &[u8], count: u32) -> SmolStr {
+pub(crate) fn destination(partition: &str, entry: &[u8], count: u32) -> SmolStr {
     match count > 0 && partition == DEFAULT_PARTITION {
         true if count == EACH => own_name(entry),
         true => name(jumps(entry, count).last().unwrap_or(0)),
@@ -56,7 +56,7 @@ fn former_counts(cx: &Staging<'_>, queue: &Queue, is_each: bool) -> Option<Forme
 }
 
 /// Records that messages were placed by `count`, unless the queue still has that value.
-pub(in crate::broker) fn remember_count(cx: &mut Staging<'_>, queue: QueueId, count: u32) {
+pub(crate) fn remember_count(cx: &mut Staging<'_>, queue: QueueId, count: u32) {
     if count == 0 || cx.state.queues().get(&queue).is_some_and(|queue| queue.options.auto_partitions == count)
     {
         return;
@@ -70,7 +70,7 @@ pub(in crate::broker) fn remember_count(cx: &mut Staging<'_>, queue: QueueId, co
 /// The partitions that share their transaction ids with one partition: `Default`, the automatic ones of a range of
 /// counts, and those of `"each"`.
 #[derive(Clone, Copy)]
-pub(in crate::broker) struct Siblings<'a> {
+pub(crate) struct Siblings<'a> {
     queue: &'a Queue,
     partition: &'a str,
     /// Both are 0 if no count applies.
@@ -82,11 +82,7 @@ pub(in crate::broker) struct Siblings<'a> {
 impl<'a> Siblings<'a> {
     /// `None` if the partition deduplicates by itself.
     #[inline]
-    pub(in crate::broker) fn of(
-        cx: &Staging<'_>,
-        queue: &'a Queue,
-        partition: &'a str,
-    ) -> Option<Siblings<'a>> {
+    pub(crate) fn of(cx: &Staging<'_>, queue: &'a Queue, partition: &'a str) -> Option<Siblings<'a>> {
         if !partition.starts_with(DEFAULT_PARTITION) || queue.options.dedup_window_seconds == 0 {
             return None;
         }
@@ -103,7 +99,7 @@ impl<'a> Siblings<'a> {
 
     /// The other partitions that can hold the transaction id of an encoded message. There are none if the message would
     /// never be routed to this one.
-    pub(in crate::broker) fn names(self, entry: &[u8]) -> SmallVec<[SmolStr; 4]> {
+    pub(crate) fn names(self, entry: &[u8]) -> SmallVec<[SmolStr; 4]> {
         let indexes: SmallVec<[u32; 16]> = jumps(entry, self.max).filter(|_| self.max > 0).collect();
         let first = indexes.iter().rposition(|index| *index < self.min).unwrap_or(0);
         let mut names: SmallVec<[SmolStr; 4]> = indexes.into_iter().skip(first).map(name).collect();
@@ -115,7 +111,7 @@ impl<'a> Siblings<'a> {
     }
 
     /// Like `find_named`, in those partitions. It also returns the partition's name.
-    pub(in crate::broker) fn find(
+    pub(crate) fn find(
         self,
         cx: &Staging<'_>,
         (entry, hash): (&[u8], IdHash),
@@ -129,9 +125,10 @@ impl<'a> Siblings<'a> {
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::format::entry::Entry;
+    use comb_storage::types::MessageId;
+
     use super::*;
-    use crate::format::entry::Entry;
-    use crate::types::MessageId;
 
     fn place(message: u128, transaction_id: &str, count: u32) -> SmolStr {
         let (id, hash, mut entry) = (MessageId(message), IdHash(message), Vec::new());

@@ -1,27 +1,28 @@
 //! Creates queues and partitions on first use.
 
+use comb_storage::format::attribute::OwnOptions;
+use comb_storage::format::delta::{Delta, PartitionDef, QueueDef};
+use comb_storage::format::options::COMPLETED_BYTES_VERSION;
+use comb_storage::meters::Event;
+use comb_storage::types::{PartitionId, QueueId, QueueOptions};
+
 use super::own_options::Resolved;
-use crate::broker::staging::Staging;
-use crate::format::attribute::policy_definition::OwnOptions;
-use crate::format::delta::{Delta, PartitionDef, QueueDef};
-use crate::format::options::COMPLETED_BYTES_VERSION;
-use crate::meters::Event;
-use crate::types::{PartitionId, QueueId, QueueOptions};
+use crate::staging::Staging;
 
 /// Namespace and task of a queue that nobody configured: the first two parts of its dotted name.
 #[must_use]
-pub(in crate::broker) fn dotted(name: &str) -> (&str, &str) {
+pub(crate) fn dotted(name: &str) -> (&str, &str) {
     let mut parts = name.split('.');
     (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
 /// The options that a queue of this name gets if its first use creates it.
-pub(in crate::broker) fn options_on_use(cx: &Staging<'_>, name: &str) -> QueueOptions {
+pub(crate) fn options_on_use(cx: &Staging<'_>, name: &str) -> QueueOptions {
     cx.policies.forcing(name).over(own_on_use(cx, name))
 }
 
 /// The options of `queues.defaults`, without those that the cluster cannot store yet.
-pub(in crate::broker) fn defaults_over(cx: &Staging<'_>, built_in: &QueueOptions) -> QueueOptions {
+pub(crate) fn defaults_over(cx: &Staging<'_>, built_in: &QueueOptions) -> QueueOptions {
     let mut options = cx.defaults.over(built_in);
     if !cx.state.allows_format(COMPLETED_BYTES_VERSION) {
         options.completed_retention_bytes = 0;
@@ -29,14 +30,14 @@ pub(in crate::broker) fn defaults_over(cx: &Staging<'_>, built_in: &QueueOptions
     options
 }
 
-pub(in crate::broker) fn own_on_use(cx: &Staging<'_>, name: &str) -> QueueOptions {
+pub(crate) fn own_on_use(cx: &Staging<'_>, name: &str) -> QueueOptions {
     let mut options = defaults_over(cx, &QueueOptions::created_on_use());
     options.encryption_enabled |= cx.inherits_encryption(name);
     options
 }
 
 /// A queue by name, created if there is none. At most `DELTA_BYTES` and three times the name in records.
-pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_>, name: &str) -> QueueId {
+pub(crate) fn queue_on_use(cx: &mut Staging<'_>, name: &str) -> QueueId {
     if let Some(queue) = cx.state.queue_named(name) {
         return queue.id;
     }
@@ -51,7 +52,7 @@ pub(in crate::broker) fn queue_on_use(cx: &mut Staging<'_>, name: &str) -> Queue
 }
 
 /// A partition by name, created with its queue if there is none.
-pub(in crate::broker) fn partition_on_use(cx: &mut Staging<'_>, queue: &str, name: &str) -> PartitionId {
+pub(crate) fn partition_on_use(cx: &mut Staging<'_>, queue: &str, name: &str) -> PartitionId {
     let queue = queue_on_use(cx, queue);
     let known = cx.state.queues().get(&queue).and_then(|queue| cx.state.loaded_named(queue, name));
     if let Some(partition) = known {

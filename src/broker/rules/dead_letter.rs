@@ -1,31 +1,32 @@
 //! Stores a failed message as a dead letter.
 
-use crate::broker::staging::Staging;
-use crate::broker::staging::messages::Copy;
-use crate::broker::state::State;
-use crate::broker::state::cursors::CursorKey;
+use comb_storage::format::delta::{DeadLetterDef, Delta, PartitionDef};
+use comb_storage::format::run::Packing;
+use comb_storage::meters::Event;
+use comb_storage::types::{DeadLetterId, GroupId, Offset, PartitionId};
+
 use crate::encryption::KeyId;
-use crate::format::delta::{DeadLetterDef, Delta, PartitionDef};
-use crate::format::run::Packing;
-use crate::meters::Event;
-use crate::types::{DeadLetterId, GroupId, Offset, PartitionId};
+use crate::staging::Staging;
+use crate::staging::messages::Copy;
+use crate::state::State;
+use crate::state::cursors::CursorKey;
 
 /// Introduces the note that a failure's reason gets when its status word is unknown.
-pub(crate) const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
+pub const UNKNOWN_STATUS_NOTE: &str = " (unknown ack status ";
 
 /// A failure's reason without that note.
-pub(in crate::broker) fn client_reason(reason: &str) -> &str {
+pub(crate) fn client_reason(reason: &str) -> &str {
     reason.split_once(UNKNOWN_STATUS_NOTE).map_or(reason, |(own, _)| own)
 }
 
 /// The group in which a dead letter failed. Before 0.4.0 these bits were random, and almost never below `next_group`.
-pub(in crate::broker) fn group_of_letter(id: DeadLetterId, next_group: GroupId) -> Option<GroupId> {
+pub(crate) fn group_of_letter(id: DeadLetterId, next_group: GroupId) -> Option<GroupId> {
     Some(id.group()).filter(|group| *group < next_group)
 }
 
 /// Stages a dead letter and the copy of its message. The caller moves the cursor, and reserves `stored_text_bytes` for
 /// the reason.
-pub(in crate::broker) fn stage_dead_letter(
+pub(crate) fn stage_dead_letter(
     cx: &mut Staging<'_>,
     key @ (_, group): CursorKey,
     offset: Offset,

@@ -1,39 +1,38 @@
 //! Records the failed acks and expired leases of the message that blocks a partition, for diagnosis.
 
+use comb_storage::format::attribute::{FailureHistory, Gate};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::types::{Offset, PartitionId};
 use smol_str::SmolStr;
 
 use super::decide::{Decision, Found, Item};
-use crate::broker::operation::history::prefix;
-use crate::broker::protocol::AckStatus;
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::policies::cursor_owner;
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::excuse::Gate;
-use crate::format::delta::{Cause, CursorState};
-use crate::types::{Offset, PartitionId};
+use crate::operation::history::prefix;
+use crate::protocol::AckStatus;
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::policies::cursor_owner;
 
 /// Longer errors are truncated.
 const ERROR_BYTES: usize = 256;
 
 /// The maximum size of a record.
-pub(in crate::broker) const HISTORY_BYTES: u64 = DELTA_BYTES / 2 + ERROR_BYTES as u64;
+pub(crate) const HISTORY_BYTES: u64 = DELTA_BYTES / 2 + ERROR_BYTES as u64;
 
 /// Maximum number of cursors with a history. Further ones report only the counts in the cursor.
 const HISTORIES_MAX: usize = 100_000;
 
 /// A `failed` ack, or a `retry` with an error, of a message that will be delivered again.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct Failure<'a> {
+pub(crate) struct Failure<'a> {
     offset: Offset,
     is_counted: bool,
-    pub(in crate::broker) error: &'a str,
+    pub error: &'a str,
 }
 
 impl<'a> Failure<'a> {
     /// The lowest such ack in a decision.
-    pub(in crate::broker) fn find(items: &[Item<'a>], decision: &Decision<'_>) -> Option<Failure<'a>> {
+    pub(crate) fn find(items: &[Item<'a>], decision: &Decision<'_>) -> Option<Failure<'a>> {
         if decision.cause != Cause::Nack {
             return None;
         }
@@ -51,7 +50,7 @@ impl<'a> Failure<'a> {
     }
 
     /// Takes `HISTORY_BYTES`.
-    pub(in crate::broker) fn stage(self, cx: &mut Staging<'_>, key: CursorKey) {
+    pub(crate) fn stage(self, cx: &mut Staging<'_>, key: CursorKey) {
         let (message_key, id) = (cx.state.key_at(key.0, self.offset), error_id(key.0, self.offset));
         let error = cx.stored_error(key.1, message_key, id, prefix(self.error, ERROR_BYTES));
         update(cx, key, self.offset, |history| {
@@ -67,17 +66,13 @@ fn error_id(partition: PartitionId, offset: Offset) -> u128 {
 }
 
 /// The error of a partition's history in plaintext.
-pub(in crate::broker) fn last_error(
-    cx: &Staging<'_>,
-    partition: PartitionId,
-    history: &FailureHistory,
-) -> SmolStr {
+pub(crate) fn last_error(cx: &Staging<'_>, partition: PartitionId, history: &FailureHistory) -> SmolStr {
     let decrypted = cx.encryption.keys().decrypt_text(error_id(partition, history.offset), &history.error);
     decrypted.map_or_else(|| history.error.clone(), SmolStr::from)
 }
 
 /// Records that the lease of this cursor has expired, unless a stream's gate intended that. Takes `HISTORY_BYTES`.
-pub(in crate::broker) fn stage_expiry(cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
+pub(crate) fn stage_expiry(cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
     if cursor.lease.is_some_and(|lease| cursor.next <= lease.end) && cx.state.gate(key.1) != Gate::Present {
         let failing = cx.state.attributes().get::<FailureHistory>(cursor_owner(key));
         let offset = failing.map_or(cursor.next, |history| history.offset.max(cursor.next));

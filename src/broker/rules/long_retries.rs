@@ -3,7 +3,7 @@
 //! The allowed retries span at least five minutes, so that a short outage makes no dead letter. The first comes after
 //! a second, because most failures are brief.
 
-use crate::types::UNLIMITED;
+use comb_storage::types::UNLIMITED;
 
 const FIRST_SECONDS: u32 = 1;
 
@@ -14,7 +14,7 @@ const SPAN_SECONDS: u32 = 300;
 const UNLIMITED_SECONDS: u32 = 60;
 
 /// The delay in milliseconds after the n-th failure, if this many retries are allowed.
-pub(in crate::broker) fn delay_ms(failures: u32, retries: u32) -> u32 {
+pub(crate) fn delay_ms(failures: u32, retries: u32) -> u32 {
     let grown = |factor: u32, exponent: u32| FIRST_SECONDS.saturating_mul(factor.saturating_pow(exponent));
     let earlier = failures.saturating_sub(1);
     let seconds = match retries {

@@ -12,3 +12,6 @@ pub(super) mod policy;
 pub(super) mod postponement;
 pub(super) mod repeated_ids;
 pub(super) mod retry;
+
+pub use self::dead_letter::UNKNOWN_STATUS_NOTE;
+pub use self::option_checks::{check_delay, check_retention};

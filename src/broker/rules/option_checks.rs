@@ -3,15 +3,16 @@
 //! Only what a request changes is checked. A stored queue may have such options already: they keep their meaning, and its
 //! other options can still be changed.
 
-use crate::broker::protocol::{OptionsPatch, Patch};
-use crate::broker::state::age::Cutoffs;
-use crate::types::QueueOptions;
+use comb_storage::types::QueueOptions;
+
+use crate::protocol::{OptionsPatch, Patch};
+use crate::state::age::Cutoffs;
 
 /// Checks a request that results in the options `after`.
 ///
 /// A retention period does not turn retention on, because programs configure their queues at every start, and one that
 /// has always sent a period without effect would then delete messages.
-pub(crate) fn check_retention(request: &OptionsPatch, after: &QueueOptions) -> Result<(), String> {
+pub fn check_retention(request: &OptionsPatch, after: &QueueOptions) -> Result<(), String> {
     if after.retention_enabled || matches!(request.retention_enabled, Patch::Set(_)) {
         return Ok(());
     }
@@ -28,7 +29,7 @@ pub(crate) fn check_retention(request: &OptionsPatch, after: &QueueOptions) -> R
 }
 
 /// Checks that messages can be delivered before they expire. `before` is `None` for a new queue.
-pub(crate) fn check_delay(before: Option<&QueueOptions>, after: &QueueOptions) -> Result<(), String> {
+pub fn check_delay(before: Option<&QueueOptions>, after: &QueueOptions) -> Result<(), String> {
     let longest_hold = |options: &QueueOptions| {
         let window = if options.window_buffer_seconds > 0 { options.longest_window_seconds() } else { 0 };
         (options.delayed_processing_seconds, "delayedProcessing").max((window, "windowBuffer"))

@@ -7,15 +7,15 @@
 //! Stored data can hold a forced value without that attribute. The own value is then unknown. It follows the forced
 //! one and stays when the policy ends, because any guess could expire messages that the policy kept.
 
-use super::policy::stage_options;
-use crate::broker::staging::Staging;
-use crate::broker::staging::policies::Forcing;
-use crate::broker::state::Queue;
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy_definition::OwnOptions;
-use crate::types::{QueueId, QueueOptions};
+use comb_storage::format::attribute::{OwnOptions, Owner};
+use comb_storage::types::{QueueId, QueueOptions};
 
-pub(in crate::broker) fn own_options(cx: &Staging<'_>, queue: &Queue) -> OwnOptions {
+use super::policy::stage_options;
+use crate::staging::Staging;
+use crate::staging::policies::Forcing;
+use crate::state::Queue;
+
+pub(crate) fn own_options(cx: &Staging<'_>, queue: &Queue) -> OwnOptions {
     cx.state.attributes().get(Owner::Queue(queue.id)).cloned().unwrap_or_else(|| {
         let (stored, forcing) = (queue.options.clone(), cx.policies.forcing(&queue.name));
         let forced = forcing.over(stored.clone());
@@ -26,7 +26,7 @@ pub(in crate::broker) fn own_options(cx: &Staging<'_>, queue: &Queue) -> OwnOpti
 }
 
 /// Turns retention on without activating age limits that were switched off.
-pub(in crate::broker) fn enable_retention(options: &mut QueueOptions) {
+pub(crate) fn enable_retention(options: &mut QueueOptions) {
     if !std::mem::replace(&mut options.retention_enabled, true) {
         (options.retention_seconds, options.completed_retention_seconds) = (0, 0);
     }
@@ -34,15 +34,15 @@ pub(in crate::broker) fn enable_retention(options: &mut QueueOptions) {
 
 /// The options of a queue under some policies.
 #[derive(Debug)]
-pub(in crate::broker) struct Resolved {
-    pub(in crate::broker) effective: QueueOptions,
-    pub(in crate::broker) own: OwnOptions,
+pub(crate) struct Resolved {
+    pub(crate) effective: QueueOptions,
+    pub(crate) own: OwnOptions,
     /// Whether `own` is stored as an attribute.
     is_separate: bool,
 }
 
 impl Resolved {
-    pub(in crate::broker) fn new(forcing: &Forcing<'_>, OwnOptions(own): &OwnOptions) -> Resolved {
+    pub(crate) fn new(forcing: &Forcing<'_>, OwnOptions(own): &OwnOptions) -> Resolved {
         let (effective, mut values) = (forcing.over(own.values.clone()), own.values.clone());
         if forcing.is_empty() {
             let own = OwnOptions::new(effective.clone(), |_| false);
@@ -59,12 +59,12 @@ impl Resolved {
     }
 
     /// Whether the queue has this attribute already.
-    pub(in crate::broker) fn has_own_stored(&self, cx: &Staging<'_>, queue: QueueId) -> bool {
+    pub(crate) fn has_own_stored(&self, cx: &Staging<'_>, queue: QueueId) -> bool {
         cx.state.attributes().get(Owner::Queue(queue)) == self.is_separate.then_some(&self.own)
     }
 
     /// Stages whatever changes besides the queue record, which the caller has staged.
-    pub(in crate::broker) fn stage(&self, cx: &mut Staging<'_>, queue: QueueId) {
+    pub(crate) fn stage(&self, cx: &mut Staging<'_>, queue: QueueId) {
         stage_options(cx, queue, &self.effective);
         match self.is_separate {
             _ if self.has_own_stored(cx, queue) => {}

@@ -1,14 +1,15 @@
 //! Stages the options of a queue that its record does not store, and what follows from their change.
 
+use comb_storage::format::options::changed_attributes;
+use comb_storage::types::{BacklogLimit, QueueId, QueueOptions};
+
 use super::auto_partitions::remember_count;
-use crate::broker::protocol::{OptionsPatch, Patch};
-use crate::broker::staging::Staging;
-use crate::broker::state::Touched;
-use crate::format::options::changed_attributes;
-use crate::types::{BacklogLimit, QueueId, QueueOptions};
+use crate::protocol::{OptionsPatch, Patch};
+use crate::staging::Staging;
+use crate::state::Touched;
 
 /// Sets the options of new queues. Call it at startup.
-pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_>, defaults: OptionsPatch) {
+pub(crate) fn set_queue_defaults(cx: &mut Staging<'_>, defaults: OptionsPatch) {
     let is_limit = |limit: &BacklogLimit| *limit != BacklogLimit::default();
     cx.backlogs.has_limits = matches!(&defaults.max_backlog, Patch::Set(limit) if is_limit(limit))
         || cx.state.queues().values().any(|queue| is_limit(&queue.options.max_backlog));
@@ -16,7 +17,7 @@ pub(in crate::broker) fn set_queue_defaults(cx: &mut Staging<'_>, defaults: Opti
 }
 
 /// Gives a queue these options, after the caller has staged its record. The records are smaller than 200 bytes.
-pub(in crate::broker) fn stage_options(cx: &mut Staging<'_>, queue: QueueId, after: &QueueOptions) {
+pub(crate) fn stage_options(cx: &mut Staging<'_>, queue: QueueId, after: &QueueOptions) {
     let Some(before) = cx.state.queues().get(&queue).map(|queue| queue.options.clone()) else { return };
     changed_attributes(queue, &before, after).iter().for_each(|record| cx.stage_attribute(record));
     remember_count(cx, queue, before.auto_partitions);

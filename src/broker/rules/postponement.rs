@@ -3,13 +3,14 @@
 //! A message can be postponed until a day after its first postponement. From then on such an ack is an ordinary
 //! failure, so that a target that never recovers cannot block a partition forever.
 
+use comb_storage::format::attribute::Postponed;
+use comb_storage::types::Offset;
+
 use super::decide::{Found, Item};
-use crate::broker::protocol::{AckStatus, RetryAfter};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::policies::cursor_owner;
-use crate::format::attribute::policy::Postponed;
-use crate::types::Offset;
+use crate::protocol::{AckStatus, RetryAfter};
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::policies::cursor_owner;
 
 const LIMIT_US: u64 = 86_400 * 1_000_000;
 
@@ -17,7 +18,7 @@ const LIMIT_US: u64 = 86_400 * 1_000_000;
 /// the record to store if this is the first postponement of the earliest one. `delay_of` gives the delay of an item.
 ///
 /// A cursor has one record, which also applies to the messages before its own: they were withheld by the same delay.
-pub(in crate::broker) fn postpone(
+pub(crate) fn postpone(
     cx: &Staging<'_>,
     key: CursorKey,
     items: &mut [Item<'_>],

@@ -6,37 +6,26 @@
 //!
 //! A delay withholds the whole partition from the consumer group, which preserves order.
 
+use comb_storage::format::attribute::{Excused, Isolation, Postponed, Retries};
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::types::{LeaseId, LogTime, Offset, PartitionId, QueueOptions, UNLIMITED};
+
 use super::decide::{Decision, Fate, Found, Item};
 use super::long_retries;
-use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::age::{Cutoffs, is_swept};
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::policies::{attempts, cursor_owner};
-use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Isolation, Postponed, Retries};
-use crate::format::delta::{Cause, CursorState};
-use crate::types::{Backoff, LeaseId, LogTime, Offset, PartitionId, QueueOptions, UNLIMITED};
+use crate::protocol::AckStatus;
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::age::{Cutoffs, is_swept};
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::policies::{attempts, cursor_owner};
 
 /// The retries of a batch if those of its messages are unlimited. Otherwise a bad message would block its whole pop.
 const BATCH_RETRIES: u32 = 3;
 
 /// Deliveries of one message that end in undelayed `retry` acks are reported from this number on.
 const REPORTED_RETRIES: u32 = 5;
-
-impl Backoff {
-    /// The delay in microseconds after a message's n-th failure, for a uniformly distributed `random`.
-    pub(crate) fn delay_us(&self, failures: u32, random: u32) -> u64 {
-        let exponent = i32::try_from(failures.saturating_sub(1)).unwrap_or(i32::MAX);
-        let growth = (f64::from(self.multiplier_permille) / 1000.0).powi(exponent);
-        let delay_ms = (f64::from(self.initial_ms) * growth).min(f64::from(self.max_ms));
-        let reduction = f64::from(self.jitter_permille) / 1000.0 * f64::from(random) / f64::from(u32::MAX);
-        (delay_ms * 1000.0 * (1.0 - reduction)) as u64
-    }
-}
 
 fn nacked_offset(item: &Item<'_>) -> Option<Offset> {
     match item.found {
@@ -47,7 +36,7 @@ fn nacked_offset(item: &Item<'_>) -> Option<Offset> {
 
 /// The budget from which a failure takes its retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker) enum Budget {
+pub(crate) enum Budget {
     Message,
     /// It is counted in the cursor.
     Batch,
@@ -55,7 +44,7 @@ pub(in crate::broker) enum Budget {
 
 impl Budget {
     /// The retries that were used before these items.
-    pub(in crate::broker) fn used(
+    pub(crate) fn used(
         self,
         state: &State,
         (key, cursor): (CursorKey, &CursorState),
@@ -72,7 +61,7 @@ impl Budget {
 
 /// The accepted nack of a message that will be delivered again.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct Nack {
+pub(crate) struct Nack {
     offset: Offset,
     /// The budget that it uses, if it is a failure.
     charged: Option<Budget>,
@@ -89,12 +78,12 @@ pub(in crate::broker) struct Nack {
 
 impl Nack {
     /// The maximum size of its records.
-    pub(in crate::broker) fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         DELTA_BYTES * (1 + u64::from(self.excused.is_some() || self.postponed.is_some()))
     }
 
     /// A delay that is not a failure.
-    pub(in crate::broker) fn delay(offset: Offset, ms: u32) -> Nack {
+    pub(crate) fn delay(offset: Offset, ms: u32) -> Nack {
         Nack {
             offset,
             charged: None,
@@ -107,18 +96,18 @@ impl Nack {
     }
 
     /// Lets `long_retries` choose the delay of a failure whose ack has none.
-    pub(in crate::broker) fn with_long_retries(self, is_long: bool) -> Nack {
+    pub(crate) fn with_long_retries(self, is_long: bool) -> Nack {
         Nack { is_long, ..self }
     }
 
     /// Adds the record of a first postponement, if it is about this message.
-    pub(in crate::broker) fn with_postponement(self, postponed: Option<Postponed>) -> Nack {
+    pub(crate) fn with_postponement(self, postponed: Option<Postponed>) -> Nack {
         Nack { postponed: postponed.filter(|postponed| postponed.offset == self.offset), ..self }
     }
 
     /// The lowest such nack in a decision, if it has to be recorded. `retry_after_ms` gives the delay that an item
     /// requested; the longest one applies.
-    pub(in crate::broker) fn find(
+    pub(crate) fn find(
         (options, budget): (&QueueOptions, Budget),
         before: &CursorState,
         items: &[Item<'_>],
@@ -152,7 +141,7 @@ impl Nack {
 }
 
 /// Records a nack after its cursor record was staged. Takes `Nack::bytes`.
-pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: Nack) {
+pub(crate) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: Nack) {
     let Some((cursor, group)) = cx.state.cursor(key).zip(cx.state.groups().get(&key.1)) else {
         return;
     };
@@ -207,7 +196,7 @@ pub(in crate::broker) fn stage_nack(cx: &mut Staging<'_>, key: CursorKey, nack: 
 }
 
 /// Returns whether there was a delay. The failure counts stay.
-pub(in crate::broker) fn end_backoff(cx: &mut Staging<'_>, key: CursorKey) -> Result<bool, Interrupt> {
+pub(crate) fn end_backoff(cx: &mut Staging<'_>, key: CursorKey) -> Result<bool, Interrupt> {
     let retries =
         cx.state.attributes().get::<Retries>(cursor_owner(key)).filter(|retries| retries.delay_us > 0);
     let Some(retries) = retries.cloned() else { return Ok(false) };
@@ -218,7 +207,7 @@ pub(in crate::broker) fn end_backoff(cx: &mut Staging<'_>, key: CursorKey) -> Re
 
 /// Keeps the cursor's latest delivery, which had this lease, from counting towards `maxDeliveries`. Returns the number
 /// of excused deliveries if it grew. The record is smaller than 64 bytes.
-pub(in crate::broker) fn stage_excuse(
+pub(crate) fn stage_excuse(
     cx: &mut Staging<'_>,
     key: CursorKey,
     cursor: &CursorState,
@@ -253,6 +242,8 @@ fn expired_by(cx: &Staging<'_>, id: PartitionId, offset: Offset) -> Option<LogTi
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::types::Backoff;
+
     use super::*;
 
     #[test]
@@ -272,7 +263,7 @@ mod tests {
         }
         assert_eq!(
             (retries.failures.len(), retries.failures_of(Offset(0))),
-            (crate::broker::state::policies::COUNTED_MESSAGES, 2)
+            (comb_storage::format::attribute::COUNTED_MESSAGES, 2)
         );
     }
 }

@@ -1,13 +1,14 @@
 //! Detects and reports jumps of the wall clock, and keeps the stored relation between the clocks up to date
 //! (`docs/adr/0060`).
 
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::steady_clock::RECORD_BYTES;
-use crate::format::row::Space;
-use crate::types::LogTime;
+use comb_storage::format::attribute::RECORD_BYTES;
+use comb_storage::format::row::Space;
+use comb_storage::types::LogTime;
+
+use crate::protocol::step::NoRoom;
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
+use crate::state::journal::DELTA_BYTES;
 
 /// While a key or a timer has a deadline, an idle daemon compares the clocks at this interval.
 const CHECK_US: u64 = 1_000_000;

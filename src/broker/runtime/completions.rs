@@ -6,9 +6,10 @@
 
 use std::collections::VecDeque;
 
-use crate::broker::staging::task::AnyTask;
-use crate::broker::state::slack::Slack;
-use crate::types::Seq;
+use comb_storage::types::Seq;
+
+use crate::staging::task::AnyTask;
+use crate::state::slack::Slack;
 
 /// Maximum number of waiting results that keep their task's memory, so that the caller's thread frees it; see
 /// `Task::is_light`.

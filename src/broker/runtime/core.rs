@@ -3,42 +3,43 @@
 //! It reads no clock and starts no thread, and writes only through the `Journal` trait. Tests can therefore drive it
 //! with a fake journal, while the storage thread drives it with the engine.
 
+use comb_storage::index::{Found, Lookup};
+use comb_storage::io::{Clock, IdSource};
+use comb_storage::types::{Epoch, LogTime, PartitionId};
+
 use super::features::Features;
 use super::step_timer::StepTimer;
-use crate::broker::evidence::catalog;
-use crate::broker::protocol::settings::CoreSettings;
-use crate::broker::protocol::{BrokerError, OptionsPatch};
-use crate::broker::rules::policy::set_queue_defaults;
-use crate::broker::staging::stamps::Stamps;
-use crate::broker::staging::task::{AnyTask, Progress};
-use crate::broker::staging::{Shared, Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::age::AgeClock;
-use crate::broker::state::journal::Journal;
-use crate::broker::state::slack::Slack;
-use crate::index::{Found, Lookup};
-use crate::io::{Clock, IdSource};
-use crate::types::{Epoch, LogTime, PartitionId};
+use crate::evidence::catalog;
+use crate::protocol::settings::CoreSettings;
+use crate::protocol::{BrokerError, OptionsPatch};
+use crate::rules::policy::set_queue_defaults;
+use crate::staging::stamps::Stamps;
+use crate::staging::task::{AnyTask, Progress};
+use crate::staging::{Shared, Staging, View};
+use crate::state::State;
+use crate::state::age::AgeClock;
+use crate::state::journal::Journal;
+use crate::state::slack::Slack;
 
 /// The deterministic part of the broker.
-pub(in crate::broker) struct Core<J> {
+pub(crate) struct Core<J> {
     /// The queues, partitions and cursors, including staged changes that are not durable yet.
-    pub(in crate::broker) state: State,
+    pub(crate) state: State,
     /// Receives the staged changes. In the daemon, this is the engine.
-    pub(in crate::broker) journal: J,
+    pub(crate) journal: J,
     /// The limits that apply to requests.
-    pub(in crate::broker) settings: CoreSettings,
+    pub(crate) settings: CoreSettings,
     /// The log time of the current step. The storage thread sets it at the start of each step.
-    pub(in crate::broker) now: LogTime,
-    pub(in crate::broker) shared: Shared,
-    pub(in crate::broker) features: Features,
+    pub(crate) now: LogTime,
+    pub(crate) shared: Shared,
+    pub(crate) features: Features,
     /// Whether `sweep` has stopped because the open commit is full.
     sweep_stalled: bool,
 }
 
 impl<J: Journal> Core<J> {
     /// Creates the core for a recovered state, and starts rebuilding the ready lists.
-    pub(in crate::broker) fn new(
+    pub(crate) fn new(
         mut state: State,
         journal: J,
         settings: CoreSettings,
@@ -60,14 +61,14 @@ impl<J: Journal> Core<J> {
     }
 
     /// Updates the ready lists after a change and serves long polls.
-    pub(in crate::broker) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.with(|cx, Features { dispatcher, keeper, retention, fetches, .. }| {
             dispatcher.settle(cx, keeper, retention, fetches)
         });
     }
 
     /// Handles the deadlines of leases, delays and long polls.
-    pub(in crate::broker) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.with(|cx, Features { dispatcher, keeper, retention, fetches, .. }| {
             dispatcher.tick(cx, keeper, retention, fetches)
         });
@@ -87,12 +88,12 @@ impl<J: Journal> Core<J> {
     }
 
     /// Ends all long polls, for shutdown.
-    pub(in crate::broker) fn release_all_parked(&mut self) {
+    pub(crate) fn release_all_parked(&mut self) {
         self.with(|cx, Features { dispatcher, fetches, .. }| dispatcher.release_all_parked(cx, fetches));
     }
 
     /// Whether a lease, delay or claim has expired and `tick` has not handled it yet.
-    pub(in crate::broker) fn time_passed(&self) -> bool {
+    pub(crate) fn time_passed(&self) -> bool {
         self.features
             .dispatcher
             .next_expiry(self.view(), &self.features.keeper)
@@ -100,27 +101,27 @@ impl<J: Journal> Core<J> {
     }
 
     /// The next time at which `tick` has work to do.
-    pub(in crate::broker) fn tick_due(&self) -> Option<LogTime> {
+    pub(crate) fn tick_due(&self) -> Option<LogTime> {
         self.features.dispatcher.tick_due(self.view(), &self.features.keeper, &self.features.fetches)
     }
 
     /// The next time at which `tick` or `sweep` has work to do.
-    pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
+    pub(crate) fn next_due(&self) -> Option<LogTime> {
         self.tick_due().into_iter().chain(self.sweep_due()).min()
     }
 
     /// Whether `settle` is waiting for capacity in the next commit.
-    pub(in crate::broker) fn wants_room(&self) -> bool {
+    pub(crate) fn wants_room(&self) -> bool {
         self.features.dispatcher.wants_room(&self.features.keeper)
     }
 
     /// Whether `sweep` is waiting for capacity in the next commit.
-    pub(in crate::broker) fn sweep_wants_room(&self) -> bool {
+    pub(crate) fn sweep_wants_room(&self) -> bool {
         self.sweep_stalled
     }
 
     /// Stores the result of an index lookup for the tasks and long polls that wait for it.
-    pub(in crate::broker) fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
+    pub(crate) fn answer_lookup(&mut self, lookup: Lookup, found: Found) {
         let partition = lookup.partition();
         match (lookup, found) {
             (Lookup::Find { .. }, Found::Ids(ids)) => {
@@ -151,11 +152,11 @@ impl<J: Journal> Core<J> {
         });
     }
 
-    pub(in crate::broker) fn set_queue_defaults(&mut self, defaults: OptionsPatch) {
+    pub(crate) fn set_queue_defaults(&mut self, defaults: OptionsPatch) {
         self.with(|cx, _| set_queue_defaults(cx, defaults));
     }
 
-    pub(in crate::broker) fn sweep_due(&self) -> Option<LogTime> {
+    pub(crate) fn sweep_due(&self) -> Option<LogTime> {
         if self.sweep_stalled { None } else { self.features.due(self.view()) }
     }
 
@@ -167,12 +168,12 @@ impl<J: Journal> Core<J> {
         !self.shared.spawned.is_empty()
     }
 
-    pub(in crate::broker) fn take_spawned(&mut self) -> Option<AnyTask> {
+    pub(crate) fn take_spawned(&mut self) -> Option<AnyTask> {
         self.shared.spawned.pop_front()
     }
 
     /// Runs one step of a task. If the step took a partition on disk for a deleted one, its result becomes an error.
-    pub(in crate::broker) fn step_task(&mut self, task: &mut AnyTask) -> Progress {
+    pub(crate) fn step_task(&mut self, task: &mut AnyTask) -> Progress {
         self.with(|cx, features| {
             let progress = task.step(cx, &mut features.slots());
             match (cx.state.store.missed_load.get(), progress) {
@@ -185,7 +186,7 @@ impl<J: Journal> Core<J> {
         })
     }
 
-    pub(in crate::broker) fn view(&self) -> View<'_> {
+    pub(crate) fn view(&self) -> View<'_> {
         let Core { state, settings, now, shared, .. } = self;
         View {
             state,
@@ -198,10 +199,7 @@ impl<J: Journal> Core<J> {
     }
 
     /// Lends the staging context and the features to one step.
-    pub(in crate::broker) fn with<T>(
-        &mut self,
-        step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T,
-    ) -> T {
+    pub(crate) fn with<T>(&mut self, step: impl FnOnce(&mut Staging<'_>, &mut Features) -> T) -> T {
         // A load that was missed outside a step is no reason to stop this one.
         self.report_missed_load();
         let Core { state, journal, settings, now, shared, features, .. } = self;

@@ -3,11 +3,12 @@
 //! A *debt* is the backlog of one kind of background work, such as index files that are not written yet. Its *pressure*
 //! is 0 up to an allowed amount and 100 at its limit. `pacing` delays pushes according to the highest pressure.
 
-use crate::broker::state::State;
-use crate::engine::commit::Engine;
-use crate::io::Ring;
-use crate::meters::debts::{Debt, KINDS};
-use crate::types::LogTime;
+use comb_storage::engine::Engine;
+use comb_storage::io::Ring;
+use comb_storage::meters::{Debt, KINDS};
+use comb_storage::types::LogTime;
+
+use crate::state::State;
 
 /// Time between two measurements while no background work is in progress, in microseconds.
 const INTERVAL_US: u64 = 10_000;

@@ -2,31 +2,32 @@
 
 use std::any::Any;
 
+use comb_storage::types::LogTime;
+
 use super::clock_watch::ClockWatch;
 use super::step_timer::StepTimer;
 use super::traces::TraceExpiry;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::subscriptions::expiry::SubscriptionExpiry;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::kv::expiry::KeyExpiry;
-use crate::broker::policies::upkeep::PolicyUpkeep;
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::query::evidence_bytes::EvidenceShares;
-use crate::broker::query::reads::fetch::Waiting;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::reclaim::rounds::Rounds;
-use crate::broker::staging::feature::{Feature, Registered, Uses};
-use crate::broker::staging::{Staging, View};
-use crate::broker::streams::races::Races;
-use crate::broker::streams::sweep::StreamSweep;
-use crate::broker::timers::Timers;
-use crate::types::LogTime;
+use crate::delivery::Dispatcher;
+use crate::delivery::subscriptions::expiry::SubscriptionExpiry;
+use crate::evidence::EvidenceKeeper;
+use crate::kv::expiry::KeyExpiry;
+use crate::policies::upkeep::PolicyUpkeep;
+use crate::protocol::step::NoRoom;
+use crate::query::evidence_bytes::EvidenceShares;
+use crate::query::reads::fetch::Waiting;
+use crate::reclaim::retention::Retention;
+use crate::reclaim::rounds::Rounds;
+use crate::staging::feature::{Feature, Registered, Uses};
+use crate::staging::{Staging, View};
+use crate::streams::races::Races;
+use crate::streams::sweep::StreamSweep;
+use crate::timers::Timers;
 
 macro_rules! features {
     ($($name:ident: $feature:ty,)*) => {
         /// One instance of every feature. Tasks borrow only the features that they name in `Task::Uses`.
-        pub(in crate::broker) struct Features {
-            $(pub(in crate::broker) $name: $feature,)*
+        pub(crate) struct Features {
+            $(pub(crate) $name: $feature,)*
         }
 
         #[expect(non_camel_case_types, reason = "numbers the fields of `Features`")]

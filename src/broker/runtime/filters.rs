@@ -1,13 +1,13 @@
 //! Tells the maintenance thread which Bloom filters of transaction ids this node needs and how much memory they may
 //! use. Raises a problem if deduplication is slow because filters are missing.
 
-use crate::broker::state::State;
-use crate::engine::commit::Engine;
-use crate::engine::id_maps::{Needs, Slow};
-use crate::io::Ring;
+use comb_storage::engine::{Engine, Needs, Slow};
+use comb_storage::io::Ring;
+use comb_storage::problems::Code;
+use comb_storage::types::LogTime;
+
 use crate::memory::{Budget, Shares, mib};
-use crate::problems::Code;
-use crate::types::LogTime;
+use crate::state::State;
 
 /// The filters' budget in bytes if the broker has no memory limit.
 const UNLIMITED: u64 = 1 << 50;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::types::{LogTime, Seq};
+use comb_storage::types::{LogTime, Seq};
 
 /// Maximum delay of a commit, in microseconds.
 const HOLD_US: u64 = 1000;

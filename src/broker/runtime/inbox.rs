@@ -7,12 +7,13 @@ use std::any::Any;
 use std::io;
 use std::sync::Arc;
 
+use comb_storage::io::{IdSource, Waker};
+use comb_storage::types::LogId;
+
 use super::handle::Handle;
 use super::status::Status;
 use super::task_queue::TaskReceivers;
-use crate::broker::staging::task::Responder;
-use crate::io::{IdSource, Waker};
-use crate::types::LogId;
+use crate::staging::task::Responder;
 
 /// The capacity of the task queue, and of the cache of delivered offsets.
 const CAPACITY: u32 = 1024;

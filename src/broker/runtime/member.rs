@@ -9,6 +9,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use comb_storage::engine::replicated::{Commit, Mark};
+use comb_storage::engine::start::Workers;
+use comb_storage::engine::superblock::WrittenVersion;
+use comb_storage::engine::{Engine, Impossible, KnownCommits};
+use comb_storage::format::DecodeError;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::record::{Record, Records};
+use comb_storage::format::run::{RunForm, Runs};
+use comb_storage::io::{Fs, Ring, Waker};
+use comb_storage::types::{DeadLetterId, Epoch, LogTime, PartitionId, Seq};
+
 use super::debts::Debts;
 use super::handle::Handle;
 use super::memory::Accountant;
@@ -17,22 +28,9 @@ use super::start::{BrokerSettings, OpenedStorage, Seams, StartError, open};
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
 use super::upkeep;
-use crate::broker::protocol::step::Wait;
-use crate::broker::reclaim::space::NO_DEBT;
-use crate::broker::state::State;
-use crate::engine::commit::Engine;
-use crate::engine::machine::Impossible;
-use crate::engine::recovery::confirmed::KnownCommits;
-use crate::engine::replicated::{Commit, Mark};
-use crate::engine::start::Workers;
-use crate::engine::superblock::WrittenVersion;
-use crate::format::DecodeError;
-use crate::format::delta::Delta;
-use crate::format::record::{Record, Records};
-use crate::format::run::{RunForm, Runs};
-use crate::io::{Fs, Ring, Waker};
-use crate::types::PartitionId;
-use crate::types::{DeadLetterId, Epoch, LogTime, Seq};
+use crate::protocol::step::Wait;
+use crate::reclaim::space::NO_DEBT;
+use crate::state::State;
 
 /// The interval at which an idle leader commits its log time, in microseconds. It bounds the log time that is lost if
 /// all members crash together.
@@ -45,7 +43,7 @@ const BUSY_WAIT_US: u64 = 100_000;
 const CLOSING_WAIT: Duration = Duration::from_millis(10);
 
 /// Why a follower cannot apply a group commit.
-pub(crate) enum NotApplied {
+pub enum NotApplied {
     /// This build cannot decode the commit. Fetching a snapshot would not help, because it would contain the same
     /// record.
     Unknown(Seq, DecodeError),
@@ -71,7 +69,7 @@ fn removed_letters(commit: &Commit) -> impl Iterator<Item = DeadLetterId> {
 }
 
 /// A member that applies the group commits of the leader.
-pub(crate) struct Follower<R: Ring> {
+pub struct Follower<R: Ring> {
     opened: OpenedStorage<R>,
     status: Arc<Status>,
     waker: Waker,
@@ -88,7 +86,7 @@ pub(crate) struct Follower<R: Ring> {
 
 impl<R: Ring> Follower<R> {
     /// Recovers the data directory.
-    pub(crate) fn open<F: Fs<File = R::File>>(
+    pub fn open<F: Fs<File = R::File>>(
         seams: Seams<F, R>,
         settings: &BrokerSettings,
         status: Arc<Status>,
@@ -118,26 +116,26 @@ impl<R: Ring> Follower<R> {
         Ok((follower, workers))
     }
 
-    pub(crate) fn waker(&self) -> &Waker {
+    pub fn waker(&self) -> &Waker {
         &self.waker
     }
 
     /// Allows writing in a format version that the cluster has committed.
-    pub(crate) fn allow_format(&mut self, version: u16) {
+    pub fn allow_format(&mut self, version: u16) {
         self.opened.state.set_format_version(version);
     }
 
-    pub(crate) fn parts(&mut self) -> (&State, &mut Engine<R>) {
+    pub fn parts(&mut self) -> (&State, &mut Engine<R>) {
         (&self.opened.state, &mut self.opened.engine)
     }
 
     /// Queues the next commit that the cluster has committed.
-    pub(crate) fn push(&mut self, commit: Commit, epoch: Epoch) {
+    pub fn push(&mut self, commit: Commit, epoch: Epoch) {
         self.inbox.push_back((commit, epoch));
     }
 
     /// Waits for an I/O completion, a wake-up or the next deadline.
-    pub(crate) fn wait(&mut self) {
+    pub fn wait(&mut self) {
         let engine = &mut self.opened.engine;
         let measures = self
             .accountant
@@ -151,7 +149,7 @@ impl<R: Ring> Follower<R> {
     }
 
     /// Applies queued commits until the engine's pipeline is full or a partition must be loaded first.
-    pub(crate) fn work(&mut self) -> Result<(), NotApplied> {
+    pub fn work(&mut self) -> Result<(), NotApplied> {
         let OpenedStorage { state, engine, .. } = &mut self.opened;
         upkeep::tend_index(state, engine);
         upkeep::tend_reasons(state, engine);
@@ -205,23 +203,23 @@ impl<R: Ring> Follower<R> {
     }
 
     /// The first storage failure.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<String> {
         self.opened.engine.poison().map(|poison| poison.0.clone())
     }
 
     /// The seq of the last commit that was applied to the state.
-    pub(crate) fn seq(&self) -> Seq {
+    pub fn seq(&self) -> Seq {
         self.opened.engine.staged()
     }
 
     /// Moves on to the segment that `mark` names, once all queued commits are applied. Returns whether that segment is
     /// active.
-    pub(crate) fn reach(&mut self, mark: Mark) -> bool {
+    pub fn reach(&mut self, mark: Mark) -> bool {
         self.inbox.is_empty() && self.opened.engine.roll_to(mark.segment)
     }
 
     /// Turns the follower into the leader. `reach` must have returned `true`. Log time resumes from `now`.
-    pub(crate) fn lead(
+    pub fn lead(
         self,
         mark: Mark,
         now: LogTime,
@@ -235,7 +233,7 @@ impl<R: Ring> Follower<R> {
     }
 
     /// Stops applying commits. The engine finishes its writes, and records a clean shutdown if `is_clean`.
-    pub(crate) fn close(self, is_clean: bool) -> Closing<R> {
+    pub fn close(self, is_clean: bool) -> Closing<R> {
         // The scrub thread stops when it sees this phase.
         self.status.enter(Phase::Stopping);
         Closing { engine: self.opened.engine, is_clean }
@@ -243,14 +241,14 @@ impl<R: Ring> Follower<R> {
 }
 
 /// A member that serves requests for one term.
-pub(crate) struct Leader<R: Ring> {
+pub struct Leader<R: Ring> {
     storage: Storage<R>,
 }
 
 impl<R: Ring> Leader<R> {
     /// Waits for an I/O completion, a request or a wake-up. The wait is limited to 100 ms if the engine is busy or the
     /// caller has a deadline of its own.
-    pub(crate) fn wait(&mut self, has_deadline: bool) {
+    pub fn wait(&mut self, has_deadline: bool) {
         let core = &self.storage.core;
         let time = match core.journal.is_idle() && !has_deadline {
             true => self.time_due().0.saturating_sub(core.now.0),
@@ -260,7 +258,7 @@ impl<R: Ring> Leader<R> {
         self.storage.core.journal.poll(Some(timeout));
     }
 
-    pub(crate) fn parts(&mut self) -> (&State, &mut Engine<R>) {
+    pub fn parts(&mut self) -> (&State, &mut Engine<R>) {
         (&self.storage.core.state, &mut self.storage.core.journal)
     }
 
@@ -275,29 +273,29 @@ impl<R: Ring> Leader<R> {
     }
 
     /// Records that the cluster has committed this term's commits up to `seq`.
-    pub(crate) fn set_committed(&mut self, seq: Seq) {
+    pub fn set_committed(&mut self, seq: Seq) {
         self.storage.core.journal.set_committed(seq);
     }
 
     /// Allows writing in a format version that the cluster has committed.
-    pub(crate) fn allow_format(&mut self, version: u16) {
+    pub fn allow_format(&mut self, version: u16) {
         self.storage.core.state.set_format_version(version);
     }
 
     /// Returns the number of a leadership confirmation to request, if results are waiting for one. Each number is
     /// returned once.
-    pub(crate) fn request_confirmation(&mut self) -> Option<u64> {
+    pub fn request_confirmation(&mut self) -> Option<u64> {
         self.storage.confirmations.request(self.storage.completions.last()?, &self.storage.core.journal)
     }
 
     /// Records that a majority has confirmed the leadership in response to the request with this number.
-    pub(crate) fn confirm(&mut self, number: u64) {
+    pub fn confirm(&mut self, number: u64) {
         self.storage.confirmations.confirm(number);
     }
 
     /// Runs one step of the storage thread. Returns the commits to propose to the cluster, and `Some` if the broker has
     /// ended.
-    pub(crate) fn work(&mut self) -> (Vec<Commit>, Option<Ended>) {
+    pub fn work(&mut self) -> (Vec<Commit>, Option<Ended>) {
         if self.storage.status.phase().serves() && self.time_due() <= self.storage.core.journal.log_time() {
             self.storage.core.journal.barrier();
         }
@@ -312,7 +310,7 @@ impl<R: Ring> Leader<R> {
     }
 
     /// Begins a clean shutdown, in which the requests in progress still finish.
-    pub(crate) fn finish(&mut self) {
+    pub fn finish(&mut self) {
         // Commit the current log time. It would be lost if the other members stopped too.
         if self.storage.status.phase().serves() && self.has_deadlines() {
             self.storage.core.journal.barrier();
@@ -322,7 +320,7 @@ impl<R: Ring> Leader<R> {
 
     /// Ends the leadership: fails every waiting request and discards the state. Commits that the cluster is not known
     /// to have committed are never written.
-    pub(crate) fn depose(mut self) -> Closing<R> {
+    pub fn depose(mut self) -> Closing<R> {
         self.storage.fail_all("this node is no longer the leader");
         Closing { engine: self.storage.core.journal, is_clean: false }
     }
@@ -330,24 +328,24 @@ impl<R: Ring> Leader<R> {
 
 /// A request for a made-up feature that needs this format version.
 #[cfg(feature = "sim")]
-pub(crate) struct RequireFormat(pub(crate) u16);
+pub struct RequireFormat(pub u16);
 
 #[cfg(feature = "sim")]
-crate::broker::staging::task::tasks! {
+crate::staging::task::tasks! {
     impl Task for RequireFormat => () {
         |task, cx| Ok(cx.require_format(task.0, "a made-up feature")?);
     }
 }
 
 /// An engine whose last writes are in flight.
-pub(crate) struct Closing<R: Ring> {
+pub struct Closing<R: Ring> {
     engine: Engine<R>,
     is_clean: bool,
 }
 
 impl<R: Ring> Closing<R> {
     /// Advances the closing. Returns whether the engine can now be dropped, or the cause of a storage failure.
-    pub(crate) fn step(&mut self) -> Result<bool, String> {
+    pub fn step(&mut self) -> Result<bool, String> {
         let is_done = if self.is_clean {
             let is_closed = self.engine.close();
             self.engine.submit();

@@ -6,18 +6,19 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use comb_storage::engine::Engine;
+use comb_storage::index::cold;
+use comb_storage::io::{Ring, free_kept_blocks, release_in_background, release_thread_memory};
+use comb_storage::types::{LogTime, Seq};
+
 use super::filters::FilterBudget;
 use super::storage::Storage;
-use crate::broker::delivery::ready::PendingPairs;
-use crate::broker::state::State;
-use crate::broker::state::cursors::Cursors;
-use crate::broker::state::memory::{Footprint, Meter, READY_BYTES};
-use crate::broker::state::slack::Slack;
-use crate::engine::commit::Engine;
-use crate::index::cold;
-use crate::io::{Ring, free_kept_blocks, release_in_background, release_thread_memory};
+use crate::delivery::ready::PendingPairs;
 use crate::memory::{Budget, Part, Priority, Shares};
-use crate::types::{LogTime, Seq};
+use crate::state::State;
+use crate::state::cursors::Cursors;
+use crate::state::memory::{Footprint, Meter, READY_BYTES};
+use crate::state::slack::Slack;
 
 /// Time between two measurements, in microseconds.
 const INTERVAL_US: u64 = 50_000;
@@ -189,7 +190,7 @@ impl<R: Ring> Storage<R> {
         footprint.reserve.scans =
             unevaluated * READY_BYTES + unevaluated.min(missing.saturating_sub(listed)) * Cursors::FULL_BYTES;
         accountant.is_behind |= unevaluated > 0;
-        let inflated_max = crate::broker::staging::inflated::BYTES_MAX;
+        let inflated_max = crate::staging::inflated::BYTES_MAX;
         let published = accountant.publish(&footprint, &mut core.state, &mut core.journal, inflated_max);
         let Some((shares, inflated_bytes)) = published else { return };
         core.shared.inflated.limit(inflated_bytes);

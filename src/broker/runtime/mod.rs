@@ -27,25 +27,37 @@ mod features;
 mod filters;
 pub mod handle;
 mod hold;
-#[cfg(feature = "unstable")]
-pub mod inbox;
+pub(crate) mod inbox;
 pub(crate) mod member;
 mod memory;
-pub(crate) mod origin;
+pub mod origin;
 mod pacing;
 mod paging;
 mod pending;
 mod reads;
-pub(crate) mod rehearsal;
+pub mod rehearsal;
 mod remote;
+pub(crate) mod settings;
 pub(crate) mod shard_status;
 #[cfg(feature = "sim")]
 pub mod sim;
+
+pub use self::handle::polls::{PopTask, ReleaseLease, ReportResults, WorkerReport};
+pub use self::handle::{Delivery, DeliveryGuard, Handle, TaskFuture};
+pub use self::inbox::{Inbox, Received};
+#[cfg(feature = "sim")]
+pub use self::member::RequireFormat;
+pub use self::member::{Closing, Follower, Leader, NotApplied};
+pub use self::settings::broker_settings;
+pub use self::shard_status::{PeerView, ShardStatus, Stray, Verdict};
+pub use self::start_memory::{Scope, recover_paged, recover_scoped, replay_unchecked};
+pub use self::status::{Phase, Status};
+pub use self::storage::{Ended, Storage};
 pub mod start;
 pub(crate) mod start_memory;
-pub mod status;
+pub(crate) mod status;
 mod step_timer;
-pub mod storage;
+pub(crate) mod storage;
 mod task_queue;
 mod timeline;
 mod traces;

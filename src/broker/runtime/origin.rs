@@ -4,25 +4,24 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
+use comb_storage::engine::{Layout, LossMarker, superblock};
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::OsFs;
+use comb_storage::io::origin::{self, Origin};
+use comb_storage::problems::Code;
+use comb_storage::types::Seq;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::handle::Handle;
 use super::status::Status;
-use crate::broker::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
-use crate::broker::evidence::lost_interval::power_cut::ReportPowerCut;
-use crate::broker::evidence::lost_interval::report::ShowLoss;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::shards::membership::ChangeShard;
-use crate::broker::staging::task::Task;
-use crate::engine::recovery::confirmed::LossMarker;
-use crate::engine::{Layout, superblock};
-use crate::format::superblock::Superblock;
-use crate::io::OsFs;
-use crate::io::origin::{self, Origin};
-use crate::problems::Code;
-use crate::types::Seq;
+use crate::evidence::lost_interval::period::{ArchiveLoss, Loss, LossCause, ReportLoss};
+use crate::evidence::lost_interval::power_cut::ReportPowerCut;
+use crate::evidence::lost_interval::report::ShowLoss;
+use crate::protocol::BrokerError;
+use crate::protocol::evidence::ContractQuery;
+use crate::shards::membership::ChangeShard;
+use crate::staging::task::Task;
 
 fn superblock_of(directory: &Path) -> Option<Superblock> {
     Some(superblock::read(&OsFs::buffered(), &Layout::new(directory)).ok()??.0)
@@ -34,15 +33,15 @@ fn is_same_place(one: &Path, other: &Path) -> bool {
 
 /// A data directory that is a copy.
 #[derive(Clone, Copy)]
-pub(crate) struct DirectoryCopy {
+pub struct DirectoryCopy {
     /// The loss of commits that the ledger must assume.
-    pub(crate) loss: Loss,
+    pub loss: Loss,
     /// Whether the original is known to have run after the copy was made.
-    pub(crate) is_outdated: bool,
+    pub is_outdated: bool,
 }
 
 /// Returns `Some` if the directory is a copy. Call it before recovery, which changes the superblock.
-pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
+pub fn inspect(directory: &Path) -> Option<DirectoryCopy> {
     let own = superblock_of(directory)?;
     let was_running = own.clean_seq == Seq(0);
     let source = match origin::read(directory) {
@@ -67,7 +66,7 @@ pub(crate) fn inspect(directory: &Path) -> Option<DirectoryCopy> {
 /// directory is marked as an original.
 ///
 /// The reports are queued before this returns, so call it before anything else that can submit a task.
-pub(crate) fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCopy>) -> Queued {
+pub fn settle(handle: &Handle, directory: &Path, copy: Option<DirectoryCopy>) -> Queued {
     let is_corrupt = handle.status().has_corrupt_tail.swap(false, Ordering::AcqRel);
     let is_incomplete = note_incomplete_backup(handle, directory);
     let copied =
@@ -100,7 +99,7 @@ fn note_incomplete_backup(handle: &Handle, directory: &Path) -> bool {
 type Queued = BoxFuture<'static, Result<(), BrokerError>>;
 
 /// Queues the report of a power cut, if there is one that has not been reported.
-pub(crate) fn report_power_cut(handle: &Handle) -> Option<Queued> {
+pub fn report_power_cut(handle: &Handle) -> Option<Queued> {
     handle.status().may_have_lost_power.swap(false, Ordering::AcqRel).then(|| queue(handle, ReportPowerCut))
 }
 
@@ -149,12 +148,12 @@ async fn has_recent_corruption(handle: &Handle) -> Result<bool, BrokerError> {
 }
 
 /// The change that gives an outdated copy of a shard an id of its own.
-pub(crate) fn outdated(handle: &Handle) -> ChangeShard {
+pub fn outdated(handle: &Handle) -> ChangeShard {
     ChangeShard::Outdated(handle.ids().random_u64().max(1))
 }
 
 /// Records that the directory is an original. A full disk must not prevent a start, so a failure is only logged.
-pub(crate) fn adopt(directory: &Path) {
+pub fn adopt(directory: &Path) {
     if superblock_of(directory).is_some()
         && let Err(error) = origin::write(directory, None)
     {
@@ -179,7 +178,7 @@ pub fn pass_on(source: &Path, target: &Path) -> std::io::Result<()> {
 
 /// The result of the first comparison of the log with its archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ArchiveComparison {
+pub enum ArchiveComparison {
     #[default]
     Pending,
     /// All attempts to read the archive have failed so far.
@@ -189,13 +188,13 @@ pub(crate) enum ArchiveComparison {
     Loss(ArchiveLoss),
 }
 
-pub(crate) fn is_archive_compared(status: &Status) -> bool {
+pub fn is_archive_compared(status: &Status) -> bool {
     !matches!(*status.archive_comparison.borrow(), ArchiveComparison::Pending | ArchiveComparison::Failed)
 }
 
 /// Waits until the log has been compared with the archive, and reports any loss to the ledger. Without `is_final`, it
 /// also returns if the archive is unreachable; with it, it returns only after a loss.
-pub(crate) async fn follow_archive(handle: &Handle, is_final: bool) {
+pub async fn follow_archive(handle: &Handle, is_final: bool) {
     let mut changes = handle.status().archive_comparison.subscribe();
     let is_over = |now: &ArchiveComparison| match now {
         ArchiveComparison::Pending => false,

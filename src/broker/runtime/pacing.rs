@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::types::LogTime;
+use comb_storage::types::LogTime;
 
 /// The pause for each unit of `Task::push_cost` when a debt is at its limit, in microseconds.
 const UNIT_US: u64 = 64;

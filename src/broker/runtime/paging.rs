@@ -7,19 +7,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use comb_storage::engine::{Engine, Fetched};
+use comb_storage::format::delta::Delta;
+use comb_storage::io::Ring;
+use comb_storage::types::{FileNumber, LogTime};
+
 use super::features::Features;
 use super::status::Status;
 use super::storage::Storage;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Wanted;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::store::loads::Failures;
-use crate::broker::state::{Partition, State};
-use crate::engine::commit::Engine;
-use crate::engine::tables::fetch::Fetched;
-use crate::format::delta::Delta;
-use crate::io::Ring;
-use crate::types::{FileNumber, LogTime};
+use crate::protocol::BrokerError;
+use crate::protocol::step::Wanted;
+use crate::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::state::store::loads::Failures;
+use crate::state::{Partition, State};
 
 /// No further task joins a batch of loads that has this many partitions.
 const BATCH_MAX: usize = 2048;

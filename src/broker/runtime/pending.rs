@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use comb_storage::engine::HeldChunks;
+use comb_storage::index::Lookup;
+use comb_storage::types::{FileNumber, Offset, PartitionId};
+
 use super::paging::PinnedPartitions;
 use super::task_queue::QueuedTask;
-use crate::broker::protocol::step::Caller;
-use crate::engine::tier::HeldChunks;
-use crate::index::Lookup;
-use crate::types::{FileNumber, Offset, PartitionId};
+use crate::protocol::step::Caller;
 
 /// Maximum number of concurrent file reads for suspended tasks.
 pub(super) const READS_MAX: usize = 64;

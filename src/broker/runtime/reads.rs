@@ -9,11 +9,12 @@
 //! - If a result may show that a deadline has passed, the log time of a commit is at or after that deadline. The next
 //!   leader therefore cannot revive an expired lease.
 
+use comb_storage::engine::Engine;
+use comb_storage::format::row::Space;
+use comb_storage::io::Ring;
+
 use super::completions::ReleaseBarrier;
 use super::core::Core;
-use crate::engine::commit::Engine;
-use crate::format::row::Space;
-use crate::io::Ring;
 
 /// Counts the confirmations that a leader has requested and received. One is in progress at a time, and it covers all
 /// results that were produced before it was requested.

@@ -4,17 +4,14 @@
 //! When any fetch finishes, it wakes the storage thread, which retries all waiting work. The thread compares counts of
 //! finished fetches, so it also notices a fetch that finished between a cache miss and the start of the wait.
 
-use crate::broker::evidence::archive::archive_partitions;
-use crate::broker::state::State;
-use crate::engine::ReadError;
-use crate::engine::commit::Engine;
-use crate::engine::lookup::Answer;
-use crate::engine::tier::Tier;
-use crate::engine::tier::offload::{SegmentSurvey, SurveyedSegment};
-use crate::index::Found;
-use crate::io::{Ring, Unavailable};
-use crate::sorted::SortedSet;
-use crate::types::{LogTime, PartitionId};
+use comb_storage::engine::{Answer, Engine, ReadError, SegmentSurvey, SurveyedSegment, Tier};
+use comb_storage::index::Found;
+use comb_storage::io::{Ring, Unavailable};
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{LogTime, PartitionId};
+
+use crate::evidence::archive::archive_partitions;
+use crate::state::State;
 
 /// Waiting work is tried again after each fetch, and at this interval.
 const RETRY_US: u64 = 100_000;

@@ -7,20 +7,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
+use comb_storage::format::attribute::{Activity, Position};
+use comb_storage::io::Clock;
+use comb_storage::sync::Mutex;
+use comb_storage::types::WallTime;
 use tokio::sync::{Notify, watch};
 
-use crate::broker::shards::membership::Membership;
-use crate::broker::state::State;
-use crate::format::attribute::lost_interval::Position;
-use crate::format::attribute::shards::Activity;
-use crate::io::Clock;
-use crate::sync::Mutex;
-use crate::types::WallTime;
+use crate::shards::membership::Membership;
+use crate::state::State;
 
 /// What the comparison has found out about this log since the process started. The stored `Activity` applies in
 /// addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     #[default]
     Current,
     /// The comparison has no result yet, so requests wait.
@@ -36,29 +35,29 @@ pub(crate) enum Verdict {
 
 /// The last contact with another shard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PeerView {
-    pub(crate) shard: u8,
-    pub(crate) id: String,
-    pub(crate) position: Option<Position>,
+pub struct PeerView {
+    pub shard: u8,
+    pub id: String,
+    pub position: Option<Position>,
     /// `None` before the first response or failure. An error says why the peer does not confirm this shard.
-    pub(crate) outcome: Option<Result<(), String>>,
+    pub outcome: Option<Result<(), String>>,
     /// Whether the peer should be contacted at once, because it has reported a restart that `position` does not
     /// include, or because the shard map has changed.
-    pub(crate) has_restarted: bool,
+    pub has_restarted: bool,
 }
 
 /// A replaced or outdated daemon that accepted writes before it found that out.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stray {
-    pub(crate) shard: u8,
+pub struct Stray {
+    pub shard: u8,
     /// The writes were accepted after this time.
-    pub(crate) since: WallTime,
+    pub since: WallTime,
     /// The boot time at which this report expires.
-    pub(crate) until_us: u64,
+    pub until_us: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct ShardStatus {
+pub struct ShardStatus {
     membership: ArcSwapOption<Membership>,
     /// Whether `membership` is set. Checking this flag is cheaper than loading it.
     is_shard: AtomicBool,
@@ -67,26 +66,26 @@ pub(crate) struct ShardStatus {
     is_doubted: AtomicBool,
     /// The boot time by which the comparison must have run again, or 0. If it has passed, the process is assumed to
     /// have been suspended.
-    pub(crate) due_us: AtomicU64,
+    pub due_us: AtomicU64,
     /// The boot time at which the process started, if it had no shard map and no queue then; otherwise 0.
-    pub(crate) began_empty_us: AtomicU64,
+    pub began_empty_us: AtomicU64,
     /// The highest version of the map that another shard has reported.
-    pub(crate) newest_version: AtomicU64,
+    pub newest_version: AtomicU64,
     /// The boot time until which this daemon confirms no other shard, because it has just started and may not know the
     /// newest map yet.
-    pub(crate) starting_until_us: AtomicU64,
+    pub starting_until_us: AtomicU64,
     /// The version of a newer map that a peer's request has named, and the boot time at which that claim expires.
-    pub(crate) claimed_version: Mutex<(u64, u64)>,
+    pub claimed_version: Mutex<(u64, u64)>,
     /// The boot time at which a peer's claim expires that this log lacks some of its shard's commits.
-    pub(crate) contradicted_until_us: AtomicU64,
+    pub contradicted_until_us: AtomicU64,
     /// The number of the shard that a deployment expects here. It is kept until it has been written to the marker file
     /// beside the data directory.
-    pub(crate) expected: Mutex<Option<u8>>,
+    pub expected: Mutex<Option<u8>>,
     /// The last report about a former shard that holds writes which the deployment lacks.
-    pub(crate) stray: Mutex<Option<Stray>>,
-    pub(crate) peers: Mutex<Vec<PeerView>>,
+    pub stray: Mutex<Option<Stray>>,
+    pub peers: Mutex<Vec<PeerView>>,
     /// Makes the comparison run again at once.
-    pub(crate) changed: Notify,
+    pub changed: Notify,
 }
 
 impl ShardStatus {
@@ -106,22 +105,22 @@ impl ShardStatus {
     /// This daemon's place in its deployment. The value may not be durable yet, so a map that is sent to a client must
     /// come from a task instead.
     #[inline]
-    pub(crate) fn membership(&self) -> Option<Arc<Membership>> {
+    pub fn membership(&self) -> Option<Arc<Membership>> {
         self.is_shard.load(Ordering::Acquire).then(|| self.membership.load_full())?
     }
 
     /// Whether this is an ordinary daemon without shards.
     #[inline]
-    pub(crate) fn is_unsharded(&self) -> bool {
+    pub fn is_unsharded(&self) -> bool {
         !self.is_shard.load(Ordering::Acquire) && !self.is_doubted.load(Ordering::Acquire)
     }
 
-    pub(crate) fn was_suspended(&self) -> bool {
+    pub fn was_suspended(&self) -> bool {
         let due_us = self.due_us.load(Ordering::Acquire);
         due_us > 0 && Clock::system().boot_us() > due_us
     }
 
-    pub(crate) fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> Verdict {
         if self.was_suspended() {
             return Verdict::Checking;
         }
@@ -132,7 +131,7 @@ impl ShardStatus {
     }
 
     /// Replaces the verdict if `applies` returns `true` for the current one. Returns whether the verdict has changed.
-    pub(crate) fn decide(&self, new: Verdict, applies: impl FnOnce(&Verdict) -> bool) -> bool {
+    pub fn decide(&self, new: Verdict, applies: impl FnOnce(&Verdict) -> bool) -> bool {
         let mut has_changed = false;
         self.verdict.send_modify(|verdict| {
             has_changed = applies(verdict) && *verdict != new;
@@ -145,14 +144,14 @@ impl ShardStatus {
     }
 
     /// Waits until `is_awaited` returns `true` for the verdict.
-    pub(crate) async fn wait_for(&self, is_awaited: fn(&Verdict) -> bool) {
+    pub async fn wait_for(&self, is_awaited: fn(&Verdict) -> bool) {
         // The sender is a field of `self`, so this cannot fail.
         let mut changes = self.verdict.subscribe();
         while !is_awaited(&self.verdict()) && changes.changed().await.is_ok() {}
     }
 
     /// If the daemon rejects writes as an inactive shard, returns the cause and the remedy.
-    pub(crate) fn inactivity(&self, own: Option<&Membership>) -> Option<String> {
+    pub fn inactivity(&self, own: Option<&Membership>) -> Option<String> {
         own.and_then(Membership::inactivity).or_else(|| match self.verdict() {
             Verdict::Superseded(cause) | Verdict::Vacant(cause) => Some(cause.to_string()),
             _ => None,
@@ -161,18 +160,18 @@ impl ShardStatus {
 
     /// Whether deliveries and attempts under a contract must wait, because this shard is inactive or unconfirmed.
     #[inline]
-    pub(crate) fn holds_attempts(&self) -> bool {
+    pub fn holds_attempts(&self) -> bool {
         let is_held =
             |own: Arc<Membership>| own.activity != Activity::Active || self.verdict() != Verdict::Current;
         self.membership().is_some_and(is_held)
     }
 
-    pub(crate) fn stray(&self) -> Option<Stray> {
+    pub fn stray(&self) -> Option<Stray> {
         self.stray.lock().filter(|stray| Clock::system().boot_us() < stray.until_us)
     }
 
     /// For each other shard that does not confirm this one, its number and the cause.
-    pub(crate) fn failures(&self) -> Vec<(u8, String)> {
+    pub fn failures(&self) -> Vec<(u8, String)> {
         self.peers.lock().iter().filter_map(|peer| Some((peer.shard, peer.outcome.clone()?.err()?))).collect()
     }
 }

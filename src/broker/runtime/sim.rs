@@ -5,36 +5,37 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use comb_storage::engine::Maintenance;
+pub use comb_storage::engine::compression::Compressor;
+use comb_storage::engine::compression::Mode;
+use comb_storage::format::attribute::Limits;
+use comb_storage::format::contract::Contract;
+use comb_storage::io::{Clock, Fs, Ring};
+use comb_storage::types::{FileNumber, LeaseId, Offset, PartitionId};
+
 use super::handle::polls::WorkerReport;
 use super::handle::relay::{complete_tasks, wake_storage};
 use super::handle::{Delivery, Handle, TaskFuture};
 use super::status::Status;
 use super::storage::Storage;
-use crate::broker::delivery::contracts::PutContract;
-use crate::broker::delivery::controls::change::{ChangeControls, ControlChange};
-use crate::broker::delivery::tasks::EndPolls;
-use crate::broker::delivery::unreadable::ShortenLease;
-use crate::broker::evidence::attempts::RepeatAttempts;
-use crate::broker::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
-use crate::broker::evidence::lost_interval::power_cut::ReportPowerCut;
-use crate::broker::evidence::perform::TakeSteps;
-use crate::broker::protocol::evidence::{ContractRefusal, StepRequest, StepVerdict};
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::{
+use crate::delivery::contracts::PutContract;
+use crate::delivery::controls::change::{ChangeControls, ControlChange};
+use crate::delivery::tasks::EndPolls;
+use crate::delivery::unreadable::ShortenLease;
+use crate::evidence::attempts::RepeatAttempts;
+use crate::evidence::lost_interval::period::{Loss, LossCause, ReportLoss};
+use crate::evidence::lost_interval::power_cut::ReportPowerCut;
+use crate::evidence::perform::TakeSteps;
+use crate::protocol::evidence::{ContractRefusal, StepRequest, StepVerdict};
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::protocol::{
     AckCall, AckOptions, AckVerdict, BrokerError, PushGroup, PushVerdict, RetryAfter, Transaction,
     TransactionReply,
 };
-use crate::broker::query::segments::FindSegment;
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::shards::membership::ChangeShard;
-use crate::broker::staging::task::STEPPED;
-pub use crate::engine::compression::Compressor;
-use crate::engine::compression::Mode;
-use crate::engine::maintenance::Maintenance;
-use crate::format::attribute::controls::Limits;
-use crate::format::contract::Contract;
-use crate::io::{Clock, Fs, Ring};
-use crate::types::{FileNumber, LeaseId, Offset, PartitionId};
+use crate::query::segments::FindSegment;
+use crate::queue::push::combined::CombinedPush;
+use crate::shards::membership::ChangeShard;
+use crate::staging::task::STEPPED;
 
 /// Runs both directions of the daemon's relay in one future, so that no Tokio runtime is needed.
 pub async fn relay(handle: Handle) {

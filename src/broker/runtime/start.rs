@@ -10,6 +10,18 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::{fmt, io};
 
+use comb_storage::engine::recovery::RecoveryError;
+use comb_storage::engine::start::{Contents, Environment, Shared, Workers, start as start_engine};
+use comb_storage::engine::superblock::WrittenVersion;
+use comb_storage::engine::{
+    Engine, EngineSettings, KnownCommits, Layout, LossMarker, last_confirmed, may_have_lost_power,
+};
+use comb_storage::format::attribute::Run;
+use comb_storage::io as seam;
+use comb_storage::io::{
+    AnyRing, Backend, Clock, DurableEndWriter, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker,
+};
+use comb_storage::types::{Epoch, LogId, WallTime};
 use thiserror::Error;
 
 use super::core::Core;
@@ -17,25 +29,14 @@ use super::handle::Handle;
 use super::start_memory::recover;
 use super::status::{Phase, Status};
 use super::storage::{Ended, Storage};
-use crate::broker::protocol::OptionsPatch;
-use crate::broker::protocol::settings::CoreSettings;
-use crate::broker::queue::ephemeral;
-use crate::broker::staging::metering::Metering;
-use crate::broker::state::State;
-use crate::broker::state::rows::RowLimits;
 use crate::encryption::Keyring;
-use crate::engine::commit::Engine;
-use crate::engine::recovery::RecoveryError;
-use crate::engine::recovery::confirmed::{KnownCommits, LossMarker, last_confirmed, may_have_lost_power};
-use crate::engine::start::{Contents, Environment, Shared, Workers, start as start_engine};
-use crate::engine::superblock::WrittenVersion;
-use crate::engine::{EngineSettings, Layout};
-use crate::format::attribute::lost_interval::Run;
-use crate::io as seam;
-use crate::io::durable_end::DurableEndWriter;
-use crate::io::{AnyRing, Backend, Clock, Fs, IdSource, LockGuard, OsFs, Ring, SyncMode, Waker};
 use crate::memory::Limit;
-use crate::types::{Epoch, LogId, WallTime};
+use crate::protocol::OptionsPatch;
+use crate::protocol::settings::CoreSettings;
+use crate::queue::ephemeral;
+use crate::staging::metering::Metering;
+use crate::state::State;
+use crate::state::rows::RowLimits;
 
 /// Maximum number of unfinished I/O operations. It covers the commits in flight and the reads of suspended tasks.
 const RING_CAPACITY: usize = 256;
@@ -71,7 +72,7 @@ pub struct BrokerSettings {
 
 /// Restores lost files of a locked data directory from elsewhere, and returns whether it changed any.
 #[derive(Clone)]
-pub struct Repair(pub(crate) Arc<dyn Fn(&Layout) -> bool + Send + Sync + RefUnwindSafe>);
+pub struct Repair(pub Arc<dyn Fn(&Layout) -> bool + Send + Sync + RefUnwindSafe>);
 
 impl fmt::Debug for Repair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -307,7 +308,7 @@ impl<R: Ring> OpenedStorage<R> {
 }
 
 /// Opens the ring of a storage thread.
-pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Result<AnyRing> {
+pub fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Result<AnyRing> {
     // The `threads` backend always uses a separate fdatasync, which every tool that traces system calls recognizes.
     let sync = match backend {
         Backend::Threads => SyncMode::LinkedFsync,
@@ -320,7 +321,7 @@ pub(crate) fn open_ring(fs: &OsFs, backend: Backend, status: &Status) -> io::Res
 }
 
 /// Only a cluster node may write to a directory that has a Raft log, or has lost one.
-pub(crate) fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()> {
+pub fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()> {
     if !Layout::new(root).is_member(fs)? {
         return Ok(());
     }
@@ -348,7 +349,7 @@ fn run(
     reject_member(&fs, root)?;
     seam::reservation::reserve(root)?;
     // A node that never joined a cluster leaves the mark without any data.
-    crate::io::remove_if_there(&fs, &Layout::new(root).member_mark())?;
+    comb_storage::io::remove_if_there(&fs, &Layout::new(root).member_mark())?;
     let ring = open_ring(&fs, settings.backend, &status)?;
     let waker = ring.waker();
     let seams = Seams { fs, ring, clock, ids };

@@ -6,24 +6,22 @@
 use std::io;
 use std::sync::Arc;
 
+use comb_storage::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
+use comb_storage::engine::tables::{self, Directory};
+use comb_storage::engine::{
+    EngineSettings, KnownCommits, Layout, LongReasons, MemoryGuard, TableJob, WithoutIndex, read_only,
+};
+use comb_storage::format::table::{Manifest, StoredSpan};
+use comb_storage::index::SegmentRows;
+use comb_storage::io::{Fs, Usage, release_thread_memory};
+use comb_storage::types::{FileNumber, LogId, PartitionId};
+
 use super::start::StartError;
-use crate::broker::state::State;
-use crate::broker::state::memory::sizer::{CountTables, Sizer};
-use crate::broker::state::memory::{Meter, READY_BYTES};
-use crate::broker::state::store::deferred::Focus;
-use crate::engine::reasons::LongReasons;
-use crate::engine::recovery::bounded::{MemoryGuard, WithoutIndex, read_only};
-use crate::engine::recovery::confirmed::KnownCommits;
-use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
-use crate::engine::tables::work::TableJob;
-use crate::engine::tables::{self, Directory};
-use crate::engine::{EngineSettings, Layout};
-use crate::format::table::manifest::Manifest;
-use crate::format::table::row::StoredSpan;
-use crate::index::rows::SegmentRows;
-use crate::io::{Fs, Usage, release_thread_memory};
 use crate::memory::{Budget, Limit, Part, Priority, mib};
-use crate::types::{FileNumber, LogId, PartitionId};
+use crate::state::State;
+use crate::state::memory::sizer::{CountTables, Sizer};
+use crate::state::memory::{Meter, READY_BYTES};
+use crate::state::store::deferred::Focus;
 
 /// If the index rows of a replayed segment are larger than this, an offline command frees them and uses the segment's
 /// index file.
@@ -84,7 +82,6 @@ pub fn recover_paged<F: Fs>(
 
 /// What the recovery of an offline command keeps in memory.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "unstable"), expect(dead_code, reason = "for offline commands"))]
 pub enum Scope<'a> {
     /// Every partition that changed since the checkpoint stays in memory.
     Unlimited,
@@ -105,7 +102,6 @@ pub enum Scope<'a> {
 ///
 /// # Errors
 /// The data directory cannot be recovered.
-#[cfg(feature = "unstable")]
 pub fn recover_scoped<F: Fs>(
     fs: &F,
     layout: &Layout,
@@ -114,7 +110,7 @@ pub fn recover_scoped<F: Fs>(
     progress: Progress<'_>,
     scope: Scope<'_>,
 ) -> Result<Recovered<State, F::File>, RecoveryError> {
-    let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
+    let (budget, version) = (Budget::default(), comb_storage::format::FORMAT_VERSION);
     let mut guard = RecoveryGuard::offline(fs, layout, &budget, salt, version, scope)?;
     recover_within(fs, layout, settings, salt, progress, &mut guard, (version, Default::default()))
 }
@@ -123,13 +119,12 @@ pub fn recover_scoped<F: Fs>(
 ///
 /// # Errors
 /// The checkpoint or the log cannot be applied.
-#[cfg(feature = "unstable")]
 pub fn replay_unchecked(
     fs: &impl Fs,
     layout: &Layout,
     settings: &EngineSettings,
 ) -> Result<State, RecoveryError> {
-    let (budget, version) = (Budget::default(), crate::format::FORMAT_VERSION);
+    let (budget, version) = (Budget::default(), comb_storage::format::FORMAT_VERSION);
     let mut guard = RecoveryGuard::offline(fs, layout, &budget, LogId(0), version, Scope::Unlimited)?;
     read_only(fs, layout, settings, &mut guard)
 }

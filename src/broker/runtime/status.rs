@@ -6,24 +6,22 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use comb_storage::engine::export::Pins;
+use comb_storage::engine::{Suspect, Suspects, compression};
+use comb_storage::format::attribute::{ContractVersion, Declaration};
+use comb_storage::meters::Meters;
+use comb_storage::problems::Problem;
+use comb_storage::sync::Mutex;
 use tokio::sync::watch;
 
 use super::handle::relay::Relay;
 use super::origin::ArchiveComparison;
 use super::shard_status::ShardStatus;
-use crate::broker::protocol::pop::Source;
-use crate::broker::state::State;
-use crate::broker::state::store::TableReport;
 use crate::encryption::Encryption;
-use crate::engine::compression;
-use crate::engine::export::Pins;
-use crate::engine::integrity::{Suspect, Suspects};
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::ephemeral::Declaration;
 use crate::memory::Budget;
-use crate::meters::Meters;
-use crate::problems::Problem;
-use crate::sync::Mutex;
+use crate::protocol::pop::Source;
+use crate::state::State;
+use crate::state::store::TableReport;
 
 /// The phase of the broker, from recovery to shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,31 +67,31 @@ pub struct Status {
     backend: Mutex<&'static str>,
     meters: Arc<Meters>,
     pins: Pins,
-    pub(crate) tier: Arc<crate::engine::tier::Tier>,
+    pub tier: Arc<comb_storage::engine::Tier>,
     pub(super) compression: Arc<compression::Shared>,
-    pub(crate) suspects: Suspects,
+    pub suspects: Suspects,
     /// The id of a cluster member's log, once it is recovered.
-    pub(crate) member_log: OnceLock<crate::types::LogId>,
-    pub(crate) shard: ShardStatus,
+    pub member_log: OnceLock<comb_storage::types::LogId>,
+    pub shard: ShardStatus,
     /// A random number that identifies this process.
-    pub(crate) instance: OnceLock<u64>,
+    pub instance: OnceLock<u64>,
     /// The start time of this run of the broker, which identifies it in the log positions sent to clients. It is 0
     /// until the log has recorded the run.
-    pub(crate) run: AtomicU64,
-    pub(crate) archive_comparison: watch::Sender<ArchiveComparison>,
+    pub run: AtomicU64,
+    pub archive_comparison: watch::Sender<ArchiveComparison>,
     /// Whether this cluster member started on an outdated copy of its data, and is not yet considered to have caught
     /// up.
-    pub(crate) is_old_copy: std::sync::atomic::AtomicBool,
+    pub is_old_copy: std::sync::atomic::AtomicBool,
     /// Whether recovery has discarded a commit that may have been confirmed.
     pub(super) has_corrupt_tail: AtomicBool,
     /// Whether a power cut may have hidden the loss of the last commit, and the ledger has yet to learn that.
-    pub(crate) may_have_lost_power: AtomicBool,
+    pub may_have_lost_power: AtomicBool,
     has_contracts: AtomicBool,
     has_contract_versions: AtomicBool,
-    pub(crate) memory: Arc<Budget>,
-    pub(crate) encryption: Arc<Encryption>,
+    pub memory: Arc<Budget>,
+    pub encryption: Arc<Encryption>,
     /// The ephemeral queues that were declared when the process started.
-    pub(crate) recovered_ephemeral: OnceLock<Vec<Declaration>>,
+    pub recovered_ephemeral: OnceLock<Vec<Declaration>>,
     pub(super) relay: Relay,
     /// Asks the storage thread to release its free memory.
     pub(super) release_memory: AtomicBool,
@@ -102,7 +100,7 @@ pub struct Status {
 
 impl Status {
     /// Statistics of the partitions in memory and on disk.
-    pub(crate) fn tables(&self) -> TableReport {
+    pub fn tables(&self) -> TableReport {
         self.tables.lock().clone()
     }
 
@@ -166,7 +164,7 @@ impl Status {
     }
 
     /// Sets the epoch, which increases with every start or new leader.
-    pub fn set_epoch(&self, epoch: u64) {
+    pub(crate) fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Relaxed);
     }
 
@@ -218,12 +216,12 @@ impl Status {
             .store(state.attributes().count::<ContractVersion>() > 0, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_contracts(&self) -> bool {
+    pub fn has_contracts(&self) -> bool {
         self.has_contracts.load(Ordering::Relaxed)
     }
 
     /// Whether the catalog has a version of a current or former contract.
-    pub(crate) fn has_contract_versions(&self) -> bool {
+    pub fn has_contract_versions(&self) -> bool {
         self.has_contract_versions.load(Ordering::Relaxed)
     }
 
@@ -240,12 +238,12 @@ impl Status {
     }
 
     /// The sizes of the compressed segments and index files.
-    pub(crate) fn compression(&self) -> compression::Totals {
+    pub fn compression(&self) -> compression::Totals {
         self.compression.totals()
     }
 
     /// Counts a read that found stored messages corrupt. A cluster member then repairs the file.
-    pub(crate) fn note_corruption(&self, source: &Source, problem: Problem) {
+    pub fn note_corruption(&self, source: &Source, problem: Problem) {
         self.meters.problems.note(problem);
         self.meters.corrupt_reads.add_shared(1);
         if let Source::File { file, .. } = source {

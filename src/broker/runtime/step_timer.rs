@@ -7,7 +7,7 @@
 //! In a virtual machine, the CPU clock can include a pause by the host. `running_us` excludes most of such a pause: a step
 //! that has met `n` timer interrupts has run for less than `n + 1` of their periods.
 
-use crate::io::{thread_cpu_us, thread_ticks};
+use comb_storage::io::{thread_cpu_us, thread_ticks};
 
 /// A step that has used this much CPU time is logged.
 const LOGGED_US: u64 = 2000;

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use crate::auth::Identity;
-use crate::broker::protocol::BrokerError;
-use crate::broker::staging::task::AnyTask;
+use crate::protocol::BrokerError;
+use crate::staging::task::AnyTask;
 
 /// A task, and the identity of the client on whose behalf it runs.
 pub(super) struct QueuedTask {
@@ -76,7 +76,6 @@ impl<T> TaskReceivers<T> {
     }
 
     /// Waits for a task in either queue. The storage thread does not use this, because it waits for I/O as well.
-    #[cfg(feature = "unstable")]
     pub(super) async fn receive(&mut self) -> Option<T> {
         tokio::select! {
             biased;

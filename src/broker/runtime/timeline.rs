@@ -2,10 +2,10 @@
 //!
 //! Log time and wall time advance together, so a new record is needed only after a restart or a jump of the wall clock.
 
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::Fit;
-use crate::format::attribute::Owner;
-use crate::format::attribute::timeline::Timeline;
+use comb_storage::format::attribute::{Owner, Timeline};
+
+use crate::staging::Staging;
+use crate::state::journal::Fit;
 
 /// Maximum error of a commit's wall time, in microseconds.
 const TOLERANCE_US: u64 = 100;

@@ -1,17 +1,18 @@
 //! The tasks and the expiry of traces. They are here because `State` contains the traces, so `broker::traces` cannot
 //! import `Staging` without a cycle.
 
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::task::tasks;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::traces::store::{Trace, Traces, cost_at_most};
-use crate::broker::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TraceRow, TracesOf};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::trace::TraceDef;
+use comb_storage::types::LogTime;
+
 use crate::encryption::is_encrypted_text;
-use crate::format::delta::Delta;
-use crate::format::trace::TraceDef;
-use crate::types::LogTime;
+use crate::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::staging::feature::Feature;
+use crate::staging::task::tasks;
+use crate::staging::{Staging, View};
+use crate::state::journal::DELTA_BYTES;
+use crate::traces::store::{Trace, Traces, cost_at_most};
+use crate::traces::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TraceRow, TracesOf};
 
 /// Maximum traces that one step removes. Each takes about 1 µs.
 const GONE_PER_STEP: usize = 512;
@@ -35,7 +36,7 @@ tasks! {
 }
 
 /// Removes old traces.
-pub(in crate::broker) struct TraceExpiry;
+pub(crate) struct TraceExpiry;
 
 impl Feature for TraceExpiry {
     type Uses<'a> = ();

@@ -1,10 +1,10 @@
 //! Maintenance of the index and the segments that does not depend on requests, so that followers run it too.
 
-use crate::broker::reclaim::outlook::outlooks;
-use crate::broker::state::State;
-use crate::engine::commit::Engine;
-use crate::engine::machine::Machine;
-use crate::io::Ring;
+use comb_storage::engine::{Engine, Machine};
+use comb_storage::io::Ring;
+
+use crate::reclaim::outlook::outlooks;
+use crate::state::State;
 
 /// The number of entries of deleted queues that are freed per step. Each takes 50 to 100 ns, so about 100 µs in total.
 pub(super) const FREED_PER_STEP: usize = 1024;

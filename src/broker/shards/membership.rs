@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::shards::{
-    Activity, PeerAuthorities, PeerPosition, ShardHistory, StoredAssignment,
+use comb_storage::format::attribute::{
+    Activity, Attribute, Owner, PeerAuthorities, PeerPosition, ShardHistory, StoredAssignment,
 };
-use crate::format::attribute::{Attribute, Owner};
-use crate::shards::{Assignment, id_of_log};
-use crate::types::WallTime;
+use comb_storage::shards::{Assignment, id_of_log};
+use comb_storage::types::WallTime;
+
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// A shard's place in its deployment.
 #[derive(Debug)]
-pub(crate) struct Membership {
-    pub(crate) assignment: Arc<Assignment>,
+pub struct Membership {
+    pub assignment: Arc<Assignment>,
     /// The id of this log, which the map names only if the shard is not restored, outdated or replaced.
-    pub(crate) id: String,
-    pub(crate) activity: Activity,
+    pub id: String,
+    pub activity: Activity,
     /// What `id` and `activity` were derived from.
     source: (u64, Activity),
 }
@@ -40,7 +40,7 @@ pub(super) fn own_id(state: &State) -> String {
 }
 
 impl Membership {
-    pub(in crate::broker) fn of(state: &State) -> Option<Membership> {
+    pub(crate) fn of(state: &State) -> Option<Membership> {
         let (assignment, id) = (Arc::clone(state.assignment()?), own_id(state));
         let stored = history_of(state).filter(|it| it.activity_of == id_of_log(state.log(), it.incarnation));
         let activity = match stored.map_or(Activity::Active, |history| history.activity) {
@@ -52,18 +52,18 @@ impl Membership {
     }
 
     /// Whether it still describes the state.
-    pub(in crate::broker) fn describes(&self, state: &State) -> bool {
+    pub(crate) fn describes(&self, state: &State) -> bool {
         state.assignment().is_some_and(|own| Arc::ptr_eq(own, &self.assignment))
             && self.source == source_of(state)
     }
 
     /// Whether it compares itself with the other shards. A restored copy may be for staging, and must not contact them.
-    pub(crate) fn takes_part(&self) -> bool {
+    pub fn takes_part(&self) -> bool {
         matches!(self.activity, Activity::Active | Activity::Copy)
     }
 
     /// The cause and the remedy, unless it is active.
-    pub(crate) fn inactivity(&self) -> Option<String> {
+    pub fn inactivity(&self) -> Option<String> {
         let shard = self.assignment.shard;
         Some(match self.activity {
             Activity::Active => return None,
@@ -111,20 +111,20 @@ pub(super) fn change_history(
 }
 
 /// The durable state of a daemon as a shard.
-pub(crate) struct ShardState {
-    pub(crate) id: String,
-    pub(crate) membership: Option<Membership>,
-    pub(crate) history: ShardHistory,
-    pub(crate) authorities: Option<String>,
+pub struct ShardState {
+    pub id: String,
+    pub membership: Option<Membership>,
+    pub history: ShardHistory,
+    pub authorities: Option<String>,
     /// This run, once the history lists it. No position may be issued before that.
-    pub(crate) run: Option<WallTime>,
-    pub(crate) has_queues: bool,
+    pub run: Option<WallTime>,
+    pub has_queues: bool,
 }
 
-pub(crate) struct ReadShard;
+pub struct ReadShard;
 
 /// A change of the history. A log without a map ignores it.
-pub(crate) enum ChangeShard {
+pub enum ChangeShard {
     /// Lists this run.
     Begin,
     /// Replaces the positions of the other shards.

@@ -5,43 +5,45 @@
 
 pub(crate) mod membership;
 
+pub use self::membership::{ChangeShard, Membership, ReadShard, ShardState};
+
 use std::sync::Arc;
 
-use self::membership::{Membership, change_history, own_id};
-use crate::broker::kv::{Key, LOCK_NAMESPACE};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::rows::namespace_of;
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::ephemeral::Declaration;
-use crate::format::attribute::shards::{Activity, PeerAuthorities, ShardHistory, StoredAssignment};
-use crate::format::attribute::{Attribute, Owner};
-use crate::format::delta::Delta;
-use crate::format::row::Space;
-use crate::format::stream::{QUERIES, Query};
-use crate::format::timer::queue_of;
-use crate::shards::{Assignment, Rule, first_id, id_of_log};
+use comb_storage::format::attribute::{
+    Activity, Attribute, ContractVersion, Declaration, Owner, PeerAuthorities, ShardHistory, StoredAssignment,
+};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{QUERIES, Query};
+use comb_storage::format::timer::queue_of;
+use comb_storage::shards::{Assignment, Rule, first_id, id_of_log};
+
+use self::membership::{change_history, own_id};
+use crate::kv::{Key, LOCK_NAMESPACE};
+use crate::protocol::BrokerError;
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::State;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::rows::namespace_of;
 
 /// Stores a map that has passed `ShardMap::validate`. Returns whether the operator has thereby declared the log current.
-pub(crate) struct Assign {
-    pub(crate) new: Arc<Assignment>,
+pub struct Assign {
+    pub new: Arc<Assignment>,
     /// The shard stays inactive until it gets a map without this.
-    pub(crate) is_joining: bool,
+    pub is_joining: bool,
     /// The operator decides that the log is current, in place of the other shards.
-    pub(crate) is_current: bool,
-    pub(crate) authorities: Option<String>,
+    pub is_current: bool,
+    pub authorities: Option<String>,
     /// The ephemeral queues in memory, which the storage thread cannot see.
-    pub(crate) ephemeral: Vec<String>,
+    pub ephemeral: Vec<String>,
 }
 
 /// Rejects a contract that the naming rules forbid, so that a client can ask every shard before it changes one.
-pub(crate) struct CheckContract {
-    pub(crate) queue: String,
-    pub(crate) key_pointer: Option<String>,
+pub struct CheckContract {
+    pub queue: String,
+    pub key_pointer: Option<String>,
 }
 
 tasks! {

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Cause, Effect, Operation};
+use comb_storage::meters::EvidenceEvent;
+use comb_storage::sorted::SharedSort as _;
+
 use super::Staging;
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::verdict::result_ids;
-use crate::format::ledger::{Cause, Effect, Operation};
-use crate::meters::evidence::EvidenceEvent;
-use crate::sorted::SharedSort as _;
+use crate::operation::steps::Standing;
+use crate::operation::verdict::result_ids;
 
 /// The event that a change of an operation amounts to.
 fn event(before: Option<&Operation>, after: &Operation) -> Option<EvidenceEvent> {
@@ -49,7 +50,7 @@ fn message(event: EvidenceEvent) -> &'static str {
 
 impl Staging<'_> {
     /// Reports what changes when these operations replace their stored versions.
-    pub(in crate::broker) fn alert_on_changes(&mut self, operations: &[Arc<Operation>]) {
+    pub(crate) fn alert_on_changes(&mut self, operations: &[Arc<Operation>]) {
         let unusual = operations.iter().filter(|after| {
             after.effect == Effect::Unknown
                 || after.termination.exhausted.is_some()
@@ -90,7 +91,7 @@ impl Staging<'_> {
         }
     }
 
-    pub(in crate::broker) fn alert(&mut self, event: EvidenceEvent, first: &Arc<Operation>, count: u64) {
+    pub(crate) fn alert(&mut self, event: EvidenceEvent, first: &Arc<Operation>, count: u64) {
         self.meters.all.evidence.add(event, count);
         if let Some(meter) = self.meters.groups.of(self.state, first.group) {
             meter.events.add(event, count);

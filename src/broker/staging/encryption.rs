@@ -6,24 +6,24 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{DeletedEncrypted, KeyChange, Owner};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::run::RunHeader;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, Offset, PartitionId, QueueId, QueueOptions};
+
 use super::Staging;
-use crate::broker::protocol::{BrokerError, PushGroup};
-use crate::broker::state::Queue;
-use crate::broker::state::key_ranges::{KeySearch, change_at};
 use crate::encryption::{Encryption, KeyId, Mode};
-use crate::format::attribute::Owner;
-use crate::format::attribute::encryption::{DeletedEncrypted, KeyChange};
-use crate::format::entry::Entry;
-use crate::format::run::RunHeader;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, Offset, PartitionId, QueueId, QueueOptions};
+use crate::protocol::{BrokerError, PushGroup};
+use crate::state::Queue;
+use crate::state::key_ranges::{KeySearch, change_at};
 
 /// Maximum number of deleted queues whose encryption is remembered. The oldest deletion is forgotten first.
-pub(in crate::broker) const DELETED_QUEUES_MAX: usize = 10_000;
+pub(crate) const DELETED_QUEUES_MAX: usize = 10_000;
 
 impl Staging<'_> {
     /// Publishes the recovered queues and reports missing keys. It runs before the first request.
-    pub(in crate::broker) fn open_encryption(&self) {
+    pub(crate) fn open_encryption(&self) {
         let by_default = self.defaults.over(&QueueOptions::created_on_use()).encryption_enabled;
         self.encryption.reset_modes(if by_default { Mode::Required } else { Mode::Plaintext });
         self.state.queues().values().for_each(|queue| self.publish_mode(queue));
@@ -56,13 +56,13 @@ impl Staging<'_> {
     }
 
     /// Begins a search for the data that needs a missing key. It is finished already if no key is missing.
-    pub(in crate::broker) fn begin_key_review(&self) -> KeySearch {
+    pub(crate) fn begin_key_review(&self) -> KeySearch {
         KeySearch::new(self.encryption.needed_missing())
     }
 
     /// Runs one slice of the search, and returns whether it has ended. The keys whose data is gone are then no longer
     /// reported as missing.
-    pub(in crate::broker) fn review_missing_keys(&self, search: &mut KeySearch) -> bool {
+    pub(crate) fn review_missing_keys(&self, search: &mut KeySearch) -> bool {
         let Some(unused) = search.advance(self.state) else { return false };
         unused.iter().for_each(|(key, queue)| self.encryption.forget_missing(*key, queue));
         true
@@ -83,13 +83,13 @@ impl Staging<'_> {
     }
 
     /// Whether the last queue of this name was encrypted when it was deleted.
-    pub(in crate::broker) fn inherits_encryption(&self, name: &str) -> bool {
+    pub(crate) fn inherits_encryption(&self, name: &str) -> bool {
         self.state.attributes().get::<DeletedEncrypted>(DeletedEncrypted::key(name)).is_some()
     }
 
     /// Passes the encryption of a queue that was just deleted on to the next queue of its name. The records take less
     /// than `DELTA_BYTES` and the name.
-    pub(in crate::broker) fn remember_encryption(&mut self, name: &str) {
+    pub(crate) fn remember_encryption(&mut self, name: &str) {
         let was_encrypted = self.encryption.is_active() && self.encryption.applies_to(name);
         self.encryption.set_mode(name, None);
         if !was_encrypted {
@@ -120,7 +120,7 @@ impl Staging<'_> {
     }
 
     /// Makes a queue's `encryptionEnabled` take effect. Call it after the queue was created or configured.
-    pub(in crate::broker) fn apply_encryption_option(&mut self, id: QueueId) {
+    pub(crate) fn apply_encryption_option(&mut self, id: QueueId) {
         let Some(queue) = self.state.queues().get(&id) else { return };
         self.publish_mode(queue);
         let predecessor = DeletedEncrypted::key(&queue.name);
@@ -156,12 +156,7 @@ impl Staging<'_> {
     }
 
     /// How many of `batch` messages precede the first one whose key is missing. If none does, the error is that key.
-    pub(in crate::broker) fn decryptable(
-        &self,
-        partition: PartitionId,
-        from: Offset,
-        batch: u32,
-    ) -> Result<u32, KeyId> {
+    pub(crate) fn decryptable(&self, partition: PartitionId, from: Offset, batch: u32) -> Result<u32, KeyId> {
         if !self.encryption.is_active() {
             return Ok(batch);
         }
@@ -175,7 +170,7 @@ impl Staging<'_> {
 
     /// The stored form of an error that a group reported for a message, which has this key. It is encrypted if the message
     /// or the queue is, preferably with the message's key, which `combctl keys` counts. `id` is needed to decrypt it.
-    pub(in crate::broker) fn stored_error<'e>(
+    pub(crate) fn stored_error<'e>(
         &self,
         group: GroupId,
         key: Option<KeyId>,
@@ -191,7 +186,7 @@ impl Staging<'_> {
     }
 
     /// Encrypts the groups that were already encoded when their queue became encrypted. Call it in the step that stores them.
-    pub(in crate::broker) fn encrypt_overtaken<'g>(
+    pub(crate) fn encrypt_overtaken<'g>(
         &self,
         groups: impl IntoIterator<Item = &'g mut PushGroup>,
     ) -> Result<(), BrokerError> {
@@ -206,7 +201,7 @@ impl Staging<'_> {
     }
 
     /// Encrypts groups that derive from encrypted messages, whatever the options of the queues that they go to.
-    pub(in crate::broker) fn encrypt_derived(&self, groups: &mut [PushGroup]) -> Result<(), BrokerError> {
+    pub(crate) fn encrypt_derived(&self, groups: &mut [PushGroup]) -> Result<(), BrokerError> {
         let mut plaintext = groups.iter_mut().filter(|group| KeyId::of_entries(&group.entries).is_none());
         plaintext.try_for_each(|group| encrypt(self.encryption, group))
     }

@@ -2,9 +2,10 @@
 
 use std::any::Any;
 
+use comb_storage::types::LogTime;
+
 use super::{Staging, View};
-use crate::broker::protocol::step::NoRoom;
-use crate::types::LogTime;
+use crate::protocol::step::NoRoom;
 
 /// The in-memory state of a feature. Register it in `runtime::features`.
 pub(crate) trait Feature: Send + Sized + 'static {
@@ -39,7 +40,7 @@ pub(crate) trait Registered: Any {
 }
 
 /// The features that have not been borrowed in this step.
-pub type Slots<'a> = [Option<&'a mut dyn Any>];
+pub(crate) type Slots<'a> = [Option<&'a mut dyn Any>];
 
 /// Borrowed features: `()`, `&mut A`, or a tuple of up to four different ones. Tuples can be nested.
 pub trait Uses<'a> {

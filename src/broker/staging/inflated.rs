@@ -14,15 +14,16 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::broker::protocol::pop::InflatedPlace;
-use crate::index::runs::Run;
-use crate::types::{Offset, PartitionId};
+use comb_storage::index::Run;
+use comb_storage::types::{Offset, PartitionId};
+
+use crate::protocol::pop::InflatedPlace;
 
 /// Most runs.
 const RUNS_MAX: usize = 64;
 
 /// Most bytes that they inflate to together.
-pub(in crate::broker) const BYTES_MAX: u64 = 16 << 20;
+pub(crate) const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 struct Known {
@@ -33,7 +34,7 @@ struct Known {
 
 /// The places, the one asked for last at the end.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct InflatedRuns {
+pub(crate) struct InflatedRuns {
     known: RefCell<VecDeque<Known>>,
     /// How much of `BYTES_MAX` the memory budget withholds.
     withheld: u64,
@@ -41,7 +42,7 @@ pub(in crate::broker) struct InflatedRuns {
 
 impl InflatedRuns {
     /// Where a run is to be had inflated, if it is read in parts as small as this one.
-    pub(in crate::broker) fn place(
+    pub(crate) fn place(
         &self,
         partition: PartitionId,
         run: &Run,
@@ -70,12 +71,12 @@ impl InflatedRuns {
         Some(place)
     }
 
-    pub(in crate::broker) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.known.borrow().iter().map(|known| known.bytes).sum()
     }
 
     /// Lowers the capacity, or raises it again up to `BYTES_MAX`.
-    pub(in crate::broker) fn limit(&mut self, bytes: u64) {
+    pub(crate) fn limit(&mut self, bytes: u64) {
         self.withheld = BYTES_MAX.saturating_sub(bytes);
         while self.bytes() > bytes && self.known.get_mut().len() > 1 {
             self.known.get_mut().pop_front();
@@ -86,10 +87,11 @@ impl InflatedRuns {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use comb_storage::format::run::Packing;
+    use comb_storage::index::Place;
+    use comb_storage::types::{FileNumber, LogTime, WallTime};
+
     use super::*;
-    use crate::format::run::Packing;
-    use crate::index::runs::Place;
-    use crate::types::{FileNumber, LogTime, WallTime};
 
     fn run(base: u64, kib: u16) -> Run {
         Run {

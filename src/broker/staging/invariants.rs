@@ -6,12 +6,13 @@
 //! The format checks keep records of a new format version out of the log until every member of the cluster can read
 //! them.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::delta::{CursorDelta, CursorState, Delta};
+use comb_storage::format::ledger::{Effect, LedgerDelta, Operation};
+
 use super::Staging;
-use crate::broker::protocol::BrokerError;
-use crate::broker::state::State;
-use crate::engine::machine::Machine;
-use crate::format::delta::{CursorDelta, CursorState, Delta};
-use crate::format::ledger::{Effect, LedgerDelta, Operation};
+use crate::protocol::BrokerError;
+use crate::state::State;
 
 pub(super) fn check_record(state: &State, delta: &Delta<'_>) {
     match delta {
@@ -75,7 +76,7 @@ pub(super) fn check_fence(state: &State, new: &Operation) {
 impl Staging<'_> {
     /// Rejects a request that needs records of this format version before the cluster has committed it. `what` names
     /// the feature, for example "the option partitionIdleSeconds". Call it before staging anything.
-    pub(in crate::broker) fn require_format(&self, version: u16, what: &str) -> Result<(), BrokerError> {
+    pub(crate) fn require_format(&self, version: u16, what: &str) -> Result<(), BrokerError> {
         if self.state.allows_format(version) {
             return Ok(());
         }
@@ -99,16 +100,16 @@ impl Staging<'_> {
 mod tests {
     use std::sync::Arc;
 
+    use comb_storage::engine::Machine;
+    use comb_storage::format::FORMAT_VERSION;
+    use comb_storage::format::attribute::{Label, Owner};
+    use comb_storage::format::delta::Cause;
+    use comb_storage::format::row::Space;
+    use comb_storage::types::{GroupId, Offset, PartitionId};
+
     use super::*;
-    use crate::broker::state::rows::Row;
-    use crate::broker::tests::bench::{Bench, pop};
-    use crate::engine::machine::Machine;
-    use crate::format::FORMAT_VERSION;
-    use crate::format::attribute::Owner;
-    use crate::format::attribute::tests::Label;
-    use crate::format::delta::Cause;
-    use crate::format::row::Space;
-    use crate::types::{GroupId, Offset, PartitionId};
+    use crate::state::rows::Row;
+    use crate::tests::bench::{Bench, pop};
 
     fn two_messages() -> Bench {
         let mut bench = Bench::new();

@@ -4,20 +4,21 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use comb_storage::format::attribute::Quota;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::types::QueueId;
+
 use super::{Staging, View};
-use crate::broker::protocol::BrokerError;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
-use crate::format::attribute::policy_definition::Quota;
-use crate::format::run::RUN_HEADER_BYTES;
 use crate::memory::{Priority, Shares};
-use crate::types::QueueId;
+use crate::protocol::BrokerError;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::memory::{CONTRACT_BYTES, LETTER_BYTES, PAIR_BYTES, group_bytes, queue_bytes};
 
 /// What the storage thread last learned from the budget, and what it has admitted since.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Admission {
+pub(crate) struct Admission {
     /// The state is near its share of `memory.limit`.
-    pub(in crate::broker) pressure: bool,
+    pub(crate) pressure: bool,
     /// `None` without a limit.
     shares: Option<Shares>,
     /// By priority.
@@ -33,7 +34,7 @@ pub(in crate::broker) struct Admission {
 
 /// Keeps admitted memory from other requests until it is dropped.
 #[derive(Debug)]
-pub(in crate::broker) struct Promise(Arc<AtomicU64>, u64);
+pub(crate) struct Promise(Arc<AtomicU64>, u64);
 
 impl Drop for Promise {
     fn drop(&mut self) {
@@ -43,7 +44,7 @@ impl Drop for Promise {
 
 impl Admission {
     /// Takes a new measurement, which includes everything admitted so far.
-    pub(in crate::broker) fn update(&mut self, shares: Shares, groups_max: u64) {
+    pub(crate) fn update(&mut self, shares: Shares, groups_max: u64) {
         let priorities = [Priority::Produce, Priority::Consume, Priority::Finish];
         self.headroom = priorities.map(|priority| shares.headroom(priority));
         (self.pressure, self.is_exhausted) = (shares.is_under_pressure(), shares.is_exhausted());
@@ -52,21 +53,21 @@ impl Admission {
     }
 
     /// Whether so much was admitted that the next measurement should not wait.
-    pub(in crate::broker) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         self.shares.as_ref().is_some_and(|shares| self.admitted.get() > shares.limit.bytes / 64)
     }
 
-    pub(in crate::broker) fn has_rejections(&self) -> bool {
+    pub(crate) fn has_rejections(&self) -> bool {
         self.rejections.get() > 0
     }
 
     /// The number of rejections since the last call.
-    pub(in crate::broker) fn take_rejections(&self) -> u64 {
+    pub(crate) fn take_rejections(&self) -> u64 {
         self.rejections.take()
     }
 
     /// Under pressure, a segment is sealed when its index rows and the building of its index file need this much.
-    pub(in crate::broker) fn segment_rows_max(&self) -> u64 {
+    pub(crate) fn segment_rows_max(&self) -> u64 {
         self.shares.as_ref().map_or(u64::MAX, |shares| shares.limit.bytes / 8)
     }
 
@@ -100,51 +101,51 @@ impl Admission {
 
 impl View<'_> {
     /// Whether state that can be removed early should be removed now.
-    pub(in crate::broker) fn memory_pressure(self) -> bool {
+    pub(crate) fn memory_pressure(self) -> bool {
         self.memory.pressure
     }
 }
 
 impl Staging<'_> {
     /// See [`View::memory_pressure`].
-    pub(in crate::broker) fn memory_pressure(&self) -> bool {
+    pub(crate) fn memory_pressure(&self) -> bool {
         self.memory.pressure
     }
 
     /// The rest of this step serves a consumer, so it may use the memory that producers have to leave free.
-    pub(in crate::broker) fn serve_consumer(&mut self) {
+    pub(crate) fn serve_consumer(&mut self) {
         self.priority = Priority::Consume;
     }
 
     /// Admits a growth of the state. Call it before anything is staged.
-    pub(in crate::broker) fn admit_memory(&self, bytes: u64) -> Result<(), BrokerError> {
+    pub(crate) fn admit_memory(&self, bytes: u64) -> Result<(), BrokerError> {
         self.memory.admit(self.priority, bytes)
     }
 
     /// Admits an upper bound of a growth if there is plenty of memory, which saves computing the exact size. `bound` gets
     /// the largest number of groups in a queue.
-    pub(in crate::broker) fn admit_if_ample(&self, bound: impl FnOnce(u64) -> u64) -> Option<u64> {
+    pub(crate) fn admit_if_ample(&self, bound: impl FnOnce(u64) -> u64) -> Option<u64> {
         let bytes = bound(self.memory.groups_max);
         let is_ample = !self.memory.pressure && bytes <= self.memory.left(self.priority) / 16;
         is_ample.then(|| self.memory.take(bytes)).map(|()| bytes)
     }
 
     /// Keeps admitted bytes for a request that goes on in later steps.
-    pub(in crate::broker) fn promise_memory(&self, bytes: u64) -> Promise {
+    pub(crate) fn promise_memory(&self, bytes: u64) -> Promise {
         self.memory.admitted.set(self.memory.admitted.get().saturating_sub(bytes));
         self.memory.promised.fetch_add(bytes, Ordering::Relaxed);
         Promise(Arc::clone(&self.memory.promised), bytes)
     }
 
     /// Admits a queue that a consumer asks for, with its group.
-    pub(in crate::broker) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), BrokerError> {
+    pub(crate) fn admit_queue_for(&self, queue: &str, group: &str) -> Result<(), BrokerError> {
         self.state.check_group_name(queue, group)?;
         self.admit_one(Quota::Queues, queue)?;
         self.memory.admit(Priority::Consume, queue_bytes(2 * queue.len()) + group_bytes(group))
     }
 
     /// Admits a new consumer group, and its cursors if it `reads_backlog`. Those of a queue's first group are reserved.
-    pub(in crate::broker) fn admit_group(
+    pub(crate) fn admit_group(
         &self,
         queue: QueueId,
         name: &str,
@@ -160,37 +161,29 @@ impl Staging<'_> {
     }
 
     /// How many of so many partitions are in memory at once.
-    pub(in crate::broker) fn in_memory(&self, partitions: u64) -> u64 {
+    pub(crate) fn in_memory(&self, partitions: u64) -> u64 {
         let resident = self.state.resident_count().max(4 * self.state.store.batch());
         if self.state.can_page() { partitions.min(resident as u64) } else { partitions }
     }
 
     /// Admits a version of a contract whose records take `bytes`. Replaced versions are retained, so each one grows the state.
-    pub(in crate::broker) fn admit_contract(
-        &self,
-        bytes: u64,
-        is_first_group: bool,
-    ) -> Result<(), BrokerError> {
+    pub(crate) fn admit_contract(&self, bytes: u64, is_first_group: bool) -> Result<(), BrokerError> {
         let priority = if is_first_group { Priority::Finish } else { Priority::Consume };
         self.memory.admit(priority, CONTRACT_BYTES + bytes)
     }
 
     /// Admits a move of a group's cursors after which so many more partitions have messages for it.
-    pub(in crate::broker) fn admit_rewind(&self, partitions: u64) -> Result<(), BrokerError> {
+    pub(crate) fn admit_rewind(&self, partitions: u64) -> Result<(), BrokerError> {
         self.memory.admit(Priority::Consume, partitions * PAIR_BYTES)
     }
 
     /// The cursors of a pop are reserved, unless the state was written under a higher limit.
-    pub(in crate::broker) fn admit_pop(&self) -> Result<(), BrokerError> {
+    pub(crate) fn admit_pop(&self) -> Result<(), BrokerError> {
         if self.memory.is_exhausted { Err(self.memory.reject(Priority::Finish, PAIR_BYTES)) } else { Ok(()) }
     }
 
     /// Admits the dead letters of an ack, given the bytes of their copies and of the ack's records.
-    pub(in crate::broker) fn admit_letters(
-        &self,
-        run_bytes: u64,
-        delta_bytes: u64,
-    ) -> Result<(), BrokerError> {
+    pub(crate) fn admit_letters(&self, run_bytes: u64, delta_bytes: u64) -> Result<(), BrokerError> {
         if run_bytes == 0 {
             return Ok(());
         }
@@ -199,7 +192,7 @@ impl Staging<'_> {
     }
 
     /// Like `Journal::fits` for an ack. If its dead letters do not fit the memory, the result is that of a full disk.
-    pub(in crate::broker) fn ack_fits(&self, run_bytes: u64, delta_bytes: u64) -> Fit {
+    pub(crate) fn ack_fits(&self, run_bytes: u64, delta_bytes: u64) -> Fit {
         match self.journal.fits(run_bytes, delta_bytes) {
             Fit::Now | Fit::Full { copies: true, .. }
                 if self.admit_letters(run_bytes, delta_bytes).is_err() =>

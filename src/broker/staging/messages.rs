@@ -9,19 +9,17 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use comb_storage::format::entry::{self, Entry};
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::index::{Found, IdHit, IdQuery, Ids, Lookup, RUNS_PER_LOOKUP, Run};
+use comb_storage::types::{IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 use smallvec::SmallVec;
 
 use super::Staging;
-use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::Partition;
-use crate::broker::state::slack::Slack;
-use crate::format::entry::{self, Entry};
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::index::runs::Run;
-use crate::index::search::IdQuery;
-use crate::index::{Found, IdHit, Ids, Lookup, RUNS_PER_LOOKUP};
-use crate::types::{IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
+use crate::protocol::pop::{Piece, Source};
+use crate::protocol::step::Wait;
+use crate::state::Partition;
+use crate::state::slack::Slack;
 
 /// A lookup result with at least this many hits is cached.
 const CACHED_FROM_HITS: usize = 1024;
@@ -31,22 +29,22 @@ const CACHE_HITS: usize = 1 << 20;
 
 /// A message on its way to the dead letters, or to the lane.
 #[derive(Debug)]
-pub(in crate::broker) struct Copy {
-    pub(in crate::broker) entry: Bytes,
-    pub(in crate::broker) id: MessageId,
-    pub(in crate::broker) hash: IdHash,
-    pub(in crate::broker) created: WallTime,
+pub(crate) struct Copy {
+    pub(crate) entry: Bytes,
+    pub(crate) id: MessageId,
+    pub(crate) hash: IdHash,
+    pub(crate) created: WallTime,
 }
 
 impl Copy {
     /// Bytes of its run.
-    pub(in crate::broker) fn run_bytes(&self) -> u64 {
+    pub(crate) fn run_bytes(&self) -> u64 {
         (RUN_HEADER_BYTES + self.entry.len()) as u64
     }
 }
 
 /// What came of the search for a message's bytes.
-pub(in crate::broker) enum Fetched {
+pub(crate) enum Fetched {
     Copy(Copy),
     Load(Wait),
     Expired,
@@ -54,13 +52,13 @@ pub(in crate::broker) enum Fetched {
 }
 
 /// A contiguous span of one partition.
-pub(in crate::broker) struct Span {
+pub(crate) struct Span {
     /// Runs with the first and the last offset of the span in each.
     parts: SmallVec<[(Run, Offset, Offset); 4]>,
     /// Its messages.
-    pub(in crate::broker) messages: u32,
+    pub(crate) messages: u32,
     /// Bytes of its runs, in whole.
-    pub(in crate::broker) bytes: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Span {
@@ -70,7 +68,7 @@ impl Span {
     ///
     /// # Errors
     /// Not even the first of them is known: what has to be looked up.
-    pub(in crate::broker) fn gather(
+    pub(crate) fn gather(
         runs: impl Iterator<Item = Result<Run, Lookup>>,
         next: Offset,
         visible: impl Fn(&Run) -> bool,
@@ -114,12 +112,12 @@ impl Span {
     }
 
     /// Its runs, each with the first offset that the span has of it.
-    pub(in crate::broker) fn runs(&self) -> impl Iterator<Item = (&Run, Offset)> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = (&Run, Offset)> {
         self.parts.iter().map(|(run, first, _)| (run, *first))
     }
 
     /// Keeps only this many runs.
-    pub(in crate::broker) fn truncate(&mut self, runs: usize) {
+    pub(crate) fn truncate(&mut self, runs: usize) {
         for (run, first, last) in self.parts.drain(runs..) {
             self.messages -= (last.0 + 1 - first.0) as u32;
             self.bytes -= run.read_bytes();
@@ -127,12 +125,12 @@ impl Span {
     }
 
     /// Last offset; none without messages.
-    pub(in crate::broker) fn last(&self) -> Option<Offset> {
+    pub(crate) fn last(&self) -> Option<Offset> {
         self.parts.last().map(|(_, _, last)| *last)
     }
 
     /// Bytes of its messages, where a run has others too by their mean size.
-    pub(in crate::broker) fn wanted_bytes(&self) -> u64 {
+    pub(crate) fn wanted_bytes(&self) -> u64 {
         let part = |(run, first, last): &(Run, Offset, Offset)| {
             (last.0 - first.0 + 1) * run.read_bytes() / u64::from(run.count.max(1))
         };
@@ -143,7 +141,7 @@ impl Span {
 /// Large lookup results, kept for a few seconds so that a series of requests does not occupy the lookup thread. Index
 /// files are immutable, so an entry is never stale.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct RepeatedIds(VecDeque<(Lookup, Ids)>);
+pub(crate) struct RepeatedIds(VecDeque<(Lookup, Ids)>);
 
 impl Slack for RepeatedIds {
     fn give_back(&mut self) -> bool {
@@ -153,7 +151,7 @@ impl Slack for RepeatedIds {
 
 impl Staging<'_> {
     /// The stored bytes of one message.
-    pub(in crate::broker) fn fetch(&self, partition: &Partition, offset: Offset) -> Fetched {
+    pub(crate) fn fetch(&self, partition: &Partition, offset: Offset) -> Fetched {
         if offset < partition.start {
             return Fetched::Expired;
         }
@@ -192,7 +190,7 @@ impl Staging<'_> {
 
     /// The entries of a run, or why they cannot be read. A compressed run yields only the entry at `offset`, and always needs
     /// a load, because the storage thread does not decompress.
-    pub(in crate::broker) fn entries(
+    pub(crate) fn entries(
         &self,
         partition: PartitionId,
         run: &Run,
@@ -208,11 +206,7 @@ impl Staging<'_> {
     }
 
     /// The run that holds a message, for whoever goes on with older ones: a look-up begins below it.
-    pub(in crate::broker) fn run_before(
-        &self,
-        partition: &Partition,
-        offset: Offset,
-    ) -> Result<Option<Run>, Lookup> {
+    pub(crate) fn run_before(&self, partition: &Partition, offset: Offset) -> Result<Option<Run>, Lookup> {
         match self.state.runs(partition, offset).next().transpose() {
             Ok(run) => Ok(run.filter(|run| run.base <= offset)),
             Err(Lookup::Runs { segment, partition: id, from }) => {
@@ -227,13 +221,7 @@ impl Staging<'_> {
     }
 
     /// Some messages of a run, and where their bytes are.
-    pub(in crate::broker) fn piece(
-        &self,
-        partition: PartitionId,
-        run: &Run,
-        first: Offset,
-        last: Offset,
-    ) -> Piece {
+    pub(crate) fn piece(&self, partition: PartitionId, run: &Run, first: Offset, last: Offset) -> Piece {
         Piece {
             run: run.header(partition),
             source: self.journal.source(run),
@@ -244,12 +232,12 @@ impl Staging<'_> {
     }
 
     /// Where the messages of a span are to be had.
-    pub(in crate::broker) fn pieces(&self, partition: PartitionId, span: &Span) -> Vec<Piece> {
+    pub(crate) fn pieces(&self, partition: PartitionId, span: &Span) -> Vec<Piece> {
         span.parts.iter().map(|(run, first, last)| self.piece(partition, run, *first, *last)).collect()
     }
 
     /// The first offset of a partition that was created at or after `time`, or the lookup that finds it.
-    pub(in crate::broker) fn created_from(&self, of: &Partition, time: WallTime) -> Result<Offset, Lookup> {
+    pub(crate) fn created_from(&self, of: &Partition, time: WallTime) -> Result<Offset, Lookup> {
         let first = self.state.index().first_created_from(of.id, &of.spans, time, of.next);
         first.or_else(|lookup| match self.finds.get(&lookup) {
             Some(Found::Created(offset)) => Ok(*offset),
@@ -259,7 +247,7 @@ impl Staging<'_> {
 
     /// Runs a query. `enough` says whether the hits in memory already answer it. If this adds lookups to `asked`, the
     /// result is incomplete.
-    pub(in crate::broker) fn query_ids(
+    pub(crate) fn query_ids(
         &self,
         query: &IdQuery,
         enough: impl FnOnce(&Ids) -> bool,
@@ -293,7 +281,7 @@ impl Staging<'_> {
     }
 
     /// Like `query_ids`, for the newest message that was appended at or after `since`.
-    pub(in crate::broker) fn find_ids(
+    pub(crate) fn find_ids(
         &self,
         partition: PartitionId,
         hash: IdHash,
@@ -305,7 +293,7 @@ impl Staging<'_> {
     }
 
     /// A message with this id that was appended at or after `since`, from the first partition that has one.
-    pub(in crate::broker) fn find_in_any(
+    pub(crate) fn find_in_any(
         &self,
         mut partitions: impl Iterator<Item = PartitionId>,
         hash: IdHash,
@@ -317,7 +305,7 @@ impl Staging<'_> {
     }
 
     /// Releases a lookup result when its command is done.
-    pub(in crate::broker) fn release_lookup(&mut self, lookup: Lookup) {
+    pub(crate) fn release_lookup(&mut self, lookup: Lookup) {
         let Some(Found::Ids(ids)) = self.finds.remove(&lookup) else { return };
         let cache = &mut self.repeated_ids.0;
         if ids.len() >= CACHED_FROM_HITS

@@ -10,14 +10,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use comb_storage::format::delta::Delta;
+use comb_storage::meters::{Event, EvidenceEvents, Meters, QueueMeter};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+
 use super::Staging;
-use crate::broker::protocol::pop::{Piece, Source};
-use crate::broker::state::{Group, State};
-use crate::format::delta::Delta;
-use crate::meters::evidence::EvidenceEvents;
-use crate::meters::{Event, Meters, QueueMeter};
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::protocol::pop::{Piece, Source};
+use crate::state::{Group, State};
 
 /// A burst of events ends after this long without one. It covers the windows of the alert rules.
 const QUIET_SECONDS: u64 = 3600;
@@ -32,10 +32,10 @@ struct Known {
 
 /// The storage thread's side of the meters.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Metering {
+pub(crate) struct Metering {
     /// Those of the process.
-    pub(in crate::broker) all: Arc<Meters>,
-    pub(in crate::broker) groups: GroupMeters,
+    pub(crate) all: Arc<Meters>,
+    pub(crate) groups: GroupMeters,
     queues: SortedMap<QueueId, Known>,
     /// Number of the command that is being counted.
     command: u64,
@@ -55,17 +55,17 @@ fn known<'a>(
 }
 
 impl Metering {
-    pub(in crate::broker) fn new(all: Arc<Meters>) -> Metering {
+    pub(crate) fn new(all: Arc<Meters>) -> Metering {
         Metering { all, ..Metering::default() }
     }
 
     /// The meters of a queue; none if it does not exist.
-    pub(in crate::broker) fn queue(&mut self, state: &State, queue: QueueId) -> Option<Arc<QueueMeter>> {
+    pub(crate) fn queue(&mut self, state: &State, queue: QueueId) -> Option<Arc<QueueMeter>> {
         known(&mut self.queues, &self.all, state, queue).map(|known| Arc::clone(&known.meter))
     }
 
     /// Counts events of a queue, or of none that is there.
-    pub(in crate::broker) fn count(
+    pub(crate) fn count(
         &mut self,
         state: &State,
         queue: impl Into<Option<QueueId>>,
@@ -75,13 +75,13 @@ impl Metering {
     }
 
     /// The next command is counted.
-    pub(in crate::broker) fn begin(&mut self, command: Event) {
+    pub(crate) fn begin(&mut self, command: Event) {
         self.command += 1;
         self.all.flow.add(command, 1);
     }
 
     /// Counts events, and for the queue the command that they are part of, unless it was.
-    pub(in crate::broker) fn count_part(
+    pub(crate) fn count_part(
         &mut self,
         state: &State,
         queue: Option<QueueId>,
@@ -106,7 +106,7 @@ impl Metering {
     }
 
     /// Messages of a queue are handed out, at this time. `processed`: and the group is through with them.
-    pub(in crate::broker) fn count_claim(
+    pub(crate) fn count_claim(
         &mut self,
         state: &State,
         queue: QueueId,
@@ -134,12 +134,12 @@ impl Metering {
 
     /// How often something happened to a queue.
     #[cfg(test)]
-    pub(in crate::broker) fn counted(&self, queue: QueueId, event: Event) -> u64 {
+    pub(crate) fn counted(&self, queue: QueueId, event: Event) -> u64 {
         self.queues.get(&queue).map_or(0, |known| known.meter.flow.get(event))
     }
 
     /// A queue has other partitions than before, or is gone.
-    pub(in crate::broker) fn follow_queue(&mut self, state: &State, queue: QueueId) {
+    pub(crate) fn follow_queue(&mut self, state: &State, queue: QueueId) {
         match state.queues().get(&queue) {
             Some(known) => {
                 if let Some(counted) = self.queues.get(&queue) {
@@ -157,8 +157,8 @@ impl Metering {
 
 /// A counter that also knows the size of its current burst.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Tally {
-    pub(crate) total: u64,
+pub struct Tally {
+    pub total: u64,
     burst: u64,
     last: LogTime,
 }
@@ -168,36 +168,36 @@ impl Tally {
         *self = Tally { total: self.total + count, burst: self.recent(now) + count, last: now };
     }
 
-    pub(crate) fn recent(&self, now: LogTime) -> u64 {
+    pub fn recent(&self, now: LogTime) -> u64 {
         if now < self.last.plus_seconds(QUIET_SECONDS) { self.burst } else { 0 }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Failures {
-    pub(crate) redeliveries: Tally,
-    pub(crate) rejected_acks: Tally,
-    pub(crate) anomalies: Tally,
-    pub(crate) double_effects: Tally,
+pub struct Failures {
+    pub redeliveries: Tally,
+    pub rejected_acks: Tally,
+    pub anomalies: Tally,
+    pub double_effects: Tally,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::broker) struct GroupMeter {
-    pub(in crate::broker) failures: Failures,
+pub(crate) struct GroupMeter {
+    pub(crate) failures: Failures,
     /// The anomalies by kind.
-    pub(in crate::broker) events: EvidenceEvents,
+    pub(crate) events: EvidenceEvents,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::broker) struct GroupMeters(SortedMap<QueueId, SortedMap<GroupId, GroupMeter>>);
+pub(crate) struct GroupMeters(SortedMap<QueueId, SortedMap<GroupId, GroupMeter>>);
 
 impl GroupMeters {
-    pub(in crate::broker) fn get(&self, group: &Group) -> Option<&GroupMeter> {
+    pub(crate) fn get(&self, group: &Group) -> Option<&GroupMeter> {
         self.0.get(&group.queue)?.get(&group.id)
     }
 
     /// `None` if the group does not exist, so clients cannot create series by inventing names.
-    pub(in crate::broker) fn of(&mut self, state: &State, group: GroupId) -> Option<&mut GroupMeter> {
+    pub(crate) fn of(&mut self, state: &State, group: GroupId) -> Option<&mut GroupMeter> {
         Some(self.0.entry(state.groups().get(&group)?.queue).or_default().entry(group).or_default())
     }
 
@@ -218,7 +218,7 @@ impl GroupMeters {
 impl Staging<'_> {
     /// A lease up to `last` has ended with the cursor at `next`. `deliveryAttempt` cannot be used instead, because it starts
     /// again at 1 after a partial ack.
-    pub(in crate::broker) fn count_redeliveries(&mut self, group: GroupId, next: Offset, last: Offset) {
+    pub(crate) fn count_redeliveries(&mut self, group: GroupId, next: Offset, last: Offset) {
         if next <= last
             && let Some(meter) = self.meters.groups.of(self.state, group)
         {
@@ -228,7 +228,7 @@ impl Staging<'_> {
     }
 
     #[cold]
-    pub(in crate::broker) fn count_rejected_acks(&mut self, partition: PartitionId, group: &str, count: u64) {
+    pub(crate) fn count_rejected_acks(&mut self, partition: PartitionId, group: &str, count: u64) {
         let queue = self.state.loaded(partition).map(|partition| partition.queue);
         let queue =
             queue.filter(|queue| self.sees_queue(*queue)).and_then(|queue| self.state.queues().get(&queue));

@@ -10,7 +10,7 @@
 mod alerts;
 pub(crate) mod backlog;
 pub(super) mod encryption;
-pub mod feature;
+pub(crate) mod feature;
 pub(super) mod inflated;
 mod invariants;
 pub(crate) mod memory;
@@ -25,10 +25,17 @@ pub(super) mod stamps;
 pub mod task;
 pub(super) mod tombstones;
 
+pub use self::ownership::Parts;
+pub use self::rows::TableFull;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use comb_storage::engine::Tier;
+use comb_storage::index::{Found, Lookup};
+use comb_storage::io::IdSource;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use hashbrown::HashMap;
 
 use self::backlog::Backlogs;
@@ -40,19 +47,15 @@ use self::policies::Policies;
 use self::stamps::Stamps;
 use self::task::{AnyTask, Call, Task, Wakeup};
 use crate::auth::{Identity, QueueScope};
-use crate::broker::protocol::settings::CoreSettings;
-use crate::broker::protocol::step::{Caller, Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, OptionsPatch};
-use crate::broker::state::State;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::broker::state::slack::Slack;
 use crate::encryption::Encryption;
-use crate::engine::tier::Tier;
-use crate::index::{Found, Lookup};
-use crate::io::IdSource;
 use crate::memory::Priority;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::protocol::settings::CoreSettings;
+use crate::protocol::step::{Caller, Interrupt, Wait};
+use crate::protocol::{BrokerError, OptionsPatch};
+use crate::state::State;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::{DELTA_BYTES, Fit, Journal};
+use crate::state::slack::Slack;
 
 /// Read-only access to the state and the time.
 #[derive(Clone, Copy)]
@@ -255,17 +258,17 @@ impl<'a> Staging<'a> {
 
 impl Staging<'_> {
     /// The authenticated subject, for the ledger.
-    pub(in crate::broker) fn subject(&self) -> Option<&str> {
+    pub(crate) fn subject(&self) -> Option<&str> {
         self.identity?.subject()
     }
 
     /// Whether the caller's token may decide outcomes under the group's current contract. `None` without a token or a contract.
-    pub(in crate::broker) fn may_decide(&self, group: GroupId) -> Option<bool> {
+    pub(crate) fn may_decide(&self, group: GroupId) -> Option<bool> {
         Some(self.identity?.may_decide(&self.state.ledger().current(group)?.contract.reconciler))
     }
 
     /// Call in the step that changes or ends a contract, which may be newer than the one that the service checked.
-    pub(in crate::broker) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), BrokerError> {
+    pub(crate) fn recheck_contract_owner(&self, group: GroupId) -> Result<(), BrokerError> {
         let current = self.state.ledger().current(group);
         match (self.identity, current.map(|version| &version.contract.reconciler)) {
             (Some(caller), Some(owner)) if !caller.may_decide(owner) => Err(BrokerError::NotContractOwner {
@@ -277,19 +280,19 @@ impl Staging<'_> {
     }
 
     /// `None` allows all queues.
-    pub(in crate::broker) fn scope(&self) -> Option<&QueueScope> {
+    pub(crate) fn scope(&self) -> Option<&QueueScope> {
         self.identity?.scope()
     }
 
-    pub(in crate::broker) fn sees(&self, queue: &str) -> bool {
+    pub(crate) fn sees(&self, queue: &str) -> bool {
         self.scope().is_none_or(|scope| scope.contains(queue))
     }
 
-    pub(in crate::broker) fn sees_queue(&self, id: QueueId) -> bool {
+    pub(crate) fn sees_queue(&self, id: QueueId) -> bool {
         self.scope().is_none() || self.state.queues().get(&id).is_some_and(|queue| self.sees(&queue.name))
     }
 
-    pub(in crate::broker) fn sees_partition(&self, id: PartitionId) -> bool {
+    pub(crate) fn sees_partition(&self, id: PartitionId) -> bool {
         let queue = || self.state.resident(id).map(|it| it.queue).or_else(|| self.state.store.queue_of(id));
         self.scope().is_none() || queue().is_some_and(|queue| self.sees_queue(queue))
     }

@@ -6,19 +6,19 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{Owner, UnroutedIds};
+use comb_storage::format::entry::{self, peek_transaction_text};
+use comb_storage::format::id_hash;
+use comb_storage::format::timer::split_delayed_key;
+use comb_storage::shards::{Assignment, Rule, is_keyless, routing_key, shard_in_key, shard_of_id, tag};
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{DEFAULT_PARTITION, IdHash, PartitionId, QueueId};
+
 use super::Staging;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{AckItem, BrokerError, PushGroup, Reference, WrongShard};
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::shards::UnroutedIds;
-use crate::format::entry::{self, peek_transaction_text};
-use crate::format::id_hash;
-use crate::format::timer::split_delayed_key;
-use crate::shards::{Assignment, Rule, is_keyless, routing_key, shard_in_key, shard_of_id, tag};
-use crate::sorted::SortedSet;
-use crate::types::{DEFAULT_PARTITION, IdHash, PartitionId, QueueId};
+use crate::protocol::step::Interrupt;
+use crate::protocol::{AckItem, BrokerError, PushGroup, Reference, WrongShard};
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// How an application makes its transaction ids determine the shard.
 pub(super) const ID_REMEDY: &str = "use the transaction id as the partition, or put the partition in braces \
@@ -33,7 +33,7 @@ enum Place<K> {
 }
 
 /// The parts of one request, and the first reason to reject it.
-pub(crate) struct Parts<'a> {
+pub struct Parts<'a> {
     own: &'a Arc<Assignment>,
     /// `None` off the storage thread, where only the names are checked.
     state: Option<&'a State>,
@@ -55,10 +55,7 @@ struct Together {
 
 impl<'a> Parts<'a> {
     /// Checks names that need no state.
-    pub(crate) fn check(
-        own: &'a Arc<Assignment>,
-        list: impl FnOnce(&mut Parts<'a>),
-    ) -> Result<(), BrokerError> {
+    pub fn check(own: &'a Arc<Assignment>, list: impl FnOnce(&mut Parts<'a>)) -> Result<(), BrokerError> {
         Parts::new(own, None).finish(list).map(drop)
     }
 
@@ -100,7 +97,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A queue or a key namespace, of which this shard must hold a part.
-    pub(crate) fn shared(&mut self, name: &str) {
+    pub fn shared(&mut self, name: &str) {
         let shards = self.own.map.shards_of(name);
         if let Some(first) = shards.first().filter(|_| !shards.contains(&self.own.shard)) {
             self.expect(*first, || format!("{name:?}"));
@@ -108,7 +105,7 @@ impl<'a> Parts<'a> {
     }
 
     /// Like `shared`, for a request that would create a missing queue.
-    pub(in crate::broker) fn queue(&mut self, queue: &str) {
+    pub(crate) fn queue(&mut self, queue: &str) {
         self.shared(queue);
         if self.spread(queue).is_some() && self.state.is_some_and(|state| state.queue_named(queue).is_none())
         {
@@ -117,7 +114,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A queue that gets this `autoPartitions`.
-    pub(in crate::broker) fn configured(&mut self, queue: &str, auto_partitions: u32) {
+    pub(crate) fn configured(&mut self, queue: &str, auto_partitions: u32) {
         self.shared(queue);
         if let Some(rule) = self.spread(queue).filter(|rule| rule.auto_partitions != (auto_partitions > 0)) {
             let (has, value) = if rule.auto_partitions { ("has", "above 0") } else { ("has no", "0") };
@@ -130,7 +127,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A name for a feature that one shard must hold whole.
-    pub(crate) fn pinned(&mut self, name: &str, feature: &str) {
+    pub fn pinned(&mut self, name: &str, feature: &str) {
         match self.spread(name) {
             Some(Rule { prefix, .. }) => self.reject(format!(
                 "{feature} needs one shard, but the rule for {prefix:?} spreads {name:?}; use a name that is pinned or has no rule"
@@ -139,7 +136,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    pub(crate) fn partition(&mut self, queue: &str, partition: &str) {
+    pub fn partition(&mut self, queue: &str, partition: &str) {
         match self.spread(queue) {
             // Every shard has automatic partitions with these names.
             Some(rule) if rule.auto_partitions && is_keyless(partition) => self.shared(queue),
@@ -151,14 +148,14 @@ impl<'a> Parts<'a> {
     }
 
     /// A partition or a lease, by the shard in its id. The feature rejects an id that no shard can have issued.
-    pub(crate) fn issued(&mut self, shard: u64, what: &str) {
+    pub fn issued(&mut self, shard: u64, what: &str) {
         if shard < self.own.map.shards.len() as u64 {
             self.expect(shard as u8, || format!("this {what} id"));
         }
     }
 
     /// New messages. Under a contract the transaction id is the operation key, so it must determine the shard.
-    pub(in crate::broker) fn messages(&mut self, batch: &PushGroup) {
+    pub(crate) fn messages(&mut self, batch: &PushGroup) {
         let PushGroup { queue, partition, .. } = batch;
         self.queue(queue);
         self.partition(queue, partition);
@@ -212,7 +209,7 @@ impl<'a> Parts<'a> {
 
     /// A dead letter that is replayed from one queue and partition to another. It keeps its operation key, so it must
     /// keep its routing key.
-    pub(in crate::broker) fn moved(&mut self, from: (&str, &str), to: (&str, &str)) {
+    pub(crate) fn moved(&mut self, from: (&str, &str), to: (&str, &str)) {
         let key = |rule: &Rule, partition| rule.message_key(partition, "").to_owned();
         match (self.spread(from.0), self.spread(to.0)) {
             (_, None) if self.own.map.shards_of(to.0) == [self.own.shard] => {}
@@ -226,7 +223,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A timer whose key the client chose.
-    pub(in crate::broker) fn timer(&mut self, key: &str, message: &PushGroup) {
+    pub(crate) fn timer(&mut self, key: &str, message: &PushGroup) {
         let PushGroup { queue, partition, entries, .. } = message;
         let id = peek_transaction_text(entries);
         let wanted =
@@ -241,7 +238,7 @@ impl<'a> Parts<'a> {
     }
 
     /// A timer that is read or cancelled.
-    pub(crate) fn timer_key(&mut self, queue: &str, key: &str) {
+    pub fn timer_key(&mut self, queue: &str, key: &str) {
         let subject = || format!("the timer {key:?} of {queue:?}");
         match self.spread(queue).zip(split_delayed_key(key)) {
             None => self.place(queue, Some(routing_key(key)), subject),
@@ -269,7 +266,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    pub(in crate::broker) fn key(&mut self, namespace: &str, key: &str) {
+    pub(crate) fn key(&mut self, namespace: &str, key: &str) {
         let subject = || format!("the key {key:?} in {namespace:?}");
         match shard_in_key(key).filter(|shard| usize::from(*shard) < self.own.map.shards.len()) {
             Some(shard) => {
@@ -280,16 +277,12 @@ impl<'a> Parts<'a> {
         }
     }
 
-    pub(in crate::broker) fn lock(&mut self, name: &str) {
+    pub(crate) fn lock(&mut self, name: &str) {
         self.place(name, tag(name), || format!("the lock {name:?}"));
     }
 
     /// Makes the following parts those of a transaction with these acks, whose partitions are in memory.
-    pub(in crate::broker) fn transaction<'i>(
-        &mut self,
-        acks: impl Iterator<Item = &'i AckItem>,
-        is_split: bool,
-    ) {
+    pub(crate) fn transaction<'i>(&mut self, acks: impl Iterator<Item = &'i AckItem>, is_split: bool) {
         let mut together = Together::default();
         for ack in acks {
             let (Reference::Id(id), Some(state)) = (ack.partition, self.state) else { continue };
@@ -314,7 +307,7 @@ impl<'a> Parts<'a> {
         self.transaction = (!is_split && self.misdirected.is_none()).then_some(together);
     }
 
-    pub(crate) fn partition_id(&mut self, id: PartitionId) {
+    pub fn partition_id(&mut self, id: PartitionId) {
         self.issued(shard_of_id(id), "partition");
     }
 
@@ -367,19 +360,13 @@ impl<'a> Parts<'a> {
 impl Staging<'_> {
     /// Rejects a request unless this shard owns the parts that `list` names.
     #[inline]
-    pub(in crate::broker) fn check_owner(
-        &self,
-        list: impl FnOnce(&mut Parts<'_>),
-    ) -> Result<(), BrokerError> {
+    pub(crate) fn check_owner(&self, list: impl FnOnce(&mut Parts<'_>)) -> Result<(), BrokerError> {
         self.state.assignment().map_or(Ok(()), |own| Parts::new(own, Some(self.state)).finish(list).map(drop))
     }
 
     /// Like `check_owner`, for a request that stores messages now.
     #[inline]
-    pub(in crate::broker) fn admit_owned(
-        &mut self,
-        list: impl FnOnce(&mut Parts<'_>),
-    ) -> Result<(), Interrupt> {
+    pub(crate) fn admit_owned(&mut self, list: impl FnOnce(&mut Parts<'_>)) -> Result<(), Interrupt> {
         let Some(own) = self.state.assignment() else { return Ok(()) };
         for queue in Parts::new(own, Some(self.state)).finish(list)? {
             if self.state.attributes().get::<UnroutedIds>(Owner::Queue(queue)).is_none() {

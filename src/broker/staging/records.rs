@@ -3,24 +3,25 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::Machine;
+use comb_storage::format::alike::Batch;
+use comb_storage::format::attribute::{
+    Attribute, AttributeRecord, Audience, DroppedUntil, Excused, FailureHistory, Isolation, Key, Owner,
+    Postponed, Retries, Suspects,
+};
+use comb_storage::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use comb_storage::format::ledger::LedgerDelta;
+use comb_storage::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
+use comb_storage::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId, QueueId};
+
 use super::task::Task;
 use super::{Staging, invariants};
-use crate::broker::operation::steps;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::state::audiences::audience_key;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::{DELTA_BYTES, Fit, Journal};
-use crate::engine::machine::Machine;
-use crate::format::alike::Batch;
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::{Audience, DroppedUntil, Isolation, Postponed, Retries, Suspects};
-use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
-use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
-use crate::format::ledger::LedgerDelta;
-use crate::format::run::{Packing, RUN_HEADER_BYTES, RunForm, RunHeader};
-use crate::types::{GroupId, IdHash, LeaseId, MessageId, Offset, PartitionId, QueueId};
+use crate::operation::steps;
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::state::audiences::audience_key;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::{DELTA_BYTES, Fit, Journal};
 
 /// Marks of expired messages that one step removes.
 const PRUNED_PER_STEP: usize = 256;
@@ -28,14 +29,14 @@ const PRUNED_PER_STEP: usize = 256;
 impl Staging<'_> {
     /// The journal, for staging. A step that has missed a load does not get it.
     #[inline]
-    pub(in crate::broker) fn writer(&mut self) -> &mut dyn Journal {
+    pub(crate) fn writer(&mut self) -> &mut dyn Journal {
         self.state.assert_loads();
         self.has_staged = true;
         &mut *self.journal
     }
 
     /// Stages a record and applies it. Under a contract a cursor does not move alone.
-    pub(in crate::broker) fn stage(&mut self, delta: &Delta<'_>) {
+    pub(crate) fn stage(&mut self, delta: &Delta<'_>) {
         match delta {
             Delta::Cursor(cursor) if self.state.ledger().contract(cursor.group).is_some() => {
                 self.stage_contracted(cursor);
@@ -64,17 +65,12 @@ impl Staging<'_> {
 
     /// Stages the new state of a cursor, as `stage` does.
     #[inline]
-    pub(in crate::broker) fn stage_cursor(
-        &mut self,
-        (partition, group): CursorKey,
-        cause: Cause,
-        state: CursorState,
-    ) {
+    pub(crate) fn stage_cursor(&mut self, (partition, group): CursorKey, cause: Cause, state: CursorState) {
         self.stage(&Delta::Cursor(CursorDelta { partition, group, cause, state }));
     }
 
     /// Stages a record and applies it, and nothing else.
-    pub(in crate::broker) fn stage_one(&mut self, delta: &Delta<'_>) {
+    pub(crate) fn stage_one(&mut self, delta: &Delta<'_>) {
         invariants::check_record(self.state, delta);
         self.follow_policies(delta);
         let usage = self.policies.before(self.state, delta);
@@ -88,7 +84,7 @@ impl Staging<'_> {
     }
 
     /// Stages the record of a batch and applies it. Its operations must not be in a state that raises an alert.
-    pub(in crate::broker) fn stage_batch(&mut self, batch: Batch) {
+    pub(crate) fn stage_batch(&mut self, batch: Batch) {
         invariants::check_fence(self.state, &batch.first);
         self.writer().stage_batch(&batch);
         self.state.apply_batch(batch);
@@ -98,7 +94,7 @@ impl Staging<'_> {
     /// or what a packed run has in their place; `ids` has one element per message, at least one.
     ///
     /// It checks no limits. The messages of clients must go through `queue::append` instead.
-    pub(in crate::broker) fn stage_run(
+    pub(crate) fn stage_run(
         &mut self,
         partition: PartitionId,
         packing: Packing,
@@ -134,7 +130,7 @@ impl Staging<'_> {
     }
 
     /// The error for a full disk.
-    pub(in crate::broker) fn storage_full(&self, free_bytes: u64) -> BrokerError {
+    pub(crate) fn storage_full(&self, free_bytes: u64) -> BrokerError {
         BrokerError::StorageFull { dir: self.settings.data_dir.clone(), free_bytes }
     }
 
@@ -165,7 +161,7 @@ impl Staging<'_> {
         }
     }
 
-    pub(in crate::broker) fn stage_lease_end(&mut self, (partition, group): CursorKey, lease: LeaseId) {
+    pub(crate) fn stage_lease_end(&mut self, (partition, group): CursorKey, lease: LeaseId) {
         let time = self.moment();
         let mut ending = self.state.ledger().ending_with((partition, group), lease);
         ending.iter_mut().for_each(|operation| steps::lease_end(Arc::make_mut(operation), time));
@@ -223,12 +219,12 @@ impl Staging<'_> {
     }
 
     /// Whether records of so many bytes fit. Space for messages is not asked for: pops work on a full disk.
-    pub(in crate::broker) fn room(&self, bytes: u64) -> Result<(), NoRoom> {
+    pub(crate) fn room(&self, bytes: u64) -> Result<(), NoRoom> {
         if self.journal.fits(0, bytes) == Fit::Later { Err(NoRoom) } else { Ok(()) }
     }
 
     /// Like `room`, but rejects records that are larger than any commit.
-    pub(in crate::broker) fn room_in_one_commit(&self, bytes: u64) -> Result<(), Interrupt> {
+    pub(crate) fn room_in_one_commit(&self, bytes: u64) -> Result<(), Interrupt> {
         match self.journal.fits(0, bytes) {
             Fit::Now | Fit::Full { .. } => Ok(()),
             Fit::Later => Err(Wait::Room.into()),
@@ -237,19 +233,19 @@ impl Staging<'_> {
     }
 
     /// Stages and applies an attribute. Its owner must exist, and the caller has checked `Journal::fits`.
-    pub(in crate::broker) fn set_attribute<A: Attribute>(&mut self, key: impl Into<Key>, value: A) {
+    pub(crate) fn set_attribute<A: Attribute>(&mut self, key: impl Into<Key>, value: A) {
         self.stage_attribute(&AttributeRecord::set(key, value));
     }
 
     /// Stages and applies the removal of an attribute, if it exists.
-    pub(in crate::broker) fn remove_attribute<A: Attribute>(&mut self, key: impl Into<Key>) {
+    pub(crate) fn remove_attribute<A: Attribute>(&mut self, key: impl Into<Key>) {
         let key = key.into();
         if self.state.attributes().get::<A>(key).is_some() {
             self.stage_attribute(&AttributeRecord::remove::<A>(key));
         }
     }
 
-    pub(in crate::broker) fn stage_attribute(&mut self, record: &AttributeRecord) {
+    pub(crate) fn stage_attribute(&mut self, record: &AttributeRecord) {
         self.assert_format(record.format_version(), record.name());
         self.writer().stage_attribute(record);
         if let Err(error) = self.state.store_attribute(record) {

@@ -1,12 +1,13 @@
 //! Stages rows and enforces the memory limits of their tables.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::meters::TableMeters;
+use comb_storage::types::LogTime;
+
 use super::{Staging, View};
-use crate::broker::protocol::BrokerError;
-use crate::broker::state::rows::{Row, RowLimits};
-use crate::engine::machine::Machine;
-use crate::format::row::{RowRecord, Space};
-use crate::meters::tables::TableMeters;
-use crate::types::LogTime;
+use crate::protocol::BrokerError;
+use crate::state::rows::{Row, RowLimits};
 
 /// A write would exceed the memory limit of its table, or that of the process.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -15,24 +16,24 @@ use crate::types::LogTime;
      delete entries, or raise {table}.memory_bytes",
     table = .space.name()
 )]
-pub(crate) struct TableFull {
-    pub(crate) space: Space,
+pub struct TableFull {
+    pub space: Space,
     pub(crate) used: u64,
     pub(crate) limit: u64,
     /// The rejection by `memory.limit` or by a quota, if the table itself has capacity.
-    pub(crate) process: Option<BrokerError>,
+    pub process: Option<BrokerError>,
 }
 
 impl View<'_> {
     /// When the earliest deadline of a table passes.
-    pub(in crate::broker) fn next_row_deadline(self, space: Space) -> Option<LogTime> {
+    pub(crate) fn next_row_deadline(self, space: Space) -> Option<LogTime> {
         let wait_us = self.state.rows(space).next_deadline()?.0.saturating_sub(self.steady_now().0);
         Some(self.now.plus_us(wait_us))
     }
 }
 
 impl Staging<'_> {
-    pub(in crate::broker) fn set_row_limits(&mut self, limits: RowLimits) {
+    pub(crate) fn set_row_limits(&mut self, limits: RowLimits) {
         self.state.row_tables.limits = limits;
         for space in Space::ALL {
             self.table_meters(*space).limit_bytes.set(limits.of(*space));
@@ -41,12 +42,7 @@ impl Staging<'_> {
     }
 
     /// Checks a write against the memory limit. A write that does not grow the table always passes.
-    pub(in crate::broker) fn check_row_memory(
-        &self,
-        space: Space,
-        added: u64,
-        freed: u64,
-    ) -> Result<(), TableFull> {
+    pub(crate) fn check_row_memory(&self, space: Space, added: u64, freed: u64) -> Result<(), TableFull> {
         let (used, limit) = (self.state.rows(space).memory_bytes(), self.state.row_tables.limits.of(space));
         if added <= freed {
             return Ok(());
@@ -64,7 +60,7 @@ impl Staging<'_> {
     }
 
     /// Stages and applies a row. The caller has checked the memory limit and `Journal::fits`.
-    pub(in crate::broker) fn put_row(&mut self, space: Space, row: Row) {
+    pub(crate) fn put_row(&mut self, space: Space, row: Row) {
         self.assert_format(space.format_version(), space.name());
         // Versions are the fencing tokens of locks.
         if space == Space::KeyValue
@@ -84,7 +80,7 @@ impl Staging<'_> {
     }
 
     /// Stages and applies the removal of a row, if it exists. The caller has checked `Journal::fits`.
-    pub(in crate::broker) fn remove_row(&mut self, space: Space, key: &[u8]) {
+    pub(crate) fn remove_row(&mut self, space: Space, key: &[u8]) {
         let (record, rows) = (RowRecord::remove(space, key), self.state.rows(space).len());
         self.policies.count_row(self.state, space, key, 0);
         self.state.apply_row(&record);

@@ -4,19 +4,19 @@
 //! queue with `UnroutedIds`. Timers outlive a deleted queue and its mark, so the first contract also examines the queue's
 //! timers, a slice in each step. A timer that is stored or fires meanwhile sets the mark, so no slice is examined twice.
 
+use comb_storage::format::attribute::{Owner, UnroutedIds};
+use comb_storage::format::entry::{TransactionId, peek, peek_transaction_text};
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, row_key};
+use comb_storage::shards::{Rule, routing_key};
+
 use super::Staging;
 use super::ownership::ID_REMEDY;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::rows::Row;
-use crate::broker::state::{Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::shards::UnroutedIds;
-use crate::format::entry::{TransactionId, peek, peek_transaction_text};
-use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key};
-use crate::shards::{Rule, routing_key};
+use crate::protocol::BrokerError;
+use crate::protocol::step::{NoRoom, Wait};
+use crate::state::journal::DELTA_BYTES;
+use crate::state::rows::Row;
+use crate::state::{Queue, State};
 
 const TIMERS_PER_STEP: usize = 4096;
 
@@ -36,7 +36,7 @@ fn is_unrouted(rule: &Rule, row: &Row) -> bool {
 
 impl Staging<'_> {
     /// Marks a queue before these timers fire into it, if a deleted queue has left one with such an id.
-    pub(in crate::broker) fn note_firing<'r>(
+    pub(crate) fn note_firing<'r>(
         &mut self,
         queue: &str,
         mut timers: impl Iterator<Item = &'r Row>,
@@ -54,7 +54,7 @@ impl Staging<'_> {
 
     /// Rejects a contract that the naming rules forbid. `pointer` is the JSON pointer to its operation key, if that is
     /// not the transaction id.
-    pub(in crate::broker) fn check_contract(
+    pub(crate) fn check_contract(
         &mut self,
         queue: &str,
         pointer: Option<&str>,
@@ -98,13 +98,14 @@ impl Staging<'_> {
 mod tests {
     use std::sync::Arc;
 
+    use comb_storage::format::attribute::StoredAssignment;
+    use comb_storage::format::contract::Contract;
+    use comb_storage::shards::{Assignment, Shard, ShardMap};
+
     use super::*;
-    use crate::broker::tests::bench::Bench;
-    use crate::broker::tests::harness::{put_contract, wait_of};
-    use crate::broker::timers::schedule::{ChangeTimers, Schedule, TimerOp};
-    use crate::format::attribute::shards::StoredAssignment;
-    use crate::format::contract::Contract;
-    use crate::shards::{Assignment, Shard, ShardMap};
+    use crate::tests::bench::Bench;
+    use crate::tests::harness::{put_contract, wait_of};
+    use crate::timers::schedule::{ChangeTimers, Schedule, TimerOp};
 
     const DELAY_US: u64 = 60_000_000;
 

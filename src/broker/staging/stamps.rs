@@ -6,15 +6,14 @@
 
 use std::cell::Cell;
 
+use comb_storage::format::attribute::{ClockAnchor, Owner, STRETCHES_MAX, SteadyAnchor, Stretch};
+use comb_storage::io::Clock;
+use comb_storage::shards::mark_lease;
+use comb_storage::types::{Epoch, LeaseId, LogTime, WallTime};
+
 use super::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::rows::Row;
-use crate::format::attribute::Owner;
-use crate::format::attribute::steady_clock::{STRETCHES_MAX, SteadyAnchor, Stretch};
-use crate::format::attribute::timer_clock::ClockAnchor;
-use crate::io::Clock;
-use crate::shards::mark_lease;
-use crate::types::{Epoch, LeaseId, LogTime, WallTime};
+use crate::state::State;
+use crate::state::rows::Row;
 
 /// A larger change of the difference to the wall clock is a step.
 pub(super) const TOLERANCE_US: u64 = 10_000;
@@ -26,9 +25,9 @@ const AHEAD_US: u64 = 100_000;
 const SLOWDOWN: u64 = 4;
 
 /// The source of wall times and lease ids.
-pub(in crate::broker) struct Stamps {
+pub(crate) struct Stamps {
     clock: Clock,
-    pub(in crate::broker) steady: SteadyClock,
+    pub(crate) steady: SteadyClock,
     epoch: Epoch,
     leases_minted: u64,
     /// The newest stamp, which may not be in any record.
@@ -38,13 +37,13 @@ pub(in crate::broker) struct Stamps {
 }
 
 impl Stamps {
-    pub(in crate::broker) fn new(state: &State, clock: Clock, epoch: Epoch, now: LogTime) -> Stamps {
+    pub(crate) fn new(state: &State, clock: Clock, epoch: Epoch, now: LogTime) -> Stamps {
         let steady = SteadyClock::open(state, clock.clone(), now);
         Stamps { clock, steady, epoch, leases_minted: 0, last_minted: WallTime(0), wall: Cell::default() }
     }
 
     /// Whether the clocks need no comparison in this step.
-    pub(in crate::broker) fn is_calm(&self, state: &State, now: LogTime) -> bool {
+    pub(crate) fn is_calm(&self, state: &State, now: LogTime) -> bool {
         self.steady.is_calm(now, self.last_minted.max(state.last_stamp()))
     }
 
@@ -65,22 +64,22 @@ impl Stamps {
 
 impl View<'_> {
     /// The clock of keys' deadlines.
-    pub(in crate::broker) fn steady_now(self) -> WallTime {
+    pub(crate) fn steady_now(self) -> WallTime {
         self.stamps.steady.now(self.moment())
     }
 
     /// When a timestamp was taken, according to the wall clock as it is set now. It differs only after a step.
-    pub(in crate::broker) fn corrected(self, stamp: WallTime) -> WallTime {
+    pub(crate) fn corrected(self, stamp: WallTime) -> WallTime {
         self.stamps.steady.corrected(stamp)
     }
 
     /// The time that has elapsed since a timestamp, in microseconds. Never subtract timestamps instead.
-    pub(in crate::broker) fn age_us(self, stamp: WallTime) -> u64 {
+    pub(crate) fn age_us(self, stamp: WallTime) -> u64 {
         self.corrected(self.moment()).0.saturating_sub(self.corrected(stamp).0)
     }
 
     /// A key-value row for a response: its deadline is a wall time.
-    pub(in crate::broker) fn shown(self, row: &mut Row) {
+    pub(crate) fn shown(self, row: &mut Row) {
         let shown = row.deadline().map(|deadline| self.stamps.steady.wall_at(deadline));
         if shown != row.deadline() {
             *row = Row::new(row.key(), row.value(), row.version(), shown);
@@ -90,29 +89,29 @@ impl View<'_> {
 
 impl Staging<'_> {
     /// The number of this start of the daemon.
-    pub(in crate::broker) fn epoch(&self) -> Epoch {
+    pub(crate) fn epoch(&self) -> Epoch {
         self.stamps.epoch
     }
 
     /// A unique wall time after that of every record: the clock, or one microsecond after the last stamp.
-    pub(in crate::broker) fn stamp(&mut self) -> WallTime {
+    pub(crate) fn stamp(&mut self) -> WallTime {
         let last = self.stamps.last_minted.max(self.state.last_stamp());
         self.stamps.last_minted = WallTime(self.stamps.read_us().max(last.0 + 1));
         self.stamps.last_minted
     }
 
     /// The wall time of this step, after that of every record. Unlike `stamp`, it is not unique.
-    pub(in crate::broker) fn moment(&self) -> WallTime {
+    pub(crate) fn moment(&self) -> WallTime {
         self.view().moment()
     }
 
     /// Compares the clocks. Returns by how much the wall clock has stepped, and by how much timestamps are ahead of it.
-    pub(in crate::broker) fn observe_clocks(&mut self) -> (i64, u64) {
+    pub(crate) fn observe_clocks(&mut self) -> (i64, u64) {
         self.stamps.steady.observe(self.now, self.stamps.last_minted.max(self.state.last_stamp()))
     }
 
     /// Records a step of the wall clock, so that the next start does not count it as downtime. Takes `DELTA_BYTES`.
-    pub(in crate::broker) fn anchor_timer_clock(&mut self) {
+    pub(crate) fn anchor_timer_clock(&mut self) {
         let current = self.stamps.steady.timer_anchor(self.now);
         let skew = |anchor: &ClockAnchor| i128::from(anchor.wall.0) - i128::from(anchor.timer_us);
         let saved = self.state.attributes().get::<ClockAnchor>(Owner::Log);
@@ -122,20 +121,20 @@ impl Staging<'_> {
     }
 
     /// Records both clocks.
-    pub(in crate::broker) fn anchor_clocks(&mut self) {
+    pub(crate) fn anchor_clocks(&mut self) {
         self.set_attribute(Owner::Log, self.stamps.steady.timer_anchor(self.now));
         self.set_attribute(Owner::Log, self.stamps.steady.steady_anchor());
         self.stamps.steady.is_saved = true;
     }
 
     /// Wall time of a moment in log time, for display.
-    pub(in crate::broker) fn wall_of(&self, time: LogTime) -> WallTime {
+    pub(crate) fn wall_of(&self, time: LogTime) -> WallTime {
         let ahead = time.0.saturating_sub(self.now.0);
         WallTime(self.stamps.clock.wall_us().saturating_add(ahead))
     }
 
     /// A lease id that no other lease of this log has: a UUIDv7 whose free bits hold the epoch and a counter.
-    pub(in crate::broker) fn mint_lease(&mut self) -> LeaseId {
+    pub(crate) fn mint_lease(&mut self) -> LeaseId {
         let stamps = &mut *self.stamps;
         stamps.leases_minted += 1;
         let ms = u128::from(stamps.read_us() / 1000) & 0xFFFF_FFFF_FFFF;
@@ -148,11 +147,11 @@ impl Staging<'_> {
 }
 
 /// Orders leases by when they were taken, whatever the clock said.
-pub(in crate::broker) fn minted_at(lease: LeaseId) -> u128 {
+pub(crate) fn minted_at(lease: LeaseId) -> u128 {
     (lease.0 >> 64 & 0xFFF) << 62 | (lease.0 & 0x3FFF_FFFF_FFFF_FFFF)
 }
 
-pub(in crate::broker) struct SteadyClock {
+pub(crate) struct SteadyClock {
     clock: Clock,
     boot_id: u64,
     /// Readings at the start: the boot, timer and steady clocks.
@@ -166,9 +165,9 @@ pub(in crate::broker) struct SteadyClock {
     /// The latest result of `now`.
     latest: Cell<u64>,
     /// Whether a step has been seen, in this process or an earlier one.
-    pub(in crate::broker) has_history: bool,
+    pub(crate) has_history: bool,
     /// Whether the log has this process's readings and stretches.
-    pub(in crate::broker) is_saved: bool,
+    pub(crate) is_saved: bool,
 }
 
 fn difference(one: u64, other: u64) -> i64 {
@@ -210,7 +209,7 @@ impl SteadyClock {
     }
 
     /// The clock of timers' due times.
-    pub(in crate::broker) fn timer_us(&self) -> u64 {
+    pub(crate) fn timer_us(&self) -> u64 {
         self.opened.1.saturating_add(self.running_us())
     }
 
@@ -240,7 +239,7 @@ impl SteadyClock {
     }
 
     /// When a timestamp was taken, according to the wall clock as it is set now.
-    pub(in crate::broker) fn corrected(&self, stamp: WallTime) -> WallTime {
+    pub(crate) fn corrected(&self, stamp: WallTime) -> WallTime {
         let next = self.stretches.partition_point(|stretch| stretch.stamp <= stamp).max(1);
         let Some(stretch) = self.stretches.get(next - 1) else { return stamp };
         let end_us = match self.stretches.get(next) {
@@ -294,7 +293,7 @@ impl SteadyClock {
     }
 
     /// The record that lets the next start continue the timer clock.
-    pub(in crate::broker) fn timer_anchor(&self, now: LogTime) -> ClockAnchor {
+    pub(crate) fn timer_anchor(&self, now: LogTime) -> ClockAnchor {
         ClockAnchor { timer_us: self.timer_us(), wall: WallTime(self.clock.wall_us()), log: now }
     }
 

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::Staging;
 use super::feature::{Slots, Uses};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, Wait};
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Interrupt, Wait};
 
 /// Work for the storage thread.
 pub trait Task: Send + 'static {
@@ -61,7 +61,7 @@ pub trait Task: Send + 'static {
 }
 
 /// Maximum items of a light task.
-pub(in crate::broker) const LIGHT_ITEMS: usize = 1000;
+pub(crate) const LIGHT_ITEMS: usize = 1000;
 
 /// Implements [`Task`] for types whose step is one expression:
 /// `impl Task for Type => Output { |task, cx, features| step; items }`.
@@ -70,15 +70,15 @@ macro_rules! tasks {
         |$this:pat_param, $cx:ident $(, $name:ident: $feature:ty)*| $step:expr; $($item:tt)*
     })*) => {$(
         #[allow(unused_parens, reason = "one feature is not a tuple")]
-        impl $crate::broker::staging::task::Task for $task {
+        impl $crate::staging::task::Task for $task {
             type Output = $output;
             type Uses<'a> = ($(&'a mut $feature),*);
 
             fn step(
                 &mut self,
-                $cx: &mut $crate::broker::staging::Staging<'_>,
+                $cx: &mut $crate::staging::Staging<'_>,
                 ($($name),*): Self::Uses<'_>,
-            ) -> Result<$output, $crate::broker::protocol::step::Interrupt> {
+            ) -> Result<$output, $crate::protocol::step::Interrupt> {
                 let $this = self;
                 $step
             }
@@ -88,7 +88,7 @@ macro_rules! tasks {
     )*};
 }
 
-pub(in crate::broker) use tasks;
+pub(crate) use tasks;
 
 /// What a feature tells a task that it has parked.
 pub type Wakeup = Box<dyn Any + Send>;
@@ -108,7 +108,7 @@ pub enum Release {
 
 /// How far a task got.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::broker) enum Progress {
+pub(crate) enum Progress {
     Blocked(Wait),
     Parked,
     Done(Release),
@@ -143,10 +143,10 @@ impl Progress {
 pub type AnyOutput = Box<dyn Any + Send>;
 
 /// The result of any task.
-pub(in crate::broker) type AnyResult = Result<AnyOutput, BrokerError>;
+pub(crate) type AnyResult = Result<AnyOutput, BrokerError>;
 
 /// Restores the type of a result. `T` must be the output type of its task.
-pub(crate) fn typed<T: 'static, E>(result: Result<AnyOutput, E>) -> Result<T, E> {
+pub fn typed<T: 'static, E>(result: Result<AnyOutput, E>) -> Result<T, E> {
     result.map(|output| *output.downcast().expect("the output has the type of its task"))
 }
 
@@ -162,14 +162,14 @@ impl Responder {
 }
 
 /// A task that is ready to be queued, with the receiving end of the channel for its result.
-pub(crate) struct Prepared {
-    pub(in crate::broker) task: AnyTask,
-    pub(in crate::broker) weight: usize,
-    pub(in crate::broker) result: oneshot::Receiver<AnyResult>,
+pub struct Prepared {
+    pub(crate) task: AnyTask,
+    pub(crate) weight: usize,
+    pub(crate) result: oneshot::Receiver<AnyResult>,
 }
 
 impl Prepared {
-    pub(crate) fn new<T: Task>(task: T) -> Prepared {
+    pub fn new<T: Task>(task: T) -> Prepared {
         let (weight, (sender, result)) = (task.weight(), oneshot::channel());
         Prepared { task: Call::boxed(task, Some(sender)), weight, result }
     }
@@ -179,7 +179,7 @@ impl Prepared {
 pub(crate) type Notice<T> = oneshot::Sender<T>;
 
 /// A task, its result and the channel for it.
-pub(in crate::broker) struct Call<T: Task> {
+pub(crate) struct Call<T: Task> {
     /// `None` after `shed`.
     task: Option<T>,
     result: Option<Result<T::Output, BrokerError>>,
@@ -187,7 +187,7 @@ pub(in crate::broker) struct Call<T: Task> {
 }
 
 impl<T: Task> Call<T> {
-    pub(in crate::broker) fn boxed(task: T, caller: Option<oneshot::Sender<AnyResult>>) -> AnyTask {
+    pub(crate) fn boxed(task: T, caller: Option<oneshot::Sender<AnyResult>>) -> AnyTask {
         Box::new(Call { task: Some(task), result: None, caller: caller.map(Responder) })
     }
 }
@@ -195,15 +195,15 @@ impl<T: Task> Call<T> {
 #[cfg(feature = "sim")]
 thread_local! {
     /// The task types that have run on this thread, while the simulator records them.
-    pub(in crate::broker) static STEPPED: std::cell::RefCell<Option<std::collections::BTreeSet<&'static str>>> =
+    pub(crate) static STEPPED: std::cell::RefCell<Option<std::collections::BTreeSet<&'static str>>> =
         const { std::cell::RefCell::new(None) };
 }
 
 /// A call of any task.
-pub(in crate::broker) type AnyTask = Box<dyn ErasedCall>;
+pub(crate) type AnyTask = Box<dyn ErasedCall>;
 
 /// A [`Call`] without its types.
-pub(in crate::broker) trait ErasedCall: Send {
+pub(crate) trait ErasedCall: Send {
     fn step(&mut self, cx: &mut Staging<'_>, slots: &mut Slots<'_>) -> Progress;
     fn wake(&mut self, wakeup: Wakeup) -> Progress;
     /// Replaces the result, if there is one.
@@ -220,7 +220,6 @@ pub(in crate::broker) trait ErasedCall: Send {
     /// Sends the result to the caller.
     fn complete(self: Box<Self>);
     /// Separates a task that has not run from the channel for its result.
-    #[cfg(feature = "unstable")]
     fn into_parts(self: Box<Self>) -> (Box<dyn Any + Send>, Option<Responder>);
 }
 
@@ -280,7 +279,6 @@ impl<T: Task> ErasedCall for Call<T> {
         }
     }
 
-    #[cfg(feature = "unstable")]
     fn into_parts(self: Box<Self>) -> (Box<dyn Any + Send>, Option<Responder>) {
         (Box::new(self.task.expect("the task has not run")), self.caller)
     }

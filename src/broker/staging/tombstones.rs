@@ -3,21 +3,20 @@
 //! The index finds a transaction id by partition id, and outlives the partition. Tombstones lead from a partition's name
 //! to its former ids, and replace its cursors. They are index entries themselves, so they need no table in memory.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::attribute::{Key, Owner, Predecessors, Tombstone, TombstonesUntil};
+use comb_storage::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
+use comb_storage::index::{IdHit, IdQuery, Lookup};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
+
 use super::Staging;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::{Partition, Queue, State};
-use crate::engine::machine::Machine;
-use crate::format::attribute::partitions::{Predecessors, Tombstone, TombstonesUntil};
-use crate::format::attribute::{Key, Owner};
-use crate::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use crate::index::search::IdQuery;
-use crate::index::{IdHit, Lookup};
-use crate::sorted::SharedSort as _;
-use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
+use crate::state::journal::DELTA_BYTES;
+use crate::state::{Partition, Queue, State};
 
 /// Maximum predecessors of a partition within the deduplication window. A push searches each of them, so a name that
 /// is reused more often keeps its partition.
-pub(in crate::broker) const PREDECESSORS_MAX: usize = 8;
+pub(crate) const PREDECESSORS_MAX: usize = 8;
 
 /// Maximum tombstones per run. A run's offsets start at its unique wall time multiplied by this.
 const TOMBSTONES_PER_RUN: usize = 256;
@@ -27,7 +26,7 @@ const SLACK_SECONDS: u64 = 60;
 
 /// Tombstones that are staged together with the removal of their partitions.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Tombstones {
+pub(crate) struct Tombstones {
     entries: Vec<Tombstone>,
     /// The longest id horizon of their queues.
     horizon_seconds: u64,
@@ -35,13 +34,7 @@ pub(in crate::broker) struct Tombstones {
 
 impl Tombstones {
     /// Adds those of a partition whose ids are still needed.
-    pub(in crate::broker) fn add(
-        &mut self,
-        state: &State,
-        queue: &Queue,
-        partition: &Partition,
-        now: LogTime,
-    ) {
+    pub(crate) fn add(&mut self, state: &State, queue: &Queue, partition: &Partition, now: LogTime) {
         let window = u64::from(queue.options.dedup_window_seconds);
         if window > 0 && partition.last_logged >= now.minus_seconds(window) {
             let key = Tombstone::name_key(state.log(), queue.id, &partition.name);
@@ -57,7 +50,7 @@ impl Tombstones {
     }
 
     /// The bytes of runs and of records that staging them takes.
-    pub(in crate::broker) fn cost(&self) -> (u64, u64) {
+    pub(crate) fn cost(&self) -> (u64, u64) {
         let runs = self.entries.len().div_ceil(TOMBSTONES_PER_RUN);
         let run_bytes = runs * RUN_HEADER_BYTES + self.entries.len() * BARE_BYTES;
         (run_bytes as u64, if runs == 0 { 0 } else { DELTA_BYTES })
@@ -66,14 +59,14 @@ impl Tombstones {
 
 impl Staging<'_> {
     /// Tombstones and the ids of removed partitions are needed if they were logged at or after this time.
-    pub(in crate::broker) fn tombstones_since(&self) -> Option<LogTime> {
+    pub(crate) fn tombstones_since(&self) -> Option<LogTime> {
         let mut horizons = self.state.attributes().of::<TombstonesUntil>(Owner::Log);
         let (longest, _) = horizons.rfind(|(_, until)| until.0 >= self.now)?;
         Some(self.now.minus_seconds(longest.id as u64))
     }
 
     /// The caller has checked that their `cost` fits.
-    pub(in crate::broker) fn stage_tombstones(&mut self, mut tombstones: Tombstones) {
+    pub(crate) fn stage_tombstones(&mut self, mut tombstones: Tombstones) {
         if tombstones.entries.is_empty() {
             return;
         }
@@ -116,7 +109,7 @@ impl Staging<'_> {
 
     /// The removed partitions with this name whose ids are in the queue's deduplication window. `partition` has the name
     /// now. If this adds lookups to `asked`, the result is incomplete.
-    pub(in crate::broker) fn predecessors(
+    pub(crate) fn predecessors(
         &self,
         queue: &Queue,
         name: &str,
@@ -149,7 +142,7 @@ impl Staging<'_> {
 
     /// A message with this id that was appended at or after `since` to the partition with this name or to a predecessor.
     /// Call `State::need_named` first. If this adds lookups to `asked`, the result is incomplete.
-    pub(in crate::broker) fn find_named(
+    pub(crate) fn find_named(
         &self,
         (queue, name): (&Queue, &str),
         hash: IdHash,
@@ -165,7 +158,7 @@ impl Staging<'_> {
     }
 
     /// The queue of a removed partition, and the `lease_digest` of the last batch that a group completed in it.
-    pub(in crate::broker) fn removed_cursor(
+    pub(crate) fn removed_cursor(
         &self,
         partition: PartitionId,
         group: &str,

@@ -10,13 +10,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use comb_storage::format::attribute::{Downtime, Owner, SuspendedExpiry};
+use comb_storage::io::Clock;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{Epoch, LogTime, QueueId, QueueOptions, WallTime};
+
 use super::journal::DELTA_BYTES;
 use super::{Partition, Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::delivery::{Downtime, SuspendedExpiry};
-use crate::io::Clock;
-use crate::sorted::SortedMap;
-use crate::types::{Epoch, LogTime, QueueId, QueueOptions, WallTime};
 
 /// Maximum number of gaps that are kept separately.
 const GAPS_MAX: usize = 32;
@@ -26,16 +26,16 @@ const GAP_BYTES: u64 = 20;
 
 /// Converts between log times and ages.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct AgeClock {
+pub(crate) struct AgeClock {
     downtime: Downtime,
     /// Messages created up to this stamp were stored before this process started.
     recovered_stamp: WallTime,
     /// Whether `downtime` is in the log.
     is_saved: bool,
     /// Whether a queue has a delay or an age limit. Until then nothing is written.
-    pub(in crate::broker) is_used: bool,
+    pub(crate) is_used: bool,
     /// For the queues with `completedRetentionBytes`: a size, and a time since which the queue has stored more than that.
-    pub(in crate::broker) size_cutoffs: SortedMap<QueueId, (u64, LogTime)>,
+    pub(crate) size_cutoffs: SortedMap<QueueId, (u64, LogTime)>,
     /// The latest deadline that was found to have passed.
     passed: AtomicU64,
 }
@@ -67,7 +67,7 @@ fn merge_gaps(gaps: &mut Vec<(LogTime, u64)>, now: LogTime) {
 impl AgeClock {
     /// Whether `deadline` is not after `now`. Use it if a response can show that without a record: a leader then commits
     /// its log time first, so that the deadline has also passed for the next leader (`docs/adr/0082`).
-    pub(in crate::broker) fn has_passed(&self, deadline: LogTime, now: LogTime) -> bool {
+    pub(crate) fn has_passed(&self, deadline: LogTime, now: LogTime) -> bool {
         if deadline <= now {
             self.note_passed(deadline);
         }
@@ -75,27 +75,27 @@ impl AgeClock {
     }
 
     /// Like `has_passed`, for a deadline that is known to have passed.
-    pub(in crate::broker) fn note_passed(&self, deadline: LogTime) {
+    pub(crate) fn note_passed(&self, deadline: LogTime) {
         self.passed.store(self.last_passed().max(deadline).0, Ordering::Relaxed);
     }
 
-    pub(in crate::broker) fn last_passed(&self) -> LogTime {
+    pub(crate) fn last_passed(&self) -> LogTime {
         LogTime(self.passed.load(Ordering::Relaxed))
     }
 
     /// The size of the downtime record, if it is needed and not yet staged.
-    pub(in crate::broker) fn unsaved_bytes(&self) -> Option<u64> {
+    pub(crate) fn unsaved_bytes(&self) -> Option<u64> {
         (self.is_used && !self.is_saved).then(|| DELTA_BYTES + GAP_BYTES * self.downtime.gaps.len() as u64)
     }
 
     /// The downtime record, which the caller must stage.
-    pub(in crate::broker) fn save(&mut self) -> Downtime {
+    pub(crate) fn save(&mut self) -> Downtime {
         self.is_saved = true;
         self.downtime.clone()
     }
 
     /// Measures the gap before this process start.
-    pub(in crate::broker) fn start(state: &State, clock: &Clock, epoch: Epoch, now: LogTime) -> AgeClock {
+    pub(crate) fn start(state: &State, clock: &Clock, epoch: Epoch, now: LogTime) -> AgeClock {
         let (boot_us, wall) = (clock.boot_us(), WallTime(clock.wall_us()));
         let mut downtime = Downtime { epoch, log_time: now, boot_us, wall, gaps: Vec::new() };
         if let Some(previous) = state.attributes.get::<Downtime>(Owner::Log) {
@@ -114,7 +114,7 @@ impl AgeClock {
     }
 
     /// Messages logged before the returned time are certainly older than `seconds`.
-    pub(in crate::broker) fn cutoff(&self, now: LogTime, seconds: u32) -> LogTime {
+    pub(crate) fn cutoff(&self, now: LogTime, seconds: u32) -> LogTime {
         let mut cutoff = i128::from(now.0) - i128::from(seconds) * 1_000_000;
         for (at, us) in self.downtime.gaps.iter().rev() {
             if cutoff >= i128::from(at.0) {
@@ -126,7 +126,7 @@ impl AgeClock {
     }
 
     /// The log time at which a delay ends that began at log time `logged` and wall time `created`.
-    pub(in crate::broker) fn deadline(&self, logged: LogTime, created: WallTime, delay_us: u64) -> LogTime {
+    pub(crate) fn deadline(&self, logged: LogTime, created: WallTime, delay_us: u64) -> LogTime {
         if created > self.recovered_stamp {
             return logged.plus_us(delay_us);
         }
@@ -134,7 +134,7 @@ impl AgeClock {
     }
 
     /// The same for a delay that began during the process start `epoch`.
-    pub(in crate::broker) fn deadline_in(
+    pub(crate) fn deadline_in(
         &self,
         epoch: Epoch,
         logged: LogTime,
@@ -158,11 +158,11 @@ impl AgeClock {
 }
 
 /// Copies go with their dead letters, lanes with their operations.
-pub(in crate::broker) fn is_swept(partition: &Partition) -> bool {
+pub(crate) fn is_swept(partition: &Partition) -> bool {
     partition.dead_letters_of().is_none() && partition.lane_of().is_none()
 }
 
-pub(crate) fn is_limited(options: &QueueOptions) -> bool {
+pub fn is_limited(options: &QueueOptions) -> bool {
     let gated = options.retention_seconds.max(options.completed_retention_seconds) > 0;
     options.max_wait_seconds > 0
         || options.completed_retention_bytes > 0
@@ -170,7 +170,7 @@ pub(crate) fn is_limited(options: &QueueOptions) -> bool {
 }
 
 /// Whether the age of messages matters in a client's queue.
-pub(in crate::broker) fn depends_on_age(queue: &Queue) -> bool {
+pub(crate) fn depends_on_age(queue: &Queue) -> bool {
     let options = &queue.options;
     let is_delayed = options.delayed_processing_seconds > 0 || options.window_buffer_seconds > 0;
     !queue.name.is_empty() && (is_delayed || is_limited(options))
@@ -178,15 +178,15 @@ pub(in crate::broker) fn depends_on_age(queue: &Queue) -> bool {
 
 /// Since when messages are kept.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct Cutoffs {
+pub(crate) struct Cutoffs {
     /// Older messages go.
-    pub(in crate::broker) all: Option<LogTime>,
+    pub(crate) all: Option<LogTime>,
     /// The age at which they do, in seconds.
-    pub(in crate::broker) max_age: Option<u32>,
+    pub(crate) max_age: Option<u32>,
     /// By the limit on how long they wait, which is the shorter one.
-    pub(in crate::broker) waits: bool,
+    pub(crate) waits: bool,
     /// Older messages go once every group has passed them. Nothing where `all` says as much.
-    pub(in crate::broker) completed: Option<LogTime>,
+    pub(crate) completed: Option<LogTime>,
 }
 
 /// The age at which a retention option removes messages, if it is in effect.
@@ -199,23 +199,18 @@ fn retention_limit(options: &QueueOptions, seconds: u32) -> Option<u32> {
 
 impl Cutoffs {
     /// The ages in seconds at which these options remove any message, and a completed one.
-    pub(in crate::broker) fn limits(options: &QueueOptions) -> (Option<u32>, Option<u32>) {
+    pub(crate) fn limits(options: &QueueOptions) -> (Option<u32>, Option<u32>) {
         let wait = (options.max_wait_seconds > 0).then_some(options.max_wait_seconds);
         let all = retention_limit(options, options.retention_seconds).into_iter().chain(wait).min();
         (all, retention_limit(options, options.completed_retention_seconds))
     }
 
-    pub(in crate::broker) fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
+    pub(crate) fn of(state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
         Cutoffs::under(&queue.options, state, queue, now)
     }
 
     /// The cutoffs that a queue would have with these options.
-    pub(in crate::broker) fn under(
-        options: &QueueOptions,
-        state: &State,
-        queue: &Queue,
-        now: LogTime,
-    ) -> Cutoffs {
+    pub(crate) fn under(options: &QueueOptions, state: &State, queue: &Queue, now: LogTime) -> Cutoffs {
         let age = retention_limit(options, options.retention_seconds);
         let (mut all, mut completed) = Cutoffs::limits(options);
         let measured = state.age.size_cutoffs.get(&queue.id);
@@ -248,12 +243,7 @@ impl Cutoffs {
     }
 
     /// Limits the cutoff that `completedRetentionBytes` asks for by the queue's hold.
-    pub(in crate::broker) fn by_size(
-        options: &QueueOptions,
-        state: &State,
-        cutoff: LogTime,
-        now: LogTime,
-    ) -> LogTime {
+    pub(crate) fn by_size(options: &QueueOptions, state: &State, cutoff: LogTime, now: LogTime) -> LogTime {
         match options.retention_sink_hold.is_empty() {
             true => cutoff,
             false => cutoff.min(state.age.cutoff(now, options.retention_sink_hold_max_seconds)),
@@ -261,7 +251,7 @@ impl Cutoffs {
     }
 
     /// The later one.
-    pub(in crate::broker) fn latest(&self) -> Option<LogTime> {
+    pub(crate) fn latest(&self) -> Option<LogTime> {
         self.all.max(self.completed)
     }
 }

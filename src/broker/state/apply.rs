@@ -5,16 +5,16 @@
 
 use std::fmt;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::attribute::Owner;
+use comb_storage::format::delta::{Cause, CursorDelta, CursorState, DeadLetterDef, PartitionDef, QueueDef};
+use comb_storage::types::{DeadLetterId, GroupId, Offset, PartitionId, QueueId, QueueOptions};
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use super::graveyard::{Grave, Letters};
 use super::names::Names;
 use super::{Partition, Queue, State, Touched, impossible};
-use crate::engine::machine::Impossible;
-use crate::format::attribute::Owner;
-use crate::format::delta::{Cause, CursorDelta, CursorState, DeadLetterDef, PartitionDef, QueueDef};
-use crate::types::{DeadLetterId, GroupId, Offset, PartitionId, QueueId, QueueOptions};
 
 impl State {
     /// The result of a record that refers to something unknown.

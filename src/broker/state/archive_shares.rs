@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::format::entry::Entry;
-use crate::format::ledger::Operation;
-use crate::index::runs::Run;
-use crate::types::{Offset, PartitionId, QueueId};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::ledger::Operation;
+use comb_storage::index::Run;
+use comb_storage::types::{Offset, PartitionId, QueueId};
 
 /// Maximum runs, and their approximate maximum size, that one round reads.
 const ROUND_RUNS: u64 = 1024;
@@ -123,11 +123,12 @@ impl ArchiveShares {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 mod tests {
+    use comb_storage::format::run::Packing;
+    use comb_storage::index::Place;
+    use comb_storage::io::sim::Chance;
+    use comb_storage::types::{FileNumber, IdHash, LogTime, MessageId, WallTime};
+
     use super::*;
-    use crate::format::run::Packing;
-    use crate::index::runs::Place;
-    use crate::io::sim::Chance;
-    use crate::types::{FileNumber, IdHash, LogTime, MessageId, WallTime};
 
     const PER_RUN: u64 = 20;
 

@@ -8,16 +8,15 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::attribute::{
+    Attribute, AttributeRecord, DeletedAt, Erasure, FormerName, Key, Owner, PreviousCommit, StoredAssignment,
+    Subscriber, Value,
+};
+use comb_storage::shards::Assignment;
+use comb_storage::types::{GroupId, PartitionId};
+
 use super::{Partition, State, Touched, impossible};
-use crate::engine::machine::Impossible;
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::attribute::erasure::{DeletedAt, Erasure};
-use crate::format::attribute::former_name::FormerName;
-use crate::format::attribute::previous_commit::PreviousCommit;
-use crate::format::attribute::shards::StoredAssignment;
-use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, Value};
-use crate::shards::Assignment;
-use crate::types::{GroupId, PartitionId};
 
 /// Maximum number of a deleted owner's attributes that are freed at a time.
 const FREE_BATCH: usize = 64;
@@ -94,7 +93,7 @@ impl Attributes {
     }
 
     /// The attribute that follows `previous`, ordered by kind and key.
-    pub(in crate::broker) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
+    pub(crate) fn after(&self, previous: Option<&AttributeRecord>) -> Option<AttributeRecord> {
         self.tables.range(previous.map_or(0, |record| record.kind)..).find_map(|(kind, table)| {
             let previous = previous.filter(|record| record.kind == *kind);
             let from = previous.map_or(Bound::Unbounded, |record| Bound::Excluded(record.key));
@@ -129,7 +128,7 @@ impl Attributes {
     }
 
     /// Frees the attributes of a deleted owner.
-    pub(in crate::broker) fn release(&mut self, owner: Owner) {
+    pub(crate) fn release(&mut self, owner: Owner) {
         self.free(keys(owner, owner));
     }
 
@@ -167,18 +166,18 @@ impl Attributes {
 
 impl State {
     #[inline]
-    pub(in crate::broker) fn erasure(&self) -> Option<Erasure> {
+    pub(crate) fn erasure(&self) -> Option<Erasure> {
         self.attributes.get(Owner::Log).copied()
     }
 
     /// The shard's number and map, if this log belongs to a deployment.
     #[inline]
-    pub(in crate::broker) fn assignment(&self) -> Option<&Arc<Assignment>> {
+    pub(crate) fn assignment(&self) -> Option<&Arc<Assignment>> {
         self.attributes.get::<StoredAssignment>(Owner::Log).map(|stored| &stored.0)
     }
 
     /// Whether a partition was deleted, and has had no push since.
-    pub(in crate::broker) fn is_deleted(&self, partition: &Partition) -> bool {
+    pub(crate) fn is_deleted(&self, partition: &Partition) -> bool {
         let deleted = self.attributes.get::<DeletedAt>(Owner::Partition(partition.id));
         deleted.is_some_and(|deleted| deleted.0 > partition.last_created)
     }
@@ -195,7 +194,7 @@ impl State {
         }
     }
 
-    pub(in crate::broker) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
+    pub(crate) fn store_attribute(&mut self, record: &AttributeRecord) -> Result<(), Impossible> {
         if record.kind == PreviousCommit::KIND {
             return Ok(());
         }

@@ -3,24 +3,24 @@
 
 use std::ops::Range;
 
+use comb_storage::format::attribute::{AttributeRecord, Audience, Key, Owner};
+use comb_storage::types::{Offset, PartitionId};
+
 use super::{Group, State};
-use crate::format::attribute::policy::Audience;
-use crate::format::attribute::{AttributeRecord, Key, Owner};
-use crate::types::{Offset, PartitionId};
 
 /// Marks that one measurement of lag examines. Messages under later marks count as lag.
 const COUNTED_MARKS: usize = 1024;
 
 /// The group in the mark of a lost message. No group has this name.
-pub(in crate::broker) const NOBODY: &str = "";
+pub(crate) const NOBODY: &str = "";
 
-pub(in crate::broker) fn audience_key(partition: PartitionId, first: Offset) -> Key {
+pub(crate) fn audience_key(partition: PartitionId, first: Offset) -> Key {
     Key::new(Owner::Partition(partition), first.0.into())
 }
 
 impl State {
     /// The marked ranges that begin within `firsts`, each with the name of its group.
-    pub(in crate::broker) fn audiences(
+    pub(crate) fn audiences(
         &self,
         partition: PartitionId,
         firsts: Range<Offset>,
@@ -32,7 +32,7 @@ impl State {
     }
 
     /// The marked range that contains an offset.
-    pub(in crate::broker) fn audience_at(
+    pub(crate) fn audience_at(
         &self,
         partition: PartitionId,
         offset: Offset,
@@ -42,23 +42,19 @@ impl State {
             .filter(|(range, _)| offset < range.end)
     }
 
-    pub(in crate::broker) fn has_marks(&self, partition: PartitionId) -> bool {
+    pub(crate) fn has_marks(&self, partition: PartitionId) -> bool {
         self.attributes.of::<Audience>(Owner::Partition(partition)).next().is_some()
     }
 
     /// The range of lost messages that contains an offset.
-    pub(in crate::broker) fn lost_at(&self, partition: PartitionId, offset: Offset) -> Option<Range<Offset>> {
+    pub(crate) fn lost_at(&self, partition: PartitionId, offset: Offset) -> Option<Range<Offset>> {
         (self.attributes.count::<Audience>() > 0).then_some(())?;
         self.audience_at(partition, offset).filter(|(_, name)| *name == NOBODY).map(|(range, _)| range)
     }
 
     /// The records that mark messages as lost, and take them out of other marks. There are none for a partition that is not
     /// in memory, or that no group reads.
-    pub(in crate::broker) fn marks_of_loss(
-        &self,
-        id: PartitionId,
-        lost: Range<Offset>,
-    ) -> Vec<AttributeRecord> {
+    pub(crate) fn marks_of_loss(&self, id: PartitionId, lost: Range<Offset>) -> Vec<AttributeRecord> {
         let is_named = |queue| self.queues.get(&queue).is_some_and(|queue| !queue.name.is_empty());
         let read = self.resident(id).filter(|it| it.dead_letters_of().is_none() && is_named(it.queue));
         let Some(lost) = read.map(|it| lost.start.max(it.start)..lost.end).filter(|it| !it.is_empty()) else {
@@ -84,7 +80,7 @@ impl State {
     }
 
     /// How many of `batch` messages from `next` on come before the first one for another group.
-    pub(in crate::broker) fn addressed_to(
+    pub(crate) fn addressed_to(
         &self,
         partition: PartitionId,
         group: &Group,
@@ -97,12 +93,7 @@ impl State {
     }
 
     /// How many messages from `next` on are for other groups, and how many marks were examined.
-    pub(in crate::broker) fn count_foreign(
-        &self,
-        partition: PartitionId,
-        group: &str,
-        next: Offset,
-    ) -> (u64, usize) {
+    pub(crate) fn count_foreign(&self, partition: PartitionId, group: &str, next: Offset) -> (u64, usize) {
         let first = self.audience_at(partition, next).map_or(next, |(range, _)| range.start);
         let marks = self.audiences(partition, first..Offset(u64::MAX)).take(COUNTED_MARKS);
         marks.fold((0, 0), |(messages, marks), (range, name)| {
@@ -114,12 +105,7 @@ impl State {
 
     /// The newest unmarked message from `next` to `newest`, or else `next`. A replay never supersedes a value that a
     /// conflating group has not read.
-    pub(in crate::broker) fn newest_unmarked(
-        &self,
-        partition: PartitionId,
-        next: Offset,
-        newest: Offset,
-    ) -> Offset {
+    pub(crate) fn newest_unmarked(&self, partition: PartitionId, next: Offset, newest: Offset) -> Offset {
         let mut end = newest.next();
         for (range, _) in self.audiences(partition, Offset(0)..end).rev() {
             if range.end < end || end <= next {

@@ -9,21 +9,22 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use comb_storage::format::attribute::Subscriber;
+use comb_storage::format::delta::{CursorState, StartPolicy};
+use comb_storage::format::run::RunHeader;
+use comb_storage::format::subscription::{Subscription, group_hash};
+use comb_storage::index::{Lookup, RUNS_PER_LOOKUP};
+use comb_storage::types::{GroupId, Offset, PartitionId, WallTime};
+
 use super::registration::targets;
 use super::{Group, Partition, Queue, State};
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::delta::{CursorState, StartPolicy};
-use crate::format::run::RunHeader;
-use crate::format::subscription::{Subscription, group_hash};
-use crate::index::{Lookup, RUNS_PER_LOOKUP};
-use crate::types::{GroupId, Offset, PartitionId, WallTime};
 
 /// Shown for a subscription from format version 1, which stored no name, until its group pops again.
 const UNKNOWN_NAME: &str = "(unknown)";
 
 /// A consumer group that receives the messages of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::broker) enum Consumer {
+pub(crate) enum Consumer {
     Registered(GroupId),
     /// Its next pop registers it, starting at `since`.
     Subscribed {
@@ -34,14 +35,14 @@ pub(in crate::broker) enum Consumer {
 
 impl Consumer {
     /// Its id, if it is registered.
-    pub(in crate::broker) fn id(self) -> Option<GroupId> {
+    pub(crate) fn id(self) -> Option<GroupId> {
         if let Consumer::Registered(id) = self { Some(id) } else { None }
     }
 }
 
 impl State {
     /// Every group that receives the messages of a queue.
-    pub(in crate::broker) fn consumers(&self, queue: &Queue) -> impl Iterator<Item = Consumer> {
+    pub(crate) fn consumers(&self, queue: &Queue) -> impl Iterator<Item = Consumer> {
         queue.groups.values().copied().map(Consumer::Registered).chain(self.subscribers(queue))
     }
 
@@ -74,7 +75,7 @@ impl State {
     }
 
     /// A consumer's name and start position.
-    pub(in crate::broker) fn describe(&self, consumer: Consumer) -> Option<(Arc<str>, StartPolicy)> {
+    pub(crate) fn describe(&self, consumer: Consumer) -> Option<(Arc<str>, StartPolicy)> {
         match consumer {
             Consumer::Registered(id) => {
                 self.groups.get(&id).map(|group| (Arc::clone(&group.name), group.start))
@@ -90,11 +91,7 @@ impl State {
     }
 
     /// The cursor from which a consumer's next pop reads. A deleted group needs nothing, so it is at the end.
-    pub(in crate::broker) fn position(
-        &self,
-        partition: &Partition,
-        consumer: Consumer,
-    ) -> Result<CursorState, Lookup> {
+    pub(crate) fn position(&self, partition: &Partition, consumer: Consumer) -> Result<CursorState, Lookup> {
         let next = match consumer {
             Consumer::Registered(id) => match self.groups.get(&id) {
                 Some(group) => return self.cursor_or_seed(partition, group),
@@ -133,11 +130,7 @@ impl State {
     }
 
     /// The lowest offset that any consumer needs. A queue without registered groups keeps everything for the first.
-    pub(in crate::broker) fn first_needed(
-        &self,
-        queue: &Queue,
-        partition: &Partition,
-    ) -> Result<Offset, Lookup> {
+    pub(crate) fn first_needed(&self, queue: &Queue, partition: &Partition) -> Result<Offset, Lookup> {
         if queue.groups.is_empty() {
             return Ok(partition.start);
         }

@@ -8,13 +8,13 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
-use crate::chunked::Chunked;
-use crate::format::delta::{CursorState, Lease};
-use crate::sharded::{ShardedTable, mix};
-use crate::types::{GroupId, LogTime, Offset, PartitionId};
+use comb_storage::chunked::Chunked;
+use comb_storage::format::delta::{CursorState, Lease};
+use comb_storage::sharded::{ShardedTable, mix};
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId};
 
 /// A cursor's name.
-pub type CursorKey = (PartitionId, GroupId);
+pub(crate) type CursorKey = (PartitionId, GroupId);
 
 /// Partition and offset in halves, group. No padding.
 type Idle = [u32; 5];
@@ -146,7 +146,7 @@ const SLOT_BYTES: u64 = 10;
 
 impl Cursors {
     /// The memory of a cursor that has a lease, a failure or a settled batch.
-    pub(in crate::broker) const FULL_BYTES: u64 = size_of::<(CursorKey, CursorState)>() as u64 + SLOT_BYTES;
+    pub(crate) const FULL_BYTES: u64 = size_of::<(CursorKey, CursorState)>() as u64 + SLOT_BYTES;
 
     pub(super) fn memory_bytes(&self) -> u64 {
         self.full_len() as u64 * Self::FULL_BYTES
@@ -189,13 +189,13 @@ impl Cursors {
 
     /// Cursors that are numbers.
     #[must_use]
-    pub fn idle_len(&self) -> usize {
+    pub(crate) fn idle_len(&self) -> usize {
         self.idle.rows.len()
     }
 
     /// Cursors that know more.
     #[must_use]
-    pub fn full_len(&self) -> usize {
+    pub(crate) fn full_len(&self) -> usize {
         self.full.rows.len()
     }
 
@@ -213,13 +213,13 @@ impl Cursors {
 
     /// The cursor at a position among those that are numbers.
     #[must_use]
-    pub fn idle_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
+    pub(crate) fn idle_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
         self.idle.rows.get(position).map(|row| (key_of(row), state_of(row)))
     }
 
     /// The cursor at a position among those that know more.
     #[must_use]
-    pub fn full_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
+    pub(crate) fn full_at(&self, position: usize) -> Option<(CursorKey, CursorState)> {
         self.full.rows.get(position).copied()
     }
 }
@@ -232,11 +232,11 @@ pub(crate) fn live_lease(cursor: &CursorState, now: LogTime) -> Option<Lease> {
 #[cfg(test)]
 #[expect(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use comb_storage::format::delta::Lease;
+    use comb_storage::types::{LeaseId, LogTime};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::format::delta::Lease;
-    use crate::types::{LeaseId, LogTime};
 
     fn state(next: u64, leased: bool) -> CursorState {
         let lease = leased.then_some(Lease { id: LeaseId(7), end: Offset(next), expires: LogTime(9) });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::FileNumber;
+use comb_storage::types::FileNumber;
 
 /// Inclusive ranges of segments, by their first. Adjacent ranges are merged, so there are few.
 #[derive(Debug, Default)]

@@ -18,36 +18,33 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
+use comb_storage::engine::Machine as _;
+use comb_storage::format::attribute::id_times::IdTimes;
+use comb_storage::format::attribute::{
+    AttributeRecord, Audience, ContractVersion, KeyChange, Owner, Parity, PreviousCommit, RestoredTimers,
+};
+use comb_storage::format::delta::{
+    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
+};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::envelope::KeyId;
+use comb_storage::format::ledger::{Effect, LedgerDelta, Operation, Place as MessagePlace, Settlement};
+use comb_storage::format::record::{Record, Records};
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::format::run::{Packing, RunForm, RunHeader};
+use comb_storage::format::stream::{Query, StateId, name_key, query_key};
+use comb_storage::format::timer::Timer;
+use comb_storage::index::Place;
+use comb_storage::types::{
+    BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
+    PartitionId, QueueId, QueueOptions, SALVAGED_PREFIX, WallTime,
+};
+
 use super::State;
 use super::key_ranges::change_at;
 use super::ledger::archive_options;
 use super::rows::Row;
 use super::store::offline::load_named;
-use crate::engine::machine::Machine as _;
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::encryption::KeyChange;
-use crate::format::attribute::id_times::IdTimes;
-use crate::format::attribute::lost_interval::RestoredTimers;
-use crate::format::attribute::parity::Parity;
-use crate::format::attribute::policy::Audience;
-use crate::format::attribute::previous_commit::PreviousCommit;
-use crate::format::attribute::{AttributeRecord, Owner};
-use crate::format::delta::{
-    Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, PartitionDef, QueueDef, StartPolicy,
-};
-use crate::format::entry::Entry;
-use crate::format::envelope::KeyId;
-use crate::format::ledger::{Effect, LedgerDelta, Operation, Place as MessagePlace, Settlement};
-use crate::format::record::{Record, Records};
-use crate::format::row::{RowRecord, Space};
-use crate::format::run::{Packing, RunForm, RunHeader};
-use crate::format::stream::{Query, StateId, name_key, query_key};
-use crate::format::timer::Timer;
-use crate::index::runs::Place;
-use crate::types::{
-    BLOCK_BYTES, DEFAULT_PARTITION, DeadLetterId, FileNumber, GroupId, IdHash, LogTime, MessageId, Offset,
-    PartitionId, QueueId, QueueOptions, SALVAGED_PREFIX, WallTime,
-};
 
 /// The partition of the dead letters whose records are lost.
 const LETTERS_PARTITION: &str = "salvaged-dead-letters";

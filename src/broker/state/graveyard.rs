@@ -14,17 +14,18 @@
 
 use std::collections::BTreeSet;
 
+use comb_storage::format::table::IdSet;
+use comb_storage::types::{DeadLetterId, GroupId, PartitionId, WallTime};
+
 use super::State;
 use super::store::loads::PartitionWalk;
-use crate::format::table::ids::IdSet;
-use crate::types::{DeadLetterId, GroupId, PartitionId, WallTime};
 
 /// Keys of dead letters.
-pub(in crate::broker) type Letters = BTreeSet<(WallTime, DeadLetterId)>;
+pub(crate) type Letters = BTreeSet<(WallTime, DeadLetterId)>;
 
 /// The remains of one queue or group.
 #[derive(Debug)]
-pub(in crate::broker) struct Grave {
+pub(crate) struct Grave {
     /// Partitions of the queue that are not open yet.
     partitions: PartitionWalk,
     /// Whether they stay: only cursors go.
@@ -42,7 +43,7 @@ pub(in crate::broker) struct Grave {
 
 impl Grave {
     /// Of a queue: its partitions, the internal ones of its groups, its groups and the keys of its dead letters.
-    pub(in crate::broker) fn of_queue(
+    pub(crate) fn of_queue(
         partitions: IdSet,
         internal: Vec<PartitionId>,
         groups: Vec<GroupId>,
@@ -71,7 +72,7 @@ impl Grave {
 
 impl State {
     /// Frees at most `most` cursors, partitions and dead letters of deleted queues. Whether there are more.
-    pub fn free_some(&mut self, most: usize) -> bool {
+    pub(crate) fn free_some(&mut self, most: usize) -> bool {
         let mut left = most;
         while left > 0 {
             let Some(mut grave) = self.graveyard.pop() else { break };
@@ -89,13 +90,13 @@ impl State {
     }
 
     /// Dead letters of deleted queues that are still in the tables.
-    pub(in crate::broker) fn buried_letters(&self) -> usize {
+    pub(crate) fn buried_letters(&self) -> usize {
         self.graveyard.iter().map(|grave| grave.letters.len()).sum()
     }
 
     /// Whether deleted queues left something that is to be freed.
     #[must_use]
-    pub fn has_remains(&self) -> bool {
+    pub(crate) fn has_remains(&self) -> bool {
         !self.graveyard.is_empty() || self.attributes.has_orphans()
     }
 

@@ -3,10 +3,11 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use comb_storage::format::delta::{GroupDef, StartPolicy};
+use comb_storage::types::{GroupId, PartitionId, QueueId, WallTime};
+
 use super::Table;
 use super::slack::Slack;
-use crate::format::delta::{GroupDef, StartPolicy};
-use crate::types::{GroupId, PartitionId, QueueId, WallTime};
 
 /// A consumer group of a queue.
 #[derive(Clone, Debug)]
@@ -32,9 +33,9 @@ pub struct Group {
 }
 
 impl Group {
-    pub(in crate::broker) const STARTING: WallTime = WallTime(0);
+    pub(crate) const STARTING: WallTime = WallTime(0);
     /// The format version from which a record can have that time.
-    pub(in crate::broker) const STARTING_VERSION: u16 = 7;
+    pub(crate) const STARTING_VERSION: u16 = 7;
 
     pub(super) fn new(def: &GroupDef<'_>) -> Group {
         Group {
@@ -51,7 +52,7 @@ impl Group {
     }
 
     /// Whether its first positions are still being decided (`delivery::starts`). `created` is set when that is done.
-    pub(in crate::broker) fn is_starting(&self) -> bool {
+    pub(crate) fn is_starting(&self) -> bool {
         self.created == Group::STARTING
     }
 }

@@ -5,21 +5,19 @@
 
 use std::sync::Arc;
 
+use comb_storage::enum_table;
+use comb_storage::format::attribute::{
+    Audience, FIELDS, FormerCounts, FormerName, GroupControls, Owner, PolicyDefinition, Predecessors,
+};
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{QUERIES, Query};
+use comb_storage::format::timer::{Timer, row_key, schedule_key};
+use comb_storage::types::{Offset, PartitionId, QueueOptions, WallTime};
+
 use super::registration::targets;
 use super::{Queue, State};
 use crate::auth::QueueScope;
-use crate::format::attribute::Owner;
-use crate::format::attribute::controls::GroupControls;
-use crate::format::attribute::dispatch::FormerCounts;
-use crate::format::attribute::former_name::FormerName;
-use crate::format::attribute::partitions::Predecessors;
-use crate::format::attribute::policy::Audience;
-use crate::format::attribute::policy_definition::{FIELDS, PolicyDefinition};
-use crate::format::delta::StartPolicy;
-use crate::format::row::Space;
-use crate::format::stream::{QUERIES, Query};
-use crate::format::timer::{Timer, row_key, schedule_key};
-use crate::types::{Offset, PartitionId, QueueOptions, WallTime, enum_table};
 
 enum_table! {
     /// A part of the state of a queue.
@@ -193,13 +191,6 @@ pub fn only_recipient(state: &State, partition: PartitionId, offset: Offset) -> 
     state.audience_at(partition, offset).map(|(_, group)| group)
 }
 
-/// The messages of a loaded partition from `next` on, without those that were replayed only to another group.
-#[must_use]
-pub fn unfinished_messages(state: &State, partition: PartitionId, group: &str, next: Offset) -> u64 {
-    let end = state.partitions.get(&partition).map_or(next, |it| it.next);
-    end.0.saturating_sub(next.0 + state.count_foreign(partition, group, next).0)
-}
-
 fn changed_options(queue: &Queue) -> usize {
     let defaults = [QueueOptions::configured(), QueueOptions::created_on_use()];
     let changed = FIELDS.iter().filter(|field| defaults.iter().all(|it| (field.differs)(it, &queue.options)));
@@ -208,9 +199,10 @@ fn changed_options(queue: &Queue) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::format::attribute::kind_names;
+    use comb_storage::format::delta::Delta;
+
     use super::*;
-    use crate::format::attribute::kind_names;
-    use crate::format::delta::Delta;
 
     /// The attributes that describe the log or the daemon, or queues that are deleted or not stored.
     const OF_NO_QUEUE: &str = "deletedEncrypted downtime ephemeralQueue erasure historySince label lookupPeriod \
@@ -274,7 +266,10 @@ mod tests {
         listed.sort_unstable();
         known.sort_unstable();
         assert_eq!(listed, known, "add a new kind to a part, which `export` and `replay` then report");
-        assert_eq!(part_of_delta(&Delta::TracesGone(crate::types::WallTime(0))), Some(QueuePart::Traces));
+        assert_eq!(
+            part_of_delta(&Delta::TracesGone(comb_storage::types::WallTime(0))),
+            Some(QueuePart::Traces)
+        );
         assert_eq!(Space::ALL.iter().flat_map(|space| parts_of_rows(*space)).count(), 3);
     }
 }

@@ -3,21 +3,20 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::pop::Source;
-use crate::engine::commit::Engine;
-use crate::engine::extraction::{Extraction, SegmentNews};
-use crate::engine::tier::Tier;
-use crate::format::alike::Batch;
-use crate::format::attribute::AttributeRecord;
-use crate::format::delta::Delta;
-use crate::format::row::RowRecord;
-use crate::format::run::RunHeader;
-use crate::index::runs::{Place, Run};
-use crate::io::Ring;
-use crate::meters::Meters;
-use crate::types::{FileNumber, LogTime, Seq};
+pub(crate) use comb_storage::engine::Room as Fit;
+use comb_storage::engine::extraction::{Extraction, SegmentNews};
+use comb_storage::engine::{Engine, Tier};
+use comb_storage::format::alike::Batch;
+use comb_storage::format::attribute::AttributeRecord;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::row::RowRecord;
+use comb_storage::format::run::RunHeader;
+use comb_storage::index::{Place, Run};
+use comb_storage::io::Ring;
+use comb_storage::meters::Meters;
+use comb_storage::types::{FileNumber, LogTime, Seq};
 
-pub use crate::engine::staging::Room as Fit;
+use crate::protocol::pop::Source;
 
 /// Declares or implements the methods of [`Journal`] that work on whole segments. Each forwards to the method of `Engine`
 /// with the same name, where it is documented. Only the storage thread calls them, so the journals of unit tests, which
@@ -115,7 +114,7 @@ pub(crate) trait Journal {
 }
 
 /// An upper bound of the encoded size of a record without its variable-length fields, for use with `Journal::fits`.
-pub const DELTA_BYTES: u64 = 256;
+pub(crate) const DELTA_BYTES: u64 = 256;
 
 impl<R: Ring> Journal for Engine<R> {
     segment_methods!(forward);

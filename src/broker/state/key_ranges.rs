@@ -3,37 +3,37 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use comb_storage::format::attribute::{Key, KeyChange, Owner};
+use comb_storage::format::envelope::KeyId;
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{STATE, StateId};
+use comb_storage::format::timer::Timer;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{Offset, PartitionId};
+
 use super::rows::Row;
 use super::{Partition, State};
-use crate::format::attribute::encryption::KeyChange;
-use crate::format::attribute::{Key, Owner};
-use crate::format::envelope::KeyId;
-use crate::format::row::Space;
-use crate::format::stream::{STATE, StateId};
-use crate::format::timer::Timer;
-use crate::sorted::SortedSet;
-use crate::types::{Offset, PartitionId};
 
 /// Maximum rows or partitions that one slice of a `KeySearch` examines.
-pub(in crate::broker) const SEARCHED_PER_STEP: usize = 2048;
+pub(crate) const SEARCHED_PER_STEP: usize = 2048;
 
 /// The tables whose rows can be encrypted, with the prefix of those rows.
 const ROWS: [(Space, &[u8]); 2] = [(Space::Timers, &[]), (Space::Streams, STATE)];
 
 /// The attribute key of a `KeyChange`.
-pub(in crate::broker) fn change_at(partition: PartitionId, offset: Offset) -> Key {
+pub(crate) fn change_at(partition: PartitionId, offset: Offset) -> Key {
     Key::new(Owner::Partition(partition), offset.0.into())
 }
 
 impl State {
     /// The key of the message at an offset. At the end of a partition, it is that of the last message.
-    pub(in crate::broker) fn key_at(&self, partition: PartitionId, offset: Offset) -> Option<KeyId> {
+    pub(crate) fn key_at(&self, partition: PartitionId, offset: Offset) -> Option<KeyId> {
         let (at, change) = self.attributes.range::<KeyChange>(..=change_at(partition, offset)).next_back()?;
         change.0.filter(|_| at.owner == Owner::Partition(partition))
     }
 
     /// The encrypted parts of a range of offsets, in order.
-    pub(in crate::broker) fn key_ranges(
+    pub(crate) fn key_ranges(
         &self,
         partition: PartitionId,
         Range { start, end }: Range<Offset>,
@@ -96,7 +96,7 @@ impl State {
 /// Data can move during the search. Timers are examined before the partitions that they fire into, and the summaries of
 /// the partitions on disk both before and after the partitions in memory.
 #[derive(Debug)]
-pub(in crate::broker) struct KeySearch {
+pub(crate) struct KeySearch {
     unused: SortedSet<(KeyId, String)>,
     next: Unexamined,
 }
@@ -110,12 +110,12 @@ enum Unexamined {
 }
 
 impl KeySearch {
-    pub(in crate::broker) fn new(unused: SortedSet<(KeyId, String)>) -> KeySearch {
+    pub(crate) fn new(unused: SortedSet<(KeyId, String)>) -> KeySearch {
         KeySearch { unused, next: Unexamined::Rows(0, None) }
     }
 
     /// Examines one slice. After the last one, it returns the keys and queues for which it has found no data.
-    pub(in crate::broker) fn advance(&mut self, state: &State) -> Option<&SortedSet<(KeyId, String)>> {
+    pub(crate) fn advance(&mut self, state: &State) -> Option<&SortedSet<(KeyId, String)>> {
         let KeySearch { unused, next } = self;
         if unused.is_empty() {
             return Some(unused);

@@ -1,16 +1,16 @@
 //! The cursors that each lease covers.
 
+use comb_storage::sharded::{ShardedTable, mix};
+use comb_storage::types::{GroupId, LeaseId};
 use smallvec::SmallVec;
 
 use super::cursors::CursorKey;
-use crate::sharded::{ShardedTable, mix};
-use crate::types::{GroupId, LeaseId};
 
 type LeasedCursors = SmallVec<[CursorKey; 1]>;
 
 /// The leases that some cursor carries, live or expired.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Leases(ShardedTable<(LeaseId, LeasedCursors)>);
+pub(crate) struct Leases(ShardedTable<(LeaseId, LeasedCursors)>);
 
 /// The daemon assigns lease ids, so a client cannot choose ones that collide.
 fn hash(lease: LeaseId) -> u64 {
@@ -24,15 +24,15 @@ fn has_group(cursors: &[CursorKey], group: GroupId) -> bool {
 impl Leases {
     /// The cursors of a lease. `None` if no cursor has it.
     #[inline]
-    pub(in crate::broker) fn get(&self, lease: &LeaseId) -> Option<&[CursorKey]> {
+    pub(crate) fn get(&self, lease: &LeaseId) -> Option<&[CursorKey]> {
         Some(&self.0.find(hash(*lease), |(id, _)| id == lease)?.1)
     }
 
-    pub(in crate::broker) fn iter(&self) -> impl Iterator<Item = (LeaseId, &[CursorKey])> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (LeaseId, &[CursorKey])> {
         self.0.iter().map(|(id, cursors)| (*id, cursors.as_slice()))
     }
 
-    pub(in crate::broker) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
@@ -70,19 +70,20 @@ pub(super) struct Removal {
 
 #[cfg(test)]
 impl Leases {
-    pub(in crate::broker) fn contains_key(&self, lease: &LeaseId) -> bool {
+    pub(crate) fn contains_key(&self, lease: &LeaseId) -> bool {
         self.get(lease).is_some()
     }
 
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::types::PartitionId;
+
     use super::*;
-    use crate::types::PartitionId;
 
     #[test]
     fn a_lease_exists_until_its_last_cursor_is_removed() {

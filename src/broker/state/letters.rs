@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
+use comb_storage::engine::{ReasonPlace, ReasonTotals, StoredReason};
+use comb_storage::format::delta::DeadLetterDef;
+use comb_storage::format::reason;
+use comb_storage::types::{DeadLetterId, GroupId, Offset, PartitionId, WallTime};
 use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use super::slack::Slack;
-use crate::engine::reasons::{ReasonPlace, ReasonTotals, StoredReason};
-use crate::format::delta::DeadLetterDef;
-use crate::format::reason;
-use crate::types::{DeadLetterId, GroupId, Offset, PartitionId, WallTime};
 
 /// Orders dead letters by when they failed.
 pub type LetterKey = (WallTime, DeadLetterId);
@@ -86,7 +86,7 @@ impl DeadLetter {
         }
     }
 
-    pub(in crate::broker) fn key(&self) -> LetterKey {
+    pub(crate) fn key(&self) -> LetterKey {
         (self.failed, self.id)
     }
 }
@@ -149,7 +149,7 @@ impl DeadLetters {
     }
 
     /// The number of dead letters that came from a partition.
-    pub(in crate::broker) fn count_from(&self, partition: PartitionId) -> u32 {
+    pub(crate) fn count_from(&self, partition: PartitionId) -> u32 {
         self.counts_by_partition.get(&partition).copied().unwrap_or(0)
     }
 
@@ -168,7 +168,7 @@ impl DeadLetters {
     }
 
     /// The offsets of the copies in a range of a partition, in order.
-    pub(in crate::broker) fn copies_in(
+    pub(crate) fn copies_in(
         &self,
         id: PartitionId,
         range: &Range<Offset>,
@@ -176,7 +176,7 @@ impl DeadLetters {
         self.by_copy.range((id, range.start)..(id, range.end)).map(|((_, offset), _)| *offset)
     }
 
-    pub(in crate::broker) fn reasons(&self) -> &ReasonTable {
+    pub(crate) fn reasons(&self) -> &ReasonTable {
         &self.reasons
     }
 
@@ -188,14 +188,14 @@ impl DeadLetters {
     }
 
     /// Estimates the heap bytes, including reasons, in constant time.
-    pub(in crate::broker) fn heap_bytes(&self) -> u64 {
+    pub(crate) fn heap_bytes(&self) -> u64 {
         let hashed = self.by_id.allocation_size() + self.counts_by_partition.allocation_size();
         (self.len() * TREE_BYTES + hashed + self.reasons.heap_bytes()) as u64
     }
 
     /// The entries of the indexes, for tests that compare states.
     #[cfg(test)]
-    pub(in crate::broker) fn index_entries(&self) -> Vec<String> {
+    pub(crate) fn index_entries(&self) -> Vec<String> {
         let origins = self.by_origin.iter().map(|entry| format!("{entry:?}"));
         let counts = self.counts_by_partition.iter().map(|entry| format!("from {entry:?}"));
         let ids = self.by_id.iter().map(|entry| format!("{entry:?}"));
@@ -220,7 +220,7 @@ impl Slack for DeadLetters {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::broker) struct ReasonTable {
+pub(crate) struct ReasonTable {
     stored: HashMap<DeadLetterId, StoredReason>,
     /// Heap bytes of all `DeadLetter::error` texts.
     text_bytes: usize,
@@ -240,16 +240,16 @@ pub(super) fn long_reason_bytes(text: &str) -> u64 {
 
 impl ReasonTable {
     /// The location of a reason. `None` if `DeadLetter::error` is the whole reason.
-    pub(in crate::broker) fn get(&self, id: DeadLetterId) -> Option<&StoredReason> {
+    pub(crate) fn get(&self, id: DeadLetterId) -> Option<&StoredReason> {
         self.stored.get(&id)
     }
 
     /// Identifies the whole reason, which can be empty or too long for a URL.
-    pub(in crate::broker) fn hash(&self, letter: &DeadLetter) -> u128 {
+    pub(crate) fn hash(&self, letter: &DeadLetter) -> u128 {
         self.get(letter.id).map_or_else(|| reason::hash(letter.error.as_bytes()), StoredReason::hash)
     }
 
-    pub(in crate::broker) fn totals(&self) -> ReasonTotals {
+    pub(crate) fn totals(&self) -> ReasonTotals {
         self.totals
     }
 

@@ -3,16 +3,15 @@
 //! The operator repeats such a change after the start. Nothing that cannot be undone may happen under the earlier setting
 //! before that.
 
+use comb_storage::engine::Machine as _;
+use comb_storage::format::attribute::{
+    AUTO_PARTITIONS_MAX, AttributeRecord, EACH, FormerCounts, GroupControls, Owner, Pause, SuspendedExpiry,
+};
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use smol_str::SmolStr;
 
 use super::age::{Cutoffs, is_limited};
 use super::{Queue, State};
-use crate::engine::machine::Machine as _;
-use crate::format::attribute::controls::{GroupControls, Pause};
-use crate::format::attribute::delivery::SuspendedExpiry;
-use crate::format::attribute::dispatch::{AUTO_PARTITIONS_MAX, EACH, FormerCounts};
-use crate::format::attribute::{AttributeRecord, Owner};
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 
 /// How long the daemon runs before messages expire again. A longer time could fill the disk.
 const SUSPENSION_SECONDS: u64 = 3600;

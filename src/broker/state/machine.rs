@@ -1,19 +1,16 @@
 //! The state as the engine sees it: applying records and runs, verification and snapshots.
 
+use comb_storage::engine::{Impossible, Machine, ReasonPlace, SnapshotCursor, StoredReason};
+use comb_storage::format::attribute::AttributeRecord;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::index::{IndexInfo, SpanRow};
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::format::run::{RunForm, RunHeader};
+use comb_storage::format::table::{SpanList, StoredSpan, TableFile};
+use comb_storage::index::{Place, Span, Spans};
+use comb_storage::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset, PartitionId};
+
 use super::{State, Touched, impossible, snapshot};
-use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
-use crate::engine::reasons::{ReasonPlace, StoredReason};
-use crate::format::attribute::AttributeRecord;
-use crate::format::delta::Delta;
-use crate::format::index::{IndexInfo, SpanRow};
-use crate::format::row::{RowRecord, Space};
-use crate::format::run::{RunForm, RunHeader};
-use crate::format::table::manifest::{SpanList, TableFile};
-use crate::format::table::row::StoredSpan;
-use crate::index::runs::Place;
-use crate::index::spans::{Span, Spans};
-use crate::types::PartitionId;
-use crate::types::{DeadLetterId, FileNumber, IdHash, LogId, MessageId, Offset};
 
 impl Machine for State {
     fn apply(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {

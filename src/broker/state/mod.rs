@@ -13,59 +13,74 @@ pub(crate) mod archive_shares;
 pub(crate) mod attributes;
 pub(super) mod audiences;
 pub(super) mod consumers;
-pub mod cursors;
+pub(crate) mod cursors;
 mod dropped;
-#[cfg(feature = "unstable")]
 pub(crate) mod gap_replay;
 mod graveyard;
 mod groups;
-#[cfg(feature = "unstable")]
 pub(crate) mod inventory;
-pub mod journal;
+pub(crate) mod journal;
 pub(super) mod key_ranges;
 mod leases;
-pub mod ledger;
+pub(crate) mod ledger;
 pub(crate) mod letters;
-#[cfg(feature = "unstable")]
 pub(crate) mod lost_settings;
 mod machine;
 pub(super) mod memory;
-pub mod names;
+pub(crate) mod names;
 mod partitions;
 pub(super) mod policies;
 mod queues;
 mod registration;
-pub mod rows;
+pub(crate) mod rows;
 pub(super) mod slack;
 mod snapshot;
 pub(crate) mod store;
 pub(crate) mod usage;
 
-pub use self::attributes::Attributes;
+pub use self::age::is_limited;
+pub use self::archive_shares::{ArchiveShares, Round};
+pub use self::gap_replay::{
+    GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records, restricted_messages,
+    timers_by_message,
+};
 pub use self::groups::{Group, Groups};
+pub use self::inventory::{
+    QueuePart, groups_of, has_reused_name, is_matched, lost_from, only_recipient, other_shards, own_shard,
+    pause_end, timer_prefix,
+};
+pub use self::ledger::Ledger;
+pub use self::ledger::report::{OperationReport, RetainedVersion};
 pub use self::letters::{DeadLetter, DeadLetters, LetterKey};
+pub use self::lost_settings::{mark_lost, suspend_expiry};
 pub use self::partitions::{Partition, Partitions};
 pub use self::queues::{Queue, Queues};
+pub use self::rows::{Row, Usage};
+pub use self::store::offline::{
+    PartitionsBySegment, TableFiles, copy_tables, is_on_disk, is_stored_in, list_tables, load_contracted,
+    load_letters, load_named, load_partitions, peek_partition, release_partitions,
+};
+pub use self::store::salvage::{expected_messages, recover_salvaging};
+pub use self::usage::Tally;
 
 use std::collections::BTreeMap;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::attribute::{FirstOffset, Owner};
+use comb_storage::format::subscription::Subscription;
+use comb_storage::index::{Index, RunsFrom};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use hashbrown::{DefaultHashBuilder, HashMap};
 use indexmap::IndexMap;
 
 use self::age::AgeClock;
+pub(crate) use self::attributes::Attributes;
 use self::cursors::Cursors;
 use self::dropped::DroppedSegments;
 use self::graveyard::Grave;
 use self::leases::Leases;
-use self::ledger::Ledger;
-use crate::broker::traces::store::Traces;
-use crate::engine::machine::Impossible;
-use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::FirstOffset;
-use crate::format::subscription::Subscription;
-use crate::index::{Index, RunsFrom};
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::traces::store::Traces;
 
 /// A table that a checkpoint can be taken of in slices while it changes. Entries have positions: a new one goes on
 /// top, and a removed one is replaced by the topmost. A walk downwards therefore meets every entry that was there
@@ -98,7 +113,7 @@ pub struct State {
     groups: Groups,
     partitions: Partitions,
     cursors: Cursors,
-    pub(in crate::broker) leases: Leases,
+    pub(crate) leases: Leases,
     dead_letters: DeadLetters,
     index: Index,
     traces: Traces,
@@ -161,7 +176,7 @@ impl Default for State {
             last_stamp: WallTime(0),
             touched: Vec::new(),
             catching_up: false,
-            format_version: crate::format::FORMAT_VERSION,
+            format_version: comb_storage::format::FORMAT_VERSION,
             log: LogId(0),
             seed: 0,
             graveyard: Vec::new(),
@@ -226,7 +241,7 @@ impl State {
     }
 
     /// Next queue id.
-    pub fn next_queue(&self) -> QueueId {
+    pub(crate) fn next_queue(&self) -> QueueId {
         self.next_queue
     }
 
@@ -290,7 +305,13 @@ impl State {
     /// A group that has not met the partition counts with the place where it would begin. Without any group, ids are
     /// known as long as their messages are there: whoever comes first must be able to acknowledge them.
     #[must_use]
-    pub fn knows_id(&self, partition: &Partition, offset: Offset, logged: LogTime, now: LogTime) -> bool {
+    pub(crate) fn knows_id(
+        &self,
+        partition: &Partition,
+        offset: Offset,
+        logged: LogTime,
+        now: LogTime,
+    ) -> bool {
         let Some(queue) = self.queues.get(&partition.queue) else { return false };
         if logged >= now.minus_seconds(queue.options.id_horizon_seconds()) {
             return true; // the usual case, before every cursor is looked at
@@ -320,7 +341,7 @@ impl State {
     }
 
     /// The groups that have dead letters, deleted ones included: of one queue, or of all.
-    pub fn groups_with_letters(&self, queue: Option<QueueId>) -> impl Iterator<Item = &Group> {
+    pub(crate) fn groups_with_letters(&self, queue: Option<QueueId>) -> impl Iterator<Item = &Group> {
         let known = queue.and_then(|queue| self.queues.get(&queue));
         let own = known.into_iter().flat_map(|queue| queue.groups.values());
         let all = self.groups.values().filter(move |_| queue.is_none());
@@ -342,17 +363,17 @@ impl State {
     }
 
     /// Limits a cluster member to the version that the cluster has committed.
-    pub(in crate::broker) fn set_format_version(&mut self, version: u16) {
+    pub(crate) fn set_format_version(&mut self, version: u16) {
         self.format_version = version;
     }
 
     /// Whether a client may have stored offsets of this queue.
-    pub(in crate::broker) fn is_fetched(&self, queue: &Queue) -> bool {
+    pub(crate) fn is_fetched(&self, queue: &Queue) -> bool {
         queue.is_read_by_offset || self.attributes.get::<FirstOffset>(Owner::Queue(queue.id)).is_some()
     }
 
     /// The offset at which a partition starts if it is created now.
-    pub(in crate::broker) fn first_offset(&self, queue: QueueId, partition: &str) -> Offset {
+    pub(crate) fn first_offset(&self, queue: QueueId, partition: &str) -> Offset {
         self.attributes
             .get::<FirstOffset>(FirstOffset::key(queue, partition))
             .map_or(Offset(0), |first| first.0)

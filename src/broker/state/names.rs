@@ -2,18 +2,18 @@
 //!
 //! An entry holds a hash of the name and the id, 12 bytes. The name itself is in the partition.
 
+use comb_storage::format::table::IdSet;
+use comb_storage::sharded::ShardedTable;
+use comb_storage::types::PartitionId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Partition, State};
-use crate::format::table::ids::IdSet;
-use crate::sharded::ShardedTable;
-use crate::types::PartitionId;
 
 /// The hash of the name, and the halves of the id.
 type Entry = [u32; 3];
 
 /// Maximum names for `Names::candidates`: their table entries must stay in the cache until they are used.
-pub(in crate::broker) const NAMES_TOGETHER: usize = 128;
+pub(crate) const NAMES_TOGETHER: usize = 128;
 
 /// The table.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Names {
     }
 
     /// For each name, a partition whose name has the same hash. The caller compares the names.
-    pub(in crate::broker) fn candidates<'a, 'p>(
+    pub(crate) fn candidates<'a, 'p>(
         &self,
         state: &'p State,
         names: impl Iterator<Item = &'a str>,
@@ -92,7 +92,7 @@ impl Names {
             .is_some()
     }
 
-    pub(in crate::broker) fn ids(&self) -> &IdSet {
+    pub(crate) fn ids(&self) -> &IdSet {
         &self.ids
     }
 
@@ -105,12 +105,12 @@ impl Names {
         }
     }
 
-    pub(in crate::broker) fn resident_len(&self) -> usize {
+    pub(crate) fn resident_len(&self) -> usize {
         self.resident.len()
     }
 
     /// Whether any of them is only on disk.
-    pub(in crate::broker) fn has_cold(&self) -> bool {
+    pub(crate) fn has_cold(&self) -> bool {
         self.resident_len() < self.len()
     }
 

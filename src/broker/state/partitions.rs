@@ -1,11 +1,11 @@
 //! The partitions that are in memory. `store` moves idle ones to disk.
 
+use comb_storage::format::delta::PartitionDef;
+use comb_storage::index::Spans;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use smol_str::SmolStr;
 
 use super::cursors::{CursorKey, Row, Rows};
-use crate::format::delta::PartitionDef;
-use crate::index::spans::Spans;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// A partition.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct Partition {
     /// Where its messages are.
     pub spans: Spans,
     /// A table has its current row; see `store`.
-    pub(in crate::broker) is_stored: bool,
+    pub(crate) is_stored: bool,
     /// It is among the candidates for eviction.
     pub(super) is_queued: bool,
 }

@@ -1,25 +1,20 @@
 //! Applies the failure options of queues to cursors, and reads their failure history.
 
+use comb_storage::format::attribute::{
+    AttributeRecord, Excused, FailureHistory, Gate, Isolation, Owner, Retries, StreamGate,
+};
+use comb_storage::format::delta::CursorState;
+use comb_storage::format::options::apply_attribute;
+use comb_storage::format::stream::STREAM_GROUP_PREFIX;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
+
 use super::cursors::CursorKey;
 use super::{Group, Partition, State};
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::excuse::{Excused, Gate, StreamGate};
-use crate::format::attribute::policy::{Isolation, Retries};
-use crate::format::attribute::{AttributeRecord, Owner};
-use crate::format::delta::CursorState;
-use crate::format::options::apply_attribute;
-use crate::format::stream::STREAM_GROUP_PREFIX;
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId, QueueOptions, WallTime};
 
 /// Time between attempts to dead-letter a message, for example while the disk is full.
-pub(in crate::broker) const RETRY_SECONDS: u64 = 5;
+pub(crate) const RETRY_SECONDS: u64 = 5;
 
-/// Maximum messages with a failure count per cursor. There is more than one only if a worker nacks a message without
-/// acknowledging those before it. This keeps the record within `DELTA_BYTES`.
-pub(in crate::broker) const COUNTED_MESSAGES: usize = 8;
-
-pub(in crate::broker) fn cursor_owner((partition, group): CursorKey) -> Owner {
+pub(crate) fn cursor_owner((partition, group): CursorKey) -> Owner {
     Owner::Cursor(partition, group)
 }
 
@@ -44,17 +39,17 @@ impl State {
     }
 
     /// False if no queue has a `maxDeliveries` of 1.
-    pub(in crate::broker) fn may_deliver_once(&self) -> bool {
+    pub(crate) fn may_deliver_once(&self) -> bool {
         self.used_options.one_delivery
     }
 
     /// False if no queue has automatic partitions.
-    pub(in crate::broker) fn may_have_auto_partitions(&self) -> bool {
+    pub(crate) fn may_have_auto_partitions(&self) -> bool {
         self.used_options.auto_partitions
     }
 
     /// Whether a failed ack or an expired lease is recorded for this cursor.
-    pub(in crate::broker) fn is_failing(&self, key: CursorKey) -> bool {
+    pub(crate) fn is_failing(&self, key: CursorKey) -> bool {
         self.attributes
             .get::<FailureHistory>(cursor_owner(key))
             .is_some_and(|it| it.failures > 0 || it.expired_leases > 0)
@@ -62,7 +57,7 @@ impl State {
 
     /// If a worker has put off a partition's only unread message without a failure, the time at which it is due again.
     /// Its lag begins then. This depends only on what a row of a partition table stores.
-    pub(in crate::broker) fn postponed_until(
+    pub(crate) fn postponed_until(
         &self,
         partition: &Partition,
         group: GroupId,
@@ -76,7 +71,7 @@ impl State {
     }
 
     /// The time until which a policy withholds a partition that has no live lease.
-    pub(in crate::broker) fn withheld_until(
+    pub(crate) fn withheld_until(
         &self,
         partition: PartitionId,
         group: &Group,
@@ -95,13 +90,13 @@ impl State {
 }
 
 /// Deliveries that began at the cursor's current position.
-pub(in crate::broker) fn attempts(cursor: &CursorState) -> u32 {
+pub(crate) fn attempts(cursor: &CursorState) -> u32 {
     if cursor.attempt_first == cursor.next { cursor.attempts } else { 0 }
 }
 
 impl State {
     /// The number of counted deliveries after which a group gives a message up.
-    pub(in crate::broker) fn max_deliveries(&self, group: &Group) -> Option<u32> {
+    pub(crate) fn max_deliveries(&self, group: &Group) -> Option<u32> {
         self.expiry_options(group)?.delivery_limit()
     }
 
@@ -118,23 +113,23 @@ impl State {
         (!is_exempt).then_some(options)
     }
 
-    pub(in crate::broker) fn gate(&self, group: GroupId) -> Gate {
+    pub(crate) fn gate(&self, group: GroupId) -> Gate {
         self.attributes.get::<StreamGate>(Owner::Group(group)).map_or(Gate::Absent, |stream| stream.gate)
     }
 
     /// The excused deliveries at the cursor's position.
-    pub(in crate::broker) fn excused(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
+    pub(crate) fn excused(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
         self.attributes.get::<Excused>(cursor_owner(key)).filter(|excused| excused.next == cursor.next)
     }
 
     /// Like `excused`, if they include the delivery under the cursor's lease.
-    pub(in crate::broker) fn excused_lease(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
+    pub(crate) fn excused_lease(&self, key: CursorKey, cursor: &CursorState) -> Option<&Excused> {
         let lease = cursor.lease?.id;
         self.excused(key, cursor).filter(|excused| excused.lease == lease)
     }
 
     /// The deliveries at the cursor's position that count towards `maxDeliveries`.
-    pub(in crate::broker) fn counted_attempts(&self, key: CursorKey, cursor: &CursorState) -> u32 {
+    pub(crate) fn counted_attempts(&self, key: CursorKey, cursor: &CursorState) -> u32 {
         // The next claim records this one.
         let is_held_back = cursor.lease.is_some()
             && self.gate(key.1) != Gate::Absent
@@ -144,7 +139,7 @@ impl State {
     }
 
     /// The message whose last permitted delivery has been made, and its number of deliveries.
-    pub(in crate::broker) fn exhausted_message(
+    pub(crate) fn exhausted_message(
         &self,
         partition: PartitionId,
         group: &Group,
@@ -159,7 +154,7 @@ impl State {
     }
 
     /// The isolation state to record if `head`, the next message to deliver, must be the only message of its pop.
-    pub(in crate::broker) fn isolation(
+    pub(crate) fn isolation(
         &self,
         partition: PartitionId,
         group: &Group,
@@ -205,25 +200,5 @@ impl State {
             earlier_deliveries,
             attempts_before,
         })
-    }
-}
-
-impl Retries {
-    pub(in crate::broker) fn last_offset(&self) -> Offset {
-        self.failures.last().map_or(self.offset, |(last, _)| self.offset.max(*last))
-    }
-
-    pub(in crate::broker) fn failures_of(&self, offset: Offset) -> u32 {
-        self.failures.iter().find(|(failed, _)| *failed == offset).map_or(0, |(_, count)| *count)
-    }
-
-    /// Counts a failure and returns the message's total. The lowest offsets keep their counts, so retries always end.
-    pub(in crate::broker) fn count_failure(&mut self, offset: Offset) -> u32 {
-        let count = self.failures_of(offset).saturating_add(1);
-        self.failures.retain(|(failed, _)| *failed != offset);
-        self.failures.truncate(COUNTED_MESSAGES - 1);
-        self.failures.push((offset, count));
-        self.failures.shared_sort();
-        count
     }
 }

@@ -3,13 +3,13 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use comb_storage::types::{GroupId, QueueId, QueueOptions, WallTime};
 use hashbrown::HashMap;
 
 use super::Table;
 use super::graveyard::Letters;
 use super::names::Names;
 use super::slack::Slack;
-use crate::types::{GroupId, QueueId, QueueOptions, WallTime};
 
 /// A queue.
 #[derive(Debug)]
@@ -31,9 +31,9 @@ pub struct Queue {
     /// Its groups by name.
     pub groups: HashMap<Arc<str>, GroupId>,
     /// Keys of the dead letters of its partitions.
-    pub(in crate::broker) letters: Letters,
+    pub(crate) letters: Letters,
     /// Whether a client has fetched from it since this process started. It is not stored.
-    pub(in crate::broker) is_read_by_offset: bool,
+    pub(crate) is_read_by_offset: bool,
 }
 
 /// All queues. It dereferences to a read-only table by id. An internal queue has an empty name, and is not found by it.

@@ -7,16 +7,15 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::attribute::{AttributeRecord, FormerName, Key, Owner, Subscriber};
+use comb_storage::format::delta::{GroupDef, StartPolicy};
+use comb_storage::format::subscription::{Subscription, Wanted, group_hash};
+use comb_storage::types::{GroupId, LogId, WallTime};
+
 use super::graveyard::Grave;
 use super::{Group, Queue, State, Touched, impossible};
-use crate::broker::protocol::BrokerError;
-use crate::engine::machine::Impossible;
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::attribute::former_name::FormerName;
-use crate::format::attribute::{AttributeRecord, Key, Owner};
-use crate::format::delta::{GroupDef, StartPolicy};
-use crate::format::subscription::{Subscription, Wanted, group_hash};
-use crate::types::{GroupId, LogId, WallTime};
+use crate::protocol::BrokerError;
 
 /// Maximum successive renames that a lookup follows.
 const RENAMES_MAX: usize = 16;
@@ -30,7 +29,7 @@ pub(super) fn targets(log: LogId, queue: &Queue) -> [u64; 4] {
 }
 
 impl State {
-    pub(in crate::broker) fn apply_group(&mut self, def: &GroupDef<'_>) -> Result<(), Impossible> {
+    pub(crate) fn apply_group(&mut self, def: &GroupDef<'_>) -> Result<(), Impossible> {
         self.note_stamp(def.created);
         if let StartPolicy::From(time) = def.start
             && time <= def.created
@@ -135,22 +134,18 @@ impl State {
 
     /// The group that dead letters name: it may be deleted.
     #[must_use]
-    pub fn group_of_letters(&self, id: GroupId) -> Option<&Group> {
+    pub(crate) fn group_of_letters(&self, id: GroupId) -> Option<&Group> {
         self.groups.any(id)
     }
 
     /// The new name from a rename in exactly this queue, or in [`FormerName::ALL_QUEUES`].
-    pub(in crate::broker) fn renamed_to(&self, queue: &str, group: &str) -> Option<&str> {
+    pub(crate) fn renamed_to(&self, queue: &str, group: &str) -> Option<&str> {
         let former = self.attributes.get::<FormerName>(FormerName::key(queue, group))?;
         (former.from == group && former.queue == queue).then_some(&former.to)
     }
 
     /// The names that a group was given after this one, in order. A registered name has no successor.
-    pub(in crate::broker) fn later_names<'a>(
-        &'a self,
-        queue: &'a str,
-        group: &'a str,
-    ) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn later_names<'a>(&'a self, queue: &'a str, group: &'a str) -> impl Iterator<Item = &'a str> {
         let next = move |name: &&'a str| {
             let to =
                 self.renamed_to(queue, name).or_else(|| self.renamed_to(FormerName::ALL_QUEUES, name))?;
@@ -161,7 +156,7 @@ impl State {
     }
 
     /// Rejects a reserved name. Every request that can create a group, or state for one, checks this first.
-    pub(in crate::broker) fn check_group_name(&self, queue: &str, group: &str) -> Result<(), BrokerError> {
+    pub(crate) fn check_group_name(&self, queue: &str, group: &str) -> Result<(), BrokerError> {
         let Some(name) = self.later_names(queue, group).last() else { return Ok(()) };
         Err(BrokerError::GroupRenamed(format!(
             "consumer group {group:?} was renamed to {name:?}; use the new name, or ask an admin to free the old one \
@@ -206,7 +201,7 @@ impl State {
 
     /// The record that states the same. Replay over a checkpoint skips the registration if the group or its queue was
     /// deleted while the checkpoint was taken.
-    pub(in crate::broker) fn subscription_ended_by(&self, def: &GroupDef<'_>) -> Option<AttributeRecord> {
+    pub(crate) fn subscription_ended_by(&self, def: &GroupDef<'_>) -> Option<AttributeRecord> {
         let queue = self.queues.get(&def.queue).filter(|_| !def.retired)?;
         let key = Subscriber::key(Subscription::new(self.log, def.name, Wanted::Queue(&queue.name)));
         self.attributes.get::<Subscriber>(key).map(|_| AttributeRecord::remove::<Subscriber>(key))
@@ -246,7 +241,7 @@ impl State {
     /// Since when a group that is not registered in a queue wants its messages, if it asked for them before. What it said
     /// of the queue by name counts; of what matches it otherwise, the first that is older than the queue.
     #[must_use]
-    pub fn subscribed_since(&self, group: &str, queue: &Queue) -> Option<WallTime> {
+    pub(crate) fn subscribed_since(&self, group: &str, queue: &Queue) -> Option<WallTime> {
         self.applicable_subscription(group_hash(self.log, group), targets(self.log, queue), queue)
             .map(|(since, _)| since)
     }
@@ -258,7 +253,7 @@ impl State {
     }
 
     /// The subscriptions of a group, including those to deleted queues.
-    pub(in crate::broker) fn subscriptions_of(&self, group: u64) -> impl Iterator<Item = Subscription> {
+    pub(crate) fn subscriptions_of(&self, group: u64) -> impl Iterator<Item = Subscription> {
         let all = Subscription { group, wanted: 0 }..=Subscription { group, wanted: u64::MAX };
         let deleted = self.deleted_queues_of(group).map(Subscriber::subscription);
         self.subscriptions.range(all).map(|(subscription, _)| *subscription).chain(deleted)

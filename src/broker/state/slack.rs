@@ -25,7 +25,7 @@ const ROOM_LEAST: usize = 256;
 const ROOM_MOST: usize = 4;
 
 /// Something that may hold more memory than it needs.
-pub(in crate::broker) trait Slack {
+pub(crate) trait Slack {
     /// Gives some of it back; whether it did: then there may be more.
     fn give_back(&mut self) -> bool;
 }
@@ -61,7 +61,7 @@ impl<T> Slack for Vec<T> {
 
 impl State {
     /// The entries of the tables that timed work shrinks without any request.
-    pub(in crate::broker) fn swept_entries(&self) -> usize {
+    pub(crate) fn swept_entries(&self) -> usize {
         self.resident_count() + self.cursors.full_len()
     }
 }

@@ -50,14 +50,15 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use comb_storage::engine::SnapshotCursor;
+use comb_storage::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, QueueDef};
+use comb_storage::format::ledger::LedgerDelta;
+use comb_storage::format::subscription::Subscription;
+use comb_storage::types::{DeadLetterId, GroupId, LeaseId, PartitionId, WallTime};
+
 use super::cursors::CursorKey;
 use super::letters::LetterKey;
 use super::{DeadLetter, Group, State};
-use crate::engine::machine::SnapshotCursor;
-use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, QueueDef};
-use crate::format::ledger::LedgerDelta;
-use crate::format::subscription::Subscription;
-use crate::types::{DeadLetterId, GroupId, LeaseId, PartitionId, WallTime};
 
 /// The tables, in their order: what others refer to comes first.
 const NEXT_IDS: u8 = 0;

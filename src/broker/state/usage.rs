@@ -3,10 +3,10 @@
 //! A partition is charged for the runs that compaction would keep: those with a retained message or, in a partition of
 //! dead-letter copies, with the copy of an existing dead letter. Spans cache that sum, and a [`Tally`] measures those that do not.
 
+use comb_storage::index::{Lookup, Span};
+use comb_storage::types::{FileNumber, Offset, PartitionId};
+
 use super::{Partition, State};
-use crate::index::Lookup;
-use crate::index::spans::Span;
-use crate::types::{FileNumber, Offset, PartitionId};
 
 /// Spans or runs that are visited for one unit of a budget.
 const ROWS_PER_UNIT: usize = 8;
@@ -40,7 +40,7 @@ impl Tally {
         Tally { partition, consumed_end, next: Offset(0), measuring: None, bytes: 0, consumed: 0 }
     }
 
-    pub(in crate::broker) fn partition(&self) -> PartitionId {
+    pub(crate) fn partition(&self) -> PartitionId {
         self.partition
     }
 
@@ -157,7 +157,7 @@ impl State {
     }
 
     /// The lookup with which a tally of this partition would begin, if its first span needs one.
-    pub(in crate::broker) fn tally_lookup(&self, id: PartitionId) -> Option<Lookup> {
+    pub(crate) fn tally_lookup(&self, id: PartitionId) -> Option<Lookup> {
         let partition = self.resident(id)?;
         let span = partition.spans.iter().next().filter(|span| span.stored_bytes().is_none())?;
         let first = self.first_live(partition, span.base, span.end())?;

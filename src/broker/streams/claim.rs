@@ -2,19 +2,20 @@
 //!
 //! A claim is an ordinary lease whose span is empty: it ends just before the cursor.
 
+use comb_storage::format::delta::{Cause, CursorState, Lease};
+use comb_storage::types::{LeaseId, Offset, PartitionId, WallTime};
+
 use super::queries::Stream;
 use super::source;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::protocol::Reference;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::{Cause, CursorState, Lease};
-use crate::types::{LeaseId, Offset, PartitionId, WallTime};
+use crate::delivery::Dispatcher;
+use crate::protocol::Reference;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::cursors::live_lease;
+use crate::state::journal::DELTA_BYTES;
 
-pub(crate) enum ClaimStatus {
+pub enum ClaimStatus {
     /// The caller holds it until this time.
     Claimed(WallTime),
     /// Another lease, or a pause or limit of the group, holds it until this time.
@@ -23,15 +24,15 @@ pub(crate) enum ClaimStatus {
     Missing,
 }
 
-pub(crate) struct Claims {
-    pub(crate) lease: LeaseId,
+pub struct Claims {
+    pub lease: LeaseId,
     /// No claimed partition has an unread message that is older than this.
-    pub(crate) now: WallTime,
+    pub now: WallTime,
     /// The name and status of each requested partition.
-    pub(crate) partitions: Vec<(String, ClaimStatus)>,
+    pub partitions: Vec<(String, ClaimStatus)>,
 }
 
-pub(crate) struct ClaimIdle {
+pub struct ClaimIdle {
     query: u128,
     group: Option<String>,
     partitions: Vec<Reference<PartitionId>>,
@@ -40,7 +41,7 @@ pub(crate) struct ClaimIdle {
 }
 
 impl ClaimIdle {
-    pub(crate) fn new(
+    pub fn new(
         query: u128,
         group: Option<String>,
         partitions: Vec<Reference<PartitionId>>,

@@ -1,35 +1,36 @@
 //! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
 
+use comb_storage::format::attribute::Gate;
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::StateId;
+use comb_storage::index::IdQuery;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
+
 use super::gate::GateChange;
 use super::queries::Stream;
 use super::races::Races;
 use super::{cipher_id, lease_of, source};
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::ack::{AckOutcome, AckOverlay, AckSet, plan_ack};
-use crate::broker::delivery::lease::expire_soon;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::evidence::StepVerdict;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{
+use crate::delivery::Dispatcher;
+use crate::delivery::ack::{AckOutcome, AckOverlay, AckSet, plan_ack};
+use crate::delivery::lease::expire_soon;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::evidence::StepVerdict;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{
     AckItem, AckStatus, DeliveredAt, PushVerdict, Reference, RollbackReason, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
-use crate::broker::queue::transaction::{TransactionWork, transaction};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::rows::{Row, record_bytes};
-use crate::format::attribute::excuse::Gate;
-use crate::format::delta::{Cause, CursorState};
-use crate::format::row::Space;
-use crate::format::stream::StateId;
-use crate::index::search::IdQuery;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
+use crate::queue::transaction::rider::{Rider, RiderFootprint};
+use crate::queue::transaction::{TransactionWork, transaction};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
+use crate::staging::task::Task;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::rows::{Row, record_bytes};
 
 /// What is left of a lease after a conflict. A runner that sends no versions does not repeat its cycle, so the batch
 /// would otherwise wait for the whole lease time.
@@ -37,7 +38,7 @@ const CONFLICT_LEASE_SECONDS: u64 = 3;
 
 /// How much of the leased batch a cycle has processed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Progress {
+pub enum Progress {
     All,
     /// The first messages. The rest stays leased.
     First(u64),
@@ -45,40 +46,40 @@ pub(crate) enum Progress {
     Failed,
 }
 
-pub(crate) struct SourceAck {
-    pub(crate) lease: Option<LeaseId>,
+pub struct SourceAck {
+    pub lease: Option<LeaseId>,
     /// The transaction id of the last processed message.
-    pub(crate) last: IdHash,
-    pub(crate) progress: Progress,
+    pub last: IdHash,
+    pub progress: Progress,
     /// `last` must say how far the runner has got, because the ack is partial or has no count.
-    pub(crate) relies_on_last: bool,
+    pub relies_on_last: bool,
 }
 
 /// What a cycle does to one key.
 #[derive(Default)]
-pub(crate) struct Change {
+pub struct Change {
     /// The new value. `None` deletes the key.
-    pub(crate) value: Option<String>,
+    pub value: Option<String>,
     /// The version that the row must have; 0 if it must not exist.
-    pub(crate) expect: Option<u64>,
+    pub expect: Option<u64>,
     /// The cycle starts by deleting the row, so its runner has read it.
-    pub(crate) needs_row: bool,
+    pub needs_row: bool,
 }
 
-pub(crate) type Changes = SortedMap<String, Change>;
+pub type Changes = SortedMap<String, Change>;
 
-pub(crate) struct Committed {
-    pub(crate) queue: String,
-    pub(crate) pushes: Vec<Vec<PushVerdict>>,
-    pub(crate) steps: Vec<StepVerdict>,
-    pub(crate) completed: usize,
-    pub(crate) is_released: bool,
+pub struct Committed {
+    pub queue: String,
+    pub pushes: Vec<Vec<PushVerdict>>,
+    pub steps: Vec<StepVerdict>,
+    pub completed: usize,
+    pub is_released: bool,
     /// The ack has completed messages after the one that it relies on.
-    pub(crate) passes_last: bool,
+    pub passes_last: bool,
 }
 
 /// Why nothing of a cycle was committed.
-pub(crate) enum Rejection {
+pub enum Rejection {
     UnknownQuery,
     UnknownPartition,
     Lease,
@@ -96,7 +97,7 @@ pub(crate) enum Rejection {
     TableFull(TableFull),
 }
 
-pub(crate) struct Cycle {
+pub struct Cycle {
     query: u128,
     partition: PartitionId,
     /// `None` is the query's default group.
@@ -188,7 +189,7 @@ impl SourceAck {
 
 impl Cycle {
     /// `output` has the pushes.
-    pub(crate) fn new(
+    pub fn new(
         query: u128,
         partition: PartitionId,
         group: Option<String>,

@@ -3,14 +3,14 @@
 //!
 //! The published runners do not declare a gate, and send nothing when it denies a whole batch. ADR 58 lists the signs.
 
+use comb_storage::format::attribute::{Gate, Owner, StreamGate};
+use comb_storage::format::stream::StateId;
+use comb_storage::types::{GroupId, PartitionId};
+
 use super::queries::Stream;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::excuse::{Gate, StreamGate};
-use crate::format::stream::StateId;
-use crate::types::{GroupId, PartitionId};
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::journal::DELTA_BYTES;
 
 /// A change of what is known about a group's query.
 #[derive(Clone, Copy)]

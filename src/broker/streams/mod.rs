@@ -12,13 +12,20 @@ pub(super) mod races;
 pub(crate) mod read;
 pub(super) mod sweep;
 
+pub use self::claim::{ClaimIdle, ClaimStatus, Claims};
+pub use self::cycle::{Change, Changes, Committed, Cycle, Progress, Rejection, SourceAck};
+pub use self::queries::{
+    DeleteStream, GATE_WARNING, LimitsStream, ListStreams, QUERIES_MAX, Register, Registration, Stream,
+};
+pub use self::read::{ListPartitions, PartitionState, ReadState, Selection};
+
+use comb_storage::format::delta::Lease;
+use comb_storage::types::{MessageId, PartitionId};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::{Group, Partition, Queue};
-use crate::format::delta::Lease;
-use crate::types::{MessageId, PartitionId};
+use crate::staging::Staging;
+use crate::state::cursors::live_lease;
+use crate::state::{Group, Partition, Queue};
 
 /// Rows that one step examines.
 const ROWS_PER_STEP: usize = 1024;
@@ -37,7 +44,7 @@ fn lease_of<'a>(cx: &'a Staging<'_>, partition: PartitionId, group: &str) -> Opt
 }
 
 /// The associated data of an encrypted value, which binds it to its row.
-pub(crate) fn cipher_id(row_key: &[u8]) -> MessageId {
+pub fn cipher_id(row_key: &[u8]) -> MessageId {
     MessageId(xxh3_128(row_key))
 }
 

@@ -1,28 +1,29 @@
 //! Registers, resets, lists and deletes queries.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{QUERIES, Query, STREAM_GROUP_PREFIX, StateId, name_key, query_key};
+use comb_storage::types::WallTime;
+
 use super::sweep::StreamSweep;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::rules::create::options_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
-use crate::broker::state::rows::Row;
-use crate::format::row::Space;
-use crate::format::stream::{QUERIES, Query, STREAM_GROUP_PREFIX, StateId, name_key, query_key};
-use crate::types::WallTime;
+use crate::protocol::step::Interrupt;
+use crate::rules::create::options_on_use;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
+use crate::staging::task::Task;
+use crate::state::rows::Row;
 
 /// Bounds the steps that walk over all queries.
-pub(crate) const QUERIES_MAX: usize = 10_000;
+pub const QUERIES_MAX: usize = 10_000;
 
 /// The row of a query that the caller may see.
-pub(crate) struct Stream(Row);
+pub struct Stream(Row);
 
 impl Stream {
     fn of(cx: &Staging<'_>, row: &Row) -> Option<Stream> {
         cx.sees(Query::decode(row.value()).ok()?.source).then(|| Stream(row.clone()))
     }
 
-    pub(in crate::broker) fn named(cx: &Staging<'_>, name: &[u8]) -> Option<Stream> {
+    pub(crate) fn named(cx: &Staging<'_>, name: &[u8]) -> Option<Stream> {
         Stream::of(cx, cx.state.rows(Space::Streams).get(&query_key(name))?)
     }
 
@@ -30,15 +31,15 @@ impl Stream {
         Stream::named(cx, cx.state.rows(Space::Streams).get(&name_key(id))?.value())
     }
 
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         str::from_utf8(self.0.key().split_at(QUERIES.len()).1).unwrap_or_default()
     }
 
-    pub(crate) fn query(&self) -> Query<'_> {
+    pub fn query(&self) -> Query<'_> {
         Query::decode(self.0.value()).expect("`Stream::of` has decoded it")
     }
 
-    pub(crate) fn updated(&self) -> WallTime {
+    pub fn updated(&self) -> WallTime {
         WallTime(self.0.version())
     }
 
@@ -48,15 +49,15 @@ impl Stream {
     }
 }
 
-pub(crate) struct Register {
-    pub(crate) name: String,
-    pub(crate) source: String,
-    pub(crate) sink: String,
-    pub(crate) config_hash: String,
-    pub(crate) reset: bool,
+pub struct Register {
+    pub name: String,
+    pub source: String,
+    pub sink: String,
+    pub config_hash: String,
+    pub reset: bool,
 }
 
-pub(crate) enum Registration {
+pub enum Registration {
     Done {
         id: u128,
         is_fresh: bool,
@@ -124,12 +125,12 @@ impl Task for Register {
 }
 
 /// The warning for a queue that has both `maxDeliveries` and a query.
-pub(crate) const GATE_WARNING: &str = "maxDeliveries can dead-letter messages that a stream's gate holds back, until Comb has \
+pub const GATE_WARNING: &str = "maxDeliveries can dead-letter messages that a stream's gate holds back, until Comb has \
     recognized the gate by a partial ack or by its state; if the query has a gate with its own key or consumer group, \
     remove maxDeliveries from its source queue";
 
 /// Returns whether a query reads this queue, and the queue has `maxDeliveries` or will be created with it.
-pub(crate) struct LimitsStream(pub(crate) String);
+pub struct LimitsStream(pub String);
 
 impl Task for LimitsStream {
     type Output = bool;
@@ -146,7 +147,7 @@ impl Task for LimitsStream {
 }
 
 /// Deletes the query with this name, and returns whether it existed.
-pub(crate) struct DeleteStream(pub(crate) String);
+pub struct DeleteStream(pub String);
 
 impl Task for DeleteStream {
     type Output = bool;
@@ -163,10 +164,10 @@ impl Task for DeleteStream {
 }
 
 /// Reads queries in name order.
-pub(crate) struct ListStreams {
-    pub(crate) prefix: String,
-    pub(crate) after: Option<String>,
-    pub(crate) limit: usize,
+pub struct ListStreams {
+    pub prefix: String,
+    pub after: Option<String>,
+    pub limit: usize,
 }
 
 impl Task for ListStreams {

@@ -9,13 +9,13 @@
 //! Reads are anonymous, so a new read is taken to be that of the next cycle. A runner that reads before each cycle is
 //! therefore never rejected. The records are hints: they are bounded, and a restart forgets them.
 
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::{LeaseId, PartitionId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cycle::Changes;
-use crate::broker::staging::View;
-use crate::broker::staging::feature::Feature;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{LeaseId, PartitionId};
+use crate::staging::View;
+use crate::staging::feature::Feature;
 
 /// Maximum size of all records in units of about 16 bytes, which is 2 MiB. A key takes one unit.
 const UNITS_MAX: usize = 1 << 17;
@@ -72,7 +72,7 @@ impl Record {
 }
 
 #[derive(Default)]
-pub(crate) struct Races {
+pub struct Races {
     records: SortedMap<Scope, Record>,
     units: usize,
 }

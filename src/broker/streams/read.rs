@@ -1,40 +1,41 @@
 //! Reads the state of a query in slices. An unknown query or partition has no state.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::StateId;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{PartitionId, WallTime};
+
 use super::gate::note_whole_read;
 use super::queries::Stream;
 use super::races::Races;
 use super::{ROWS_PER_STEP, source};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::rows::Row;
-use crate::format::row::Space;
-use crate::format::stream::StateId;
-use crate::sorted::SortedSet;
-use crate::types::{PartitionId, WallTime};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::rows::Row;
 
 /// Selects rows of one partition.
-pub(crate) struct Selection {
-    pub(crate) query: u128,
-    pub(crate) partition: PartitionId,
+pub struct Selection {
+    pub query: u128,
+    pub partition: PartitionId,
     /// `None` selects all keys.
-    pub(crate) keys: Option<SortedSet<String>>,
-    pub(crate) prefix: String,
-    pub(crate) after: Option<String>,
-    pub(crate) limit: usize,
+    pub keys: Option<SortedSet<String>>,
+    pub prefix: String,
+    pub after: Option<String>,
+    pub limit: usize,
     /// The caller looks for windows to close.
-    pub(crate) is_flush: bool,
+    pub is_flush: bool,
 }
 
 /// Reads the selected rows in key order. The result shares its memory with the table.
-pub(crate) struct ReadState {
+pub struct ReadState {
     selection: Selection,
     state: Option<StateId>,
     rows: Vec<Row>,
 }
 
 impl ReadState {
-    pub(crate) fn new(mut selection: Selection) -> ReadState {
+    pub fn new(mut selection: Selection) -> ReadState {
         let Selection { keys, prefix, after, .. } = &mut selection;
         if let Some(keys) = keys {
             keys.retain(|key| key.starts_with(&**prefix) && Some(key) > after.as_ref());
@@ -92,19 +93,19 @@ impl Task for ReadState {
 }
 
 /// The state that a query has for one partition.
-pub(crate) struct PartitionState {
-    pub(crate) id: PartitionId,
-    pub(crate) name: String,
-    pub(crate) queue: String,
+pub struct PartitionState {
+    pub id: PartitionId,
+    pub name: String,
+    pub queue: String,
     /// Of its newest row.
-    pub(crate) updated: WallTime,
-    pub(crate) rows: u64,
-    pub(crate) bytes: u64,
+    pub updated: WallTime,
+    pub rows: u64,
+    pub bytes: u64,
 }
 
 /// Lists the partitions that have state, by id.
 #[derive(Default)]
-pub(crate) struct ListPartitions {
+pub struct ListPartitions {
     query: u128,
     after: Option<PartitionId>,
     idle_us: u64,
@@ -117,7 +118,7 @@ pub(crate) struct ListPartitions {
 
 impl ListPartitions {
     /// Leaves out partitions with a row that is newer than `idle_us`.
-    pub(crate) fn new(query: u128, after: Option<PartitionId>, idle_us: u64, limit: usize) -> ListPartitions {
+    pub fn new(query: u128, after: Option<PartitionId>, idle_us: u64, limit: usize) -> ListPartitions {
         ListPartitions { query, after, idle_us, limit, ..ListPartitions::default() }
     }
 }

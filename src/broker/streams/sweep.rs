@@ -1,22 +1,23 @@
 //! Frees the state of reset or deleted queries and of deleted partitions, in bounded steps.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::{STATE, StateId};
+use comb_storage::types::LogTime;
+
 use super::queries::Stream;
 use super::source;
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::reclaim::rounds::Rounds;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::rows::record_bytes;
-use crate::format::row::Space;
-use crate::format::stream::{STATE, StateId};
-use crate::types::LogTime;
+use crate::protocol::step::NoRoom;
+use crate::reclaim::rounds::Rounds;
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
+use crate::state::rows::record_bytes;
 
 /// Rows removed and partitions skipped in one step.
 const UNITS_PER_STEP: usize = 256;
 /// The time between passes. They find the state of deleted queues.
 const INTERVAL_SECONDS: u64 = 60;
 
-pub(crate) struct StreamSweep {
+pub struct StreamSweep {
     next_pass: LogTime,
     /// The key after which the current pass continues.
     position: Option<Vec<u8>>,

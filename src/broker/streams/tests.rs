@@ -1,14 +1,15 @@
 //! The lifetime of state, gates and conflicts, under a clock that the test controls.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::stream::STATE;
+
 use super::cycle::{Change, Changes, Cycle, Progress, Rejection, SourceAck};
 use super::queries::{DeleteStream, Register, Registration};
 use super::read::{ReadState, Selection};
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::{Patch, Transaction};
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::tests::bench::{Bench, entry_at, named, pop, span, spans};
-use crate::format::row::Space;
-use crate::format::stream::STATE;
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::{Patch, Transaction};
+use crate::queue::tasks::DeleteQueue;
+use crate::tests::bench::{Bench, entry_at, named, pop, span, spans};
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -1,32 +1,33 @@
 //! Shorthands for what clients send. Every task is settled and every step of time ticked, as the storage thread does.
 
+use comb_storage::format::delta::CursorState;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, QueueOptions};
+
 use super::harness::{Harness, LOG};
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::groups::GroupWork;
-use crate::broker::protocol::pop::{Piece, Pop, PopReply, PopTarget, PopTicket, Source};
-use crate::broker::protocol::step::Caller;
-use crate::broker::protocol::{
+use crate::delivery::ack::AckWork;
+use crate::delivery::groups::GroupWork;
+use crate::protocol::pop::{Piece, Pop, PopReply, PopTarget, PopTicket, Source};
+use crate::protocol::step::Caller;
+use crate::protocol::{
     AckCall, AckItem, AckStatus, AckVerdict, Configure, GroupChange, Patch, PushGroup, Reference, SeekTo,
 };
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use crate::format::delta::CursorState;
-use crate::format::entry::Entry;
-use crate::format::id_hash;
-use crate::types::{GroupId, LeaseId, LogTime, Offset, PartitionId, QueueId, QueueOptions};
+use crate::queue::push::PushWork;
+use crate::queue::tasks::{ChangeQueue, DeleteQueue};
 
-pub(in crate::broker) type Bench = Harness<true>;
+pub(crate) type Bench = Harness<true>;
 
 /// Time between two sweeps of retention: 60 seconds.
-pub(in crate::broker) const SWEEP_US: u64 = 60_000_000;
+pub(crate) const SWEEP_US: u64 = 60_000_000;
 
-pub(in crate::broker) const GROUP: &str = "g";
+pub(crate) const GROUP: &str = "g";
 
 /// A span as (partition name, first offset, last offset).
-pub(in crate::broker) type Spans = Vec<(String, u64, u64)>;
+pub(crate) type Spans = Vec<(String, u64, u64)>;
 
-pub(in crate::broker) fn spans(reply: &PopReply) -> Spans {
-    let span = |claim: &crate::broker::protocol::pop::Claim| {
+pub(crate) fn spans(reply: &PopReply) -> Spans {
+    let span = |claim: &crate::protocol::pop::Claim| {
         let (first, last) = (claim.pieces.first().unwrap().first.0, claim.pieces.last().unwrap().last.0);
         let mut expected = first;
         for piece in &claim.pieces {
@@ -42,54 +43,49 @@ pub(in crate::broker) fn spans(reply: &PopReply) -> Spans {
     reply.claims.iter().map(span).collect()
 }
 
-pub(in crate::broker) fn span(partition: &str, first: u64, last: u64) -> Spans {
+pub(crate) fn span(partition: &str, first: u64, last: u64) -> Spans {
     vec![(partition.to_owned(), first, last)]
 }
 
 /// A pop of the group `g` that begins with everything: 10 messages of one partition, no waiting.
-pub(in crate::broker) fn pop(queue: &str) -> Pop {
+pub(crate) fn pop(queue: &str) -> Pop {
     Pop { batch: 10, ..Pop::new(PopTicket(0), PopTarget::Queue(queue.to_owned()), GROUP.to_owned()) }
 }
 
-pub(in crate::broker) fn pinned(queue: &str, partition: &str) -> Pop {
+pub(crate) fn pinned(queue: &str, partition: &str) -> Pop {
     let target = PopTarget::Partition { queue: queue.to_owned(), partition: partition.to_owned() };
     Pop { target, ..pop(queue) }
 }
 
-pub(in crate::broker) fn discovery(namespace: Option<&str>, task: Option<&str>) -> Pop {
+pub(crate) fn discovery(namespace: Option<&str>, task: Option<&str>) -> Pop {
     let target =
         PopTarget::Discovery { namespace: namespace.map(str::to_owned), task: task.map(str::to_owned) };
     Pop { target, ..pop("") }
 }
 
 /// The same, waiting for 20 seconds.
-pub(in crate::broker) fn waiting(pop: Pop) -> Pop {
+pub(crate) fn waiting(pop: Pop) -> Pop {
     Pop { wait_us: 20_000_000, ..pop }
 }
 
-pub(in crate::broker) fn named(group: &str, pop: Pop) -> Pop {
+pub(crate) fn named(group: &str, pop: Pop) -> Pop {
     Pop { group: group.to_owned(), ..pop }
 }
 
 /// Moves a group's cursor in one partition of a queue, or in all of them.
-pub(in crate::broker) fn seek_group(
-    group: &str,
-    queue: &str,
-    partition: Option<&str>,
-    to: SeekTo,
-) -> GroupWork {
+pub(crate) fn seek_group(group: &str, queue: &str, partition: Option<&str>, to: SeekTo) -> GroupWork {
     let (group, queue, partition) = (group.to_owned(), queue.to_owned(), partition.map(str::to_owned));
     GroupWork::new(GroupChange::Seek { group, queue, partition, to, skip: false })
 }
 
 /// Deletes a group for good, from one queue or from all.
-pub(in crate::broker) fn forget_group(group: &str, queue: Option<&str>) -> GroupWork {
+pub(crate) fn forget_group(group: &str, queue: Option<&str>) -> GroupWork {
     let (group, queue) = (group.to_owned(), queue.map(str::to_owned));
     GroupWork::new(GroupChange::Delete { group, queue, forget: true, force: false })
 }
 
 /// An acknowledgement as HTTP reads it.
-pub(in crate::broker) fn ack_item(
+pub(crate) fn ack_item(
     partition: PartitionId,
     id: &str,
     status: AckStatus,
@@ -107,7 +103,7 @@ pub(in crate::broker) fn ack_item(
 }
 
 /// One of a piece's messages.
-pub(in crate::broker) fn entry_at(piece: &Piece, offset: Offset) -> Entry<'_> {
+pub(crate) fn entry_at(piece: &Piece, offset: Offset) -> Entry<'_> {
     let Source::Memory(entries) = &piece.source else { panic!("{piece:?}") };
     let mut rest = &entries[..];
     for _ in piece.run.base.0..offset.0 {
@@ -117,11 +113,11 @@ pub(in crate::broker) fn entry_at(piece: &Piece, offset: Offset) -> Entry<'_> {
 }
 
 impl Bench {
-    pub(in crate::broker) fn new() -> Bench {
+    pub(crate) fn new() -> Bench {
         Bench::starting_at(LogTime(1_000_000_000))
     }
 
-    pub(in crate::broker) fn pass_us(&mut self, us: u64) {
+    pub(crate) fn pass_us(&mut self, us: u64) {
         self.hands.advance_us(us);
         self.core.now = self.core.now.plus_us(us);
         self.core.tick();
@@ -130,7 +126,7 @@ impl Bench {
     }
 
     /// Sweeps until there is nothing more to do now, as the storage thread does step by step.
-    pub(in crate::broker) fn sweep(&mut self) {
+    pub(crate) fn sweep(&mut self) {
         self.index.seal(&mut self.core);
         loop {
             self.core.sweep();
@@ -142,46 +138,46 @@ impl Bench {
         }
     }
 
-    pub(in crate::broker) fn pass_ms(&mut self, ms: u64) {
+    pub(crate) fn pass_ms(&mut self, ms: u64) {
         self.pass_us(ms * 1000);
     }
 
     /// Lets every lease of the default length expire, and runs the tasks that this starts.
-    pub(in crate::broker) fn expire_leases(&mut self) {
+    pub(crate) fn expire_leases(&mut self) {
         self.pass_ms(300_001);
         self.run_spawned();
     }
 
-    pub(in crate::broker) fn dead_offsets(&self) -> Vec<u64> {
+    pub(crate) fn dead_offsets(&self) -> Vec<u64> {
         self.core.state.dead_letters().values().map(|letter| letter.offset.0).collect()
     }
 
     /// A pop that is answered at once.
-    pub(in crate::broker) fn pop(&mut self, pop: Pop) -> PopReply {
+    pub(crate) fn pop(&mut self, pop: Pop) -> PopReply {
         self.run_task(pop)
     }
 
-    pub(in crate::broker) fn spans(&mut self, pop: Pop) -> Spans {
+    pub(crate) fn spans(&mut self, pop: Pop) -> Spans {
         spans(&self.pop(pop))
     }
 
     /// A pop that parks.
-    pub(in crate::broker) fn park(&mut self, pop: Pop) -> Caller {
+    pub(crate) fn park(&mut self, pop: Pop) -> Caller {
         self.start(Pop { ticket: PopTicket(self.callers + 1), ..pop }).unwrap_err()
     }
 
     /// Answers of parked polls since the last call.
-    pub(in crate::broker) fn answers(&mut self) -> Vec<(Caller, PopReply)> {
+    pub(crate) fn answers(&mut self) -> Vec<(Caller, PopReply)> {
         self.wake::<Pop>().into_iter().map(|(caller, reply)| (caller, reply.unwrap())).collect()
     }
 
     /// The same as spans.
-    pub(in crate::broker) fn served(&mut self) -> Vec<(Caller, Spans)> {
+    pub(crate) fn served(&mut self) -> Vec<(Caller, Spans)> {
         self.answers().iter().map(|(caller, reply)| (*caller, spans(reply))).collect()
     }
 
     /// Messages of one push to one partition, with payloads of so many bytes; the group and their transaction ids.
-    pub(in crate::broker) fn group_of(
+    pub(crate) fn group_of(
         &mut self,
         queue: &str,
         partition: &str,
@@ -192,7 +188,7 @@ impl Bench {
         (self.group_named(queue, partition, sizes, &names), names)
     }
 
-    pub(in crate::broker) fn group_named(
+    pub(crate) fn group_named(
         &mut self,
         queue: &str,
         partition: &str,
@@ -208,29 +204,24 @@ impl Bench {
     }
 
     /// One push of small messages with these transaction ids.
-    pub(in crate::broker) fn push_named(&mut self, queue: &str, partition: &str, names: &[&str]) {
+    pub(crate) fn push_named(&mut self, queue: &str, partition: &str, names: &[&str]) {
         let group = self.group_named(queue, partition, &vec![1; names.len()], names);
         self.run_task(PushWork::new(vec![group]));
     }
 
-    pub(in crate::broker) fn push_sized(
-        &mut self,
-        queue: &str,
-        partition: &str,
-        sizes: &[usize],
-    ) -> Vec<String> {
+    pub(crate) fn push_sized(&mut self, queue: &str, partition: &str, sizes: &[usize]) -> Vec<String> {
         let (group, names) = self.group_of(queue, partition, sizes);
         self.run_task(PushWork::new(vec![group]));
         names
     }
 
     /// One push of so many small messages; their transaction ids.
-    pub(in crate::broker) fn push(&mut self, queue: &str, partition: &str, count: usize) -> Vec<String> {
+    pub(crate) fn push(&mut self, queue: &str, partition: &str, count: usize) -> Vec<String> {
         self.push_sized(queue, partition, &vec![1; count])
     }
 
     /// One acknowledgement that succeeds.
-    pub(in crate::broker) fn ack_as(
+    pub(crate) fn ack_as(
         &mut self,
         group: &str,
         partition: PartitionId,
@@ -244,7 +235,7 @@ impl Bench {
     }
 
     /// One acknowledgement.
-    pub(in crate::broker) fn try_ack(
+    pub(crate) fn try_ack(
         &mut self,
         group: &str,
         partition: PartitionId,
@@ -256,17 +247,17 @@ impl Bench {
     }
 
     /// Acknowledgements of one call.
-    pub(in crate::broker) fn try_acks(&mut self, group: &str, items: Vec<AckItem>) -> Vec<AckVerdict> {
+    pub(crate) fn try_acks(&mut self, group: &str, items: Vec<AckItem>) -> Vec<AckVerdict> {
         self.run_task(AckWork::new(AckCall { group: group.to_owned(), items }, &[]))
     }
 
     /// One acknowledgement of the group `g` under the lease of a pop of one partition.
-    pub(in crate::broker) fn ack(&mut self, reply: &PopReply, id: &str, status: AckStatus) -> AckVerdict {
+    pub(crate) fn ack(&mut self, reply: &PopReply, id: &str, status: AckStatus) -> AckVerdict {
         self.ack_as(GROUP, reply.claims[0].partition, id, status, reply.lease)
     }
 
     /// Completes every claim of a pop of `group`.
-    pub(in crate::broker) fn complete(&mut self, group: &str, reply: &PopReply) {
+    pub(crate) fn complete(&mut self, group: &str, reply: &PopReply) {
         for claim in &reply.claims {
             let piece = claim.pieces.last().unwrap();
             let hash = entry_at(piece, piece.last).hash;
@@ -277,7 +268,7 @@ impl Bench {
     }
 
     /// Says this about the first message of every claim of a pop of `group`.
-    pub(in crate::broker) fn settle_first(&mut self, group: &str, reply: &PopReply, status: AckStatus) {
+    pub(crate) fn settle_first(&mut self, group: &str, reply: &PopReply, status: AckStatus) {
         for claim in &reply.claims {
             let hash = entry_at(&claim.pieces[0], claim.pieces[0].first).hash;
             let item = ack_item(claim.partition, "", status, Some(reply.lease.unwrap()));
@@ -287,39 +278,39 @@ impl Bench {
     }
 
     /// Creates a queue, or changes it as an operator does.
-    pub(in crate::broker) fn options(&mut self, queue: &str, change: impl FnOnce(&mut Configure)) {
+    pub(crate) fn options(&mut self, queue: &str, change: impl FnOnce(&mut Configure)) {
         let mut configure = Configure { queue: queue.to_owned(), ..Configure::default() };
         change(&mut configure);
         self.run_task(ChangeQueue(configure));
     }
 
     /// Enables retention, and sets the age at which consumed messages expire.
-    pub(in crate::broker) fn keep_completed(&mut self, queue: &str, seconds: u32) {
+    pub(crate) fn keep_completed(&mut self, queue: &str, seconds: u32) {
         self.options(queue, |change| {
             change.options.retention_enabled = Patch::Set(true);
             change.options.completed_retention_seconds = Patch::Set(seconds);
         });
     }
 
-    pub(in crate::broker) fn delete(&mut self, queue: &str) {
+    pub(crate) fn delete(&mut self, queue: &str) {
         assert!(self.run_task(DeleteQueue { queue: queue.to_owned(), force: false }));
     }
 
-    pub(in crate::broker) fn effective(&self, queue: &str) -> QueueOptions {
+    pub(crate) fn effective(&self, queue: &str) -> QueueOptions {
         self.core.state.queue_named(queue).unwrap().options.clone()
     }
 
-    pub(in crate::broker) fn registered(&self, queue: &str, group: &str) -> Option<GroupId> {
+    pub(crate) fn registered(&self, queue: &str, group: &str) -> Option<GroupId> {
         self.core.state.queue_named(queue)?.groups.get(group).copied()
     }
 
     /// A queue and one of its groups, if they are there.
-    pub(in crate::broker) fn registered_if(&self, queue: &str, group: &str) -> Option<(QueueId, GroupId)> {
+    pub(crate) fn registered_if(&self, queue: &str, group: &str) -> Option<(QueueId, GroupId)> {
         let queue = self.core.state.queue_named(queue)?;
         Some((queue.id, *queue.groups.get(group)?))
     }
 
-    pub(in crate::broker) fn cursor(&self, queue: &str, partition: &str, group: &str) -> CursorState {
+    pub(crate) fn cursor(&self, queue: &str, partition: &str, group: &str) -> CursorState {
         let key = (self.partition(queue, partition), self.registered(queue, group).unwrap());
         self.core.state.cursors().get(&key).unwrap()
     }

@@ -3,37 +3,39 @@
 //! The harness repeats a step after a yield or an index lookup, and returns other waits to the test. It keeps parked
 //! tasks by caller. Signals stay in the core until the test asks for them, so the test decides when a task resumes.
 
-use super::bench::SWEEP_US;
-use super::journal::{MemoryIndex, Script};
-use crate::broker::delivery::contracts::PutContract;
-use crate::broker::protocol::pop::StartRequest;
-use crate::broker::protocol::settings::{CoreSettings, PageLimits};
-use crate::broker::protocol::step::{Caller, Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, OptionsPatch, PushGroup, PushItem, PushVerdict};
-use crate::broker::queue::push::PushWork;
-use crate::broker::runtime::core::Core;
-use crate::broker::staging::Signal;
-use crate::broker::staging::task::{Progress, Task};
-use crate::broker::state::State;
-use crate::format::contract::Contract;
-use crate::format::entry::Entry;
-use crate::format::id_hash;
-use crate::io::{Clock, IdSource, ManualClock};
-use crate::types::{Epoch, LogId, LogTime, MessageId, PartitionId};
 use std::any::Any;
 use std::collections::BTreeMap;
+
+use comb_storage::format::contract::Contract;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::io::{Clock, IdSource, ManualClock};
+use comb_storage::types::{Epoch, LogId, LogTime, MessageId, PartitionId};
+
+use super::bench::SWEEP_US;
+use super::journal::{MemoryIndex, Script};
+use crate::delivery::contracts::PutContract;
+use crate::protocol::pop::StartRequest;
+use crate::protocol::settings::{CoreSettings, PageLimits};
+use crate::protocol::step::{Caller, Interrupt, Wait};
+use crate::protocol::{BrokerError, OptionsPatch, PushGroup, PushItem, PushVerdict};
+use crate::queue::push::PushWork;
+use crate::runtime::core::Core;
+use crate::staging::Signal;
+use crate::staging::task::{Progress, Task};
+use crate::state::State;
 
 pub(super) const LOG: LogId = LogId(77);
 
 /// With `SETTLES`, every step is followed by `Core::settle`, and every record needs a reservation.
-pub(in crate::broker) struct Harness<const SETTLES: bool> {
-    pub(in crate::broker) core: Core<Script>,
-    pub(in crate::broker) hands: ManualClock,
+pub(crate) struct Harness<const SETTLES: bool> {
+    pub(crate) core: Core<Script>,
+    pub(crate) hands: ManualClock,
     pub(super) index: MemoryIndex,
     pub(super) messages: u128,
     pub(super) leases: u128,
     pub(super) callers: u64,
-    pub(in crate::broker) clock: Clock,
+    pub(crate) clock: Clock,
     parked: BTreeMap<Caller, Box<dyn Any>>,
     looked_up: usize,
     epoch: u64,
@@ -72,14 +74,14 @@ impl<const SETTLES: bool> Harness<SETTLES> {
     }
 
     /// Starts the daemon again over the same log, after so many seconds of log time.
-    pub(in crate::broker) fn restart(self, seconds: u64) -> Self {
+    pub(crate) fn restart(self, seconds: u64) -> Self {
         let (now, epoch) = (self.core.now.plus_seconds(seconds), self.epoch + 1);
         let core = Self::core_over(self.core.state, self.core.journal, &self.clock, epoch, now);
         Self { core, epoch, parked: BTreeMap::new(), ..self }
     }
 
     /// Starts the daemon again with what its log says.
-    pub(in crate::broker) fn recover(mut self) -> Self {
+    pub(crate) fn recover(mut self) -> Self {
         self.core.state = self.core.journal.replay();
         Self { index: MemoryIndex::default(), ..self.restart(0) }
     }
@@ -108,12 +110,12 @@ impl<const SETTLES: bool> Harness<SETTLES> {
     }
 
     /// Runs a task until it ends, or waits for something that the harness does not serve.
-    pub(in crate::broker) fn attempt<T: Task>(&mut self, task: &mut T) -> Result<T::Output, Interrupt> {
+    pub(crate) fn attempt<T: Task>(&mut self, task: &mut T) -> Result<T::Output, Interrupt> {
         self.drive(|core| core.run_step(task))
     }
 
     /// Runs a task that must not finish, and returns what it waits for.
-    pub(in crate::broker) fn blocked(&mut self, task: &mut impl Task) -> Wait {
+    pub(crate) fn blocked(&mut self, task: &mut impl Task) -> Wait {
         wait_of(self.attempt(task))
     }
 
@@ -130,27 +132,27 @@ impl<const SETTLES: bool> Harness<SETTLES> {
     }
 
     /// Returns the output of a task, or its caller if it parks.
-    pub(in crate::broker) fn start<T: Task>(&mut self, task: T) -> Result<T::Output, Caller> {
+    pub(crate) fn start<T: Task>(&mut self, task: T) -> Result<T::Output, Caller> {
         self.callers += 1;
         self.run_as(Caller(self.callers), task).map(Result::unwrap).ok_or(Caller(self.callers))
     }
 
-    pub(in crate::broker) fn try_task<T: Task>(&mut self, task: T) -> Result<T::Output, BrokerError> {
+    pub(crate) fn try_task<T: Task>(&mut self, task: T) -> Result<T::Output, BrokerError> {
         self.run_as(Caller(0), task).expect("the task does not park")
     }
 
     #[track_caller]
-    pub(in crate::broker) fn run_task<T: Task>(&mut self, task: T) -> T::Output {
+    pub(crate) fn run_task<T: Task>(&mut self, task: T) -> T::Output {
         self.try_task(task).unwrap()
     }
 
     /// Runs a task that must fail with a `BrokerError`.
     #[track_caller]
-    pub(in crate::broker) fn rejection(&mut self, task: impl Task) -> BrokerError {
+    pub(crate) fn rejection(&mut self, task: impl Task) -> BrokerError {
         self.try_task(task).err().expect("the task succeeded")
     }
 
-    pub(in crate::broker) fn run_spawned(&mut self) {
+    pub(crate) fn run_spawned(&mut self) {
         while let Some(mut task) = self.core.take_spawned() {
             let result = self.drive(|core| match core.step_task(&mut task) {
                 Progress::Blocked(wait) => Err(wait.into()),
@@ -161,7 +163,7 @@ impl<const SETTLES: bool> Harness<SETTLES> {
     }
 
     /// Delivers the signals for parked tasks of one type, and returns the results of those that finish.
-    pub(in crate::broker) fn wake<T: Task>(&mut self) -> Vec<(Caller, Result<T::Output, BrokerError>)> {
+    pub(crate) fn wake<T: Task>(&mut self) -> Vec<(Caller, Result<T::Output, BrokerError>)> {
         let mut results = Vec::new();
         while let Some(Signal::Wake(caller, wakeup)) =
             self.core.take_signal(|it| matches!(it, Signal::Wake(of, _) if self.parked[of].is::<T>()))
@@ -195,12 +197,12 @@ impl<const SETTLES: bool> Harness<SETTLES> {
         group.items.push(PushItem { id, hash, minted: false, repeat_of, end });
     }
 
-    pub(in crate::broker) fn push_groups(&mut self, groups: Vec<PushGroup>) -> Vec<Vec<PushVerdict>> {
+    pub(crate) fn push_groups(&mut self, groups: Vec<PushGroup>) -> Vec<Vec<PushVerdict>> {
         self.run_task(PushWork::new(groups)).verdicts
     }
 
     /// Lookups that were answered for tasks so far.
-    pub(in crate::broker) fn looked_up(&self) -> usize {
+    pub(crate) fn looked_up(&self) -> usize {
         self.looked_up
     }
 
@@ -212,30 +214,30 @@ impl<const SETTLES: bool> Harness<SETTLES> {
         }
     }
 
-    pub(in crate::broker) fn partition(&self, queue: &str, partition: &str) -> PartitionId {
+    pub(crate) fn partition(&self, queue: &str, partition: &str) -> PartitionId {
         let state = &self.core.state;
         state.resident_named(state.queue_named(queue).unwrap(), partition).unwrap()
     }
 
     /// Records staged so far.
-    pub(in crate::broker) fn records(&self) -> usize {
+    pub(crate) fn records(&self) -> usize {
         self.core.journal.records.len()
     }
 
-    pub(in crate::broker) fn records_of(&self, kind: &str) -> usize {
+    pub(crate) fn records_of(&self, kind: &str) -> usize {
         self.core.journal.records.iter().filter(|record| record.starts_with(kind)).count()
     }
 }
 
 /// What a blocked step waits for.
 #[track_caller]
-pub(in crate::broker) fn wait_of<T>(step: Result<T, Interrupt>) -> Wait {
+pub(crate) fn wait_of<T>(step: Result<T, Interrupt>) -> Wait {
     match step.err() {
         Some(Interrupt::Blocked(wait)) => wait,
         other => panic!("the step is not blocked: {other:?}"),
     }
 }
 
-pub(in crate::broker) fn put_contract(queue: &str, group: &str, contract: Contract) -> PutContract {
+pub(crate) fn put_contract(queue: &str, group: &str, contract: Contract) -> PutContract {
     PutContract { queue: queue.to_owned(), group: group.to_owned(), contract, start: StartRequest::All }
 }

@@ -4,20 +4,19 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::broker::protocol::pop::Source;
-use crate::broker::runtime::core::Core;
-use crate::broker::state::State;
-use crate::broker::state::journal::{Fit, Journal};
-use crate::engine::machine::Machine;
-use crate::format::attribute::AttributeRecord;
-use crate::format::delta::Delta;
-use crate::format::record::Record;
-use crate::format::row::RowRecord;
-use crate::format::run::{RunHeader, RunItem};
-use crate::index::rows::SegmentRows;
-use crate::index::runs::{Place, Run};
-use crate::index::{Found, Lookup};
-use crate::types::{FileNumber, IdHash, MessageId};
+use comb_storage::engine::Machine;
+use comb_storage::format::attribute::AttributeRecord;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::record::Record;
+use comb_storage::format::row::RowRecord;
+use comb_storage::format::run::{RunHeader, RunItem};
+use comb_storage::index::{Found, Lookup, Place, Run, SegmentRows};
+use comb_storage::types::{FileNumber, IdHash, MessageId};
+
+use crate::protocol::pop::Source;
+use crate::runtime::core::Core;
+use crate::state::State;
+use crate::state::journal::{Fit, Journal};
 
 /// The number of runs per segment. It is small, so that nearly every test reads messages from sealed segments.
 const RUNS_PER_SEGMENT: usize = 2;
@@ -26,13 +25,13 @@ const SEGMENTS_MAX: usize = 32;
 
 /// Simulates index files: it takes the rows of sealed segments out of the state, and serves lookups from them.
 #[derive(Default)]
-pub(in crate::broker) struct MemoryIndex {
+pub(crate) struct MemoryIndex {
     rows: BTreeMap<FileNumber, Arc<SegmentRows>>,
 }
 
 impl MemoryIndex {
     /// Seals all segments but the newest and drops their rows.
-    pub(in crate::broker) fn seal(&mut self, core: &mut Core<Script>) {
+    pub(crate) fn seal(&mut self, core: &mut Core<Script>) {
         let mut number = self.rows.last_key_value().map_or(FileNumber(1), |(last, _)| last.next());
         while core.state.index().rows(number.next()).is_some() {
             if let Some(rows) = core.state.index().rows(number) {
@@ -45,7 +44,7 @@ impl MemoryIndex {
     }
 
     /// Runs the lookups and passes their results to the core.
-    pub(in crate::broker) fn answer(&self, core: &mut Core<Script>, lookups: &[Lookup]) {
+    pub(crate) fn answer(&self, core: &mut Core<Script>, lookups: &[Lookup]) {
         for lookup in lookups {
             let segment = lookup.segment().expect("there are no id maps");
             let rows = self.rows.get(&segment).expect("only sealed segments are looked up");
@@ -72,7 +71,7 @@ impl MemoryIndex {
 }
 
 /// A record or run that was staged in a `Script`.
-pub(in crate::broker) enum Staged {
+pub(crate) enum Staged {
     /// A record, encoded.
     Record(Vec<u8>),
     /// A run: its header, the transaction id hash and message id of each message, and its location.
@@ -80,28 +79,28 @@ pub(in crate::broker) enum Staged {
 }
 
 #[derive(Default)]
-pub(in crate::broker) struct Script {
+pub(crate) struct Script {
     runs: Vec<Vec<u8>>,
     /// Everything that was staged, in order.
-    pub(in crate::broker) log: Vec<Staged>,
+    pub(crate) log: Vec<Staged>,
     /// Debug text of every staged record, in order.
-    pub(in crate::broker) records: Vec<String>,
+    pub(crate) records: Vec<String>,
     /// If set, `fits` reports a full disk for runs of more than this many bytes.
-    pub(in crate::broker) full_above: Option<u64>,
+    pub(crate) full_above: Option<u64>,
     /// If set, `fits` returns this instead of `Fit::Now`.
-    pub(in crate::broker) fit: Option<Fit>,
+    pub(crate) fit: Option<Fit>,
     /// If set, `source` returns unreadable files instead of bytes, so that tests reach the code that loads runs.
-    pub(in crate::broker) cold: bool,
+    pub(crate) cold: bool,
     /// Records that still fit; no limit if unset.
-    pub(in crate::broker) room: Option<usize>,
+    pub(crate) room: Option<usize>,
     /// Every nth call of `fits` finds the open commit full.
-    pub(in crate::broker) full_every: Option<u64>,
+    pub(crate) full_every: Option<u64>,
     /// Calls of `fits` that still succeed; no limit if unset.
-    pub(in crate::broker) now_left: Cell<Option<u32>>,
+    pub(crate) now_left: Cell<Option<u32>>,
     /// Maximum bytes of runs in one commit.
-    pub(in crate::broker) limit: Option<u64>,
+    pub(crate) limit: Option<u64>,
     /// The arguments of the last call of `fits`.
-    pub(in crate::broker) asked: Cell<(u64, u64)>,
+    pub(crate) asked: Cell<(u64, u64)>,
     /// Whether a record may be staged without a reservation.
     pub(super) allows_unreserved: bool,
     calls: Cell<u64>,
@@ -112,7 +111,7 @@ pub(in crate::broker) struct Script {
 
 impl Script {
     /// The state that recovery would build from everything that was staged.
-    pub(in crate::broker) fn replay(&self) -> State {
+    pub(crate) fn replay(&self) -> State {
         let mut state = State::default();
         for staged in &self.log {
             let applied = match staged {
@@ -145,7 +144,7 @@ impl Script {
 
 struct Unreadable;
 
-impl crate::io::ReadAt for Unreadable {
+impl comb_storage::io::ReadAt for Unreadable {
     fn read_at(&self, _: u64, _: usize) -> std::io::Result<bytes::Bytes> {
         Err(std::io::Error::other("unreadable"))
     }

@@ -1,38 +1,39 @@
 //! Shorthands for tests that stage groups and leases themselves. Nothing is settled or ticked, so no pop is served.
 
+use comb_storage::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, Lease, StartPolicy};
+use comb_storage::format::id_hash;
+use comb_storage::types::{GroupId, IdHash, LeaseId, LogTime, Offset, PartitionId, QueueOptions};
+
 use super::bench::ack_item;
 use super::harness::{Harness, LOG};
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::protocol::{
+use crate::delivery::ack::AckWork;
+use crate::protocol::{
     AckCall, AckItem, AckStatus, AckVerdict, PushGroup, PushVerdict, Reference, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::{DeadLetterPage, ListWork};
-use crate::broker::queue::transaction::TransactionWork;
-use crate::format::delta::{Cause, CursorDelta, CursorState, Delta, GroupDef, Lease, StartPolicy};
-use crate::format::id_hash;
-use crate::types::{GroupId, IdHash, LeaseId, LogTime, Offset, PartitionId, QueueOptions};
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::{DeadLetterPage, ListWork};
+use crate::queue::transaction::TransactionWork;
 
-pub(in crate::broker) type Bench = Harness<false>;
+pub(crate) type Bench = Harness<false>;
 
-pub(in crate::broker) fn hash(text: &str) -> IdHash {
+pub(crate) fn hash(text: &str) -> IdHash {
     id_hash(LOG, text)
 }
 
 /// An acknowledgement, to be completed by `with`.
-pub(in crate::broker) fn item(partition: PartitionId, id: &str, status: AckStatus) -> AckItem {
+pub(crate) fn item(partition: PartitionId, id: &str, status: AckStatus) -> AckItem {
     ack_item(partition, id, status, None)
 }
 
 /// Adds a lease.
-pub(in crate::broker) fn with(lease: LeaseId, mut item: AckItem) -> AckItem {
+pub(crate) fn with(lease: LeaseId, mut item: AckItem) -> AckItem {
     item.lease = Reference::Id(lease);
     item
 }
 
 /// A bench with these messages in partition `p` of queue `q`, all leased by the group `g`.
-pub(in crate::broker) fn leased(ids: &[&str]) -> (Bench, PartitionId, LeaseId) {
+pub(crate) fn leased(ids: &[&str]) -> (Bench, PartitionId, LeaseId) {
     let mut bench = Bench::new();
     bench.push("q", "p", ids);
     let partition = bench.partition("q", "p");
@@ -41,24 +42,24 @@ pub(in crate::broker) fn leased(ids: &[&str]) -> (Bench, PartitionId, LeaseId) {
 }
 
 /// Adds a reason.
-pub(in crate::broker) fn because(reason: &str, mut item: AckItem) -> AckItem {
+pub(crate) fn because(reason: &str, mut item: AckItem) -> AckItem {
     item.error = Some(reason.to_owned());
     item
 }
 
 impl Bench {
-    pub(in crate::broker) fn new() -> Bench {
+    pub(crate) fn new() -> Bench {
         Bench::starting_at(LogTime(1_000_000_000_000))
     }
 
     /// Lets time pass.
-    pub(in crate::broker) fn pass(&mut self, seconds: u64) {
+    pub(crate) fn pass(&mut self, seconds: u64) {
         self.hands.advance_us(seconds * 1_000_000);
         self.core.now = self.core.now.plus_seconds(seconds);
     }
 
     /// Messages with these transaction ids; the payload is the id as a JSON string.
-    pub(in crate::broker) fn group(&mut self, queue: &str, partition: &str, ids: &[&str]) -> PushGroup {
+    pub(crate) fn group(&mut self, queue: &str, partition: &str, ids: &[&str]) -> PushGroup {
         let mut group =
             PushGroup { queue: queue.to_owned(), partition: partition.to_owned(), ..PushGroup::default() };
         for (index, text) in ids.iter().enumerate() {
@@ -69,12 +70,12 @@ impl Bench {
         group
     }
 
-    pub(in crate::broker) fn push(&mut self, queue: &str, partition: &str, ids: &[&str]) -> Vec<PushVerdict> {
+    pub(crate) fn push(&mut self, queue: &str, partition: &str, ids: &[&str]) -> Vec<PushVerdict> {
         let group = self.group(queue, partition, ids);
         self.push_groups(vec![group]).remove(0)
     }
 
-    pub(in crate::broker) fn consumer(&mut self, queue: &str, group: &str) -> GroupId {
+    pub(crate) fn consumer(&mut self, queue: &str, group: &str) -> GroupId {
         let queue = self.core.state.queue_named(queue).unwrap();
         if let Some(known) = queue.groups.get(group) {
             return *known;
@@ -86,14 +87,14 @@ impl Bench {
     }
 
     /// Claims up to `end` for 30 seconds, as a pop does.
-    pub(in crate::broker) fn lease(&mut self, partition: PartitionId, group: &str, end: u64) -> LeaseId {
+    pub(crate) fn lease(&mut self, partition: PartitionId, group: &str, end: u64) -> LeaseId {
         self.leases += 1;
         let lease = LeaseId(self.leases << 64);
         self.lease_as(lease, partition, group, end);
         lease
     }
 
-    pub(in crate::broker) fn lease_as(&mut self, id: LeaseId, partition: PartitionId, group: &str, end: u64) {
+    pub(crate) fn lease_as(&mut self, id: LeaseId, partition: PartitionId, group: &str, end: u64) {
         let queue = self.core.state.partitions().get(&partition).unwrap().queue;
         let queue = self.core.state.queues().get(&queue).unwrap().name.clone();
         let group = self.consumer(&queue, group);
@@ -109,17 +110,17 @@ impl Bench {
         self.core.stage(&Delta::Cursor(CursorDelta { partition, group, cause: Cause::Claim, state: cursor }));
     }
 
-    pub(in crate::broker) fn cursor(&self, partition: PartitionId, group: &str) -> CursorState {
+    pub(crate) fn cursor(&self, partition: PartitionId, group: &str) -> CursorState {
         let queue = self.core.state.partitions().get(&partition).unwrap().queue;
         let group = self.core.state.queues().get(&queue).unwrap().groups.get(group).unwrap();
         self.core.state.cursors().get(&(partition, *group)).unwrap()
     }
 
-    pub(in crate::broker) fn ack(&mut self, group: &str, items: Vec<AckItem>) -> Vec<AckVerdict> {
+    pub(crate) fn ack(&mut self, group: &str, items: Vec<AckItem>) -> Vec<AckVerdict> {
         self.run_task(AckWork::new(AckCall { group: group.to_owned(), items }, &[]))
     }
 
-    pub(in crate::broker) fn transact(
+    pub(crate) fn transact(
         &mut self,
         acks: Vec<(&str, AckItem)>,
         pushes: Vec<PushGroup>,
@@ -128,18 +129,18 @@ impl Bench {
         self.run_task(TransactionWork::new(bundle(acks, pushes, required), &[]))
     }
 
-    pub(in crate::broker) fn all_letters(&mut self) -> DeadLetterPage {
+    pub(crate) fn all_letters(&mut self) -> DeadLetterPage {
         self.run_task(ListWork::new(LetterFilter::default(), 100, 0))
     }
 
     /// Changes a queue's options behind the commands.
-    pub(in crate::broker) fn options(&mut self, queue: &str, change: impl FnOnce(&mut QueueOptions)) {
+    pub(crate) fn options(&mut self, queue: &str, change: impl FnOnce(&mut QueueOptions)) {
         let id = self.core.state.queues().id_of(queue).unwrap();
         change(&mut self.core.state.queue_mut(id).unwrap().options);
     }
 }
 
-pub(in crate::broker) fn bundle(
+pub(crate) fn bundle(
     acks: Vec<(&str, AckItem)>,
     pushes: Vec<PushGroup>,
     required: Vec<LeaseId>,

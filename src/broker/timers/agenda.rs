@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use comb_storage::format::timer::{Timer, is_schedule};
+use comb_storage::meters::LateQueue;
 use hashbrown::{HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -16,11 +18,9 @@ use super::query::Failure;
 use super::recurring::Recurring;
 use super::recurring::warnings::ambiguities;
 use super::timer_of;
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::staging::backlog::Size;
-use crate::broker::state::rows::{ByKey, Row, Sorted};
-use crate::format::timer::{Timer, is_schedule};
-use crate::meters::timers::LateQueue;
+use crate::rules::auto_partitions::destination;
+use crate::staging::backlog::Size;
+use crate::state::rows::{ByKey, Row, Sorted};
 
 /// Estimated memory of the agenda and of `TimerIds` per timer, in addition per schedule, and per queue.
 pub(super) const TIMER_BYTES: u64 = 120;

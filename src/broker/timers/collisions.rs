@@ -7,29 +7,29 @@
 //! A timer may repeat a stored id in two cases: its transaction acknowledges that message in order to receive it again
 //! later, or it replaces a timer with that id, which has already passed these checks.
 
+use comb_storage::format::entry::{self, peek_transaction_text};
+use comb_storage::format::timer::Timer;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{IdHash, MessageId, Offset, PartitionId};
 use hashbrown::{HashMap, HashSet};
 use smol_str::SmolStr;
 
 use super::schedule::TimerOp;
 use super::timer_of;
-use crate::broker::protocol::{BrokerError, Original, PushGroup, PushVerdict};
-use crate::broker::queue::append::reserved::holders;
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::queue::transaction::rider::RiderFootprint;
-use crate::broker::rules::auto_partitions::{Siblings, destination};
-use crate::broker::rules::repeated_ids::{data_differs, has_contract, window_seconds};
-use crate::broker::staging::Staging;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::rows::Row;
-use crate::format::entry::{self, peek_transaction_text};
-use crate::format::timer::Timer;
-use crate::index::Lookup;
-use crate::sorted::SortedMap;
-use crate::types::{IdHash, MessageId, Offset, PartitionId};
+use crate::protocol::{BrokerError, Original, PushGroup, PushVerdict};
+use crate::queue::append::reserved::holders;
+use crate::queue::push::routing::auto_partitions;
+use crate::queue::transaction::rider::RiderFootprint;
+use crate::rules::auto_partitions::{Siblings, destination};
+use crate::rules::repeated_ids::{data_differs, has_contract, window_seconds};
+use crate::staging::Staging;
+use crate::state::cursors::CursorKey;
+use crate::state::rows::Row;
 
 /// What has the id of a delayed push.
 #[derive(Clone, Copy)]
-pub(in crate::broker) enum Taken {
+pub(crate) enum Taken {
     /// A timer that is pending when the operation is staged.
     Timer(MessageId),
     /// A message that the same transaction pushes.

@@ -3,30 +3,31 @@
 //! Their source has checked their transaction ids, so `collisions` does not apply: a timer may share its id with a
 //! message that was copied before it.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::row_key;
+use comb_storage::types::Offset;
+
 use super::collisions::{hash_of, id_of};
 use super::schedule::{Schedule, TimerOp, TimerRider};
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::queue::append::{need_partitions, reserved};
-use crate::broker::queue::copy::Copied;
-use crate::broker::queue::copy::progress::Advance;
-use crate::broker::queue::copy::search::{Effort, Search};
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::queue::transaction::rider::{Rider as _, RiderFootprint};
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::rules::repeated_ids::window_seconds;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::tasks;
-use crate::format::row::Space;
-use crate::format::timer::row_key;
-use crate::types::Offset;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::queue::append::{need_partitions, reserved};
+use crate::queue::copy::Copied;
+use crate::queue::copy::progress::Advance;
+use crate::queue::copy::search::{Effort, Search};
+use crate::queue::push::routing::auto_partitions;
+use crate::queue::transaction::rider::{Rider as _, RiderFootprint};
+use crate::rules::auto_partitions::destination;
+use crate::rules::repeated_ids::window_seconds;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
+use crate::staging::task::tasks;
 
 /// A timer that a client has set again with the same delay is due this much later at most.
 const SAME_TIME_US: u64 = 60_000_000;
 
 /// Copies timers into one queue.
-pub(crate) struct CopyTimers {
+pub struct CopyTimers {
     queue: String,
     /// The timers that the queue is not known to have, and for each its position in the request and its search.
     ops: Vec<TimerOp>,
@@ -40,12 +41,7 @@ pub(crate) struct CopyTimers {
 type CopiedTimers = Result<Option<Vec<Copied>>, TableFull>;
 
 impl CopyTimers {
-    pub(crate) fn new(
-        queue: String,
-        ops: Vec<TimerOp>,
-        advance: Option<Advance>,
-        is_dry_run: bool,
-    ) -> CopyTimers {
+    pub fn new(queue: String, ops: Vec<TimerOp>, advance: Option<Advance>, is_dry_run: bool) -> CopyTimers {
         let searches = (0..ops.len()).map(|index| (index, Search::new(false))).collect();
         CopyTimers {
             queue,

@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::Quota;
+use comb_storage::format::entry;
+use comb_storage::format::row::Space;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{MessageId, WallTime};
 use hashbrown::{HashMap, HashSet};
 
 use super::agenda::Agenda;
 use super::recurring::{Turn, take_turn};
 use super::{Timers, timer_of};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, PushGroup, PushItem};
-use crate::broker::queue::append::append_due_timers;
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::rows::{self, Row};
 use crate::encryption::{EncryptionError, KeyId};
-use crate::format::attribute::policy_definition::Quota;
-use crate::format::entry;
-use crate::format::row::Space;
-use crate::sorted::SortedSet;
-use crate::types::{MessageId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::lost_interval::waiting::{doubt_fired_timers, queue_lost_since};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, PushGroup, PushItem};
+use crate::queue::append::append_due_timers;
+use crate::queue::push::routing::auto_partitions;
+use crate::reclaim::retention::Retention;
+use crate::rules::auto_partitions::destination;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::rows::{self, Row};
 
 /// Work per step. A timer costs one unit, and one more per `UNIT_BYTES` of its message.
 const STEP_UNITS: usize = 256;
@@ -158,18 +158,18 @@ impl Task for Fire {
 /// The messages of consecutive timers of one queue.
 #[derive(Default)]
 pub(super) struct Batch {
-    pub(super) partitions: Vec<PushGroup>,
-    timers: usize,
-    units: usize,
+    pub partitions: Vec<PushGroup>,
+    pub timers: usize,
+    pub units: usize,
     /// The size of the records that change the rows.
-    pub(super) record_bytes: u64,
+    pub record_bytes: u64,
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
-    restored: SortedSet<usize>,
+    pub restored: SortedSet<usize>,
     /// The results of `append`.
-    pub(super) duplicates: Vec<MessageId>,
-    is_backlog_full: bool,
+    pub duplicates: Vec<MessageId>,
+    pub is_backlog_full: bool,
     /// It failed for a reason that need not apply to the other timers of its queue.
-    pub(super) has_own_cause: bool,
+    pub has_own_cause: bool,
 }
 
 impl Batch {

@@ -12,27 +12,36 @@ pub(crate) mod copy;
 mod fire;
 mod pauses;
 pub(crate) mod query;
-pub(crate) mod recurring;
+pub mod recurring;
 pub(super) mod removal;
 pub(crate) mod schedule;
 #[cfg(test)]
 mod tests;
 
+pub use self::copy::CopyTimers;
+pub use self::query::{CountTimers, FindTimers, ListTimerQueues, ListTimers, Pending};
+pub use self::recurring::Recurring;
+pub use self::recurring::calendar::Calendar;
+pub use self::recurring::cron::split_zone;
+pub use self::recurring::tasks::{Action, ControlSchedule, DeclareSchedule, ListSchedules};
+pub use self::schedule::{ChangeTimers, Schedule, TimerOp, TimerOutcome};
+
 use std::sync::{Arc, Weak};
+
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::Timer;
+use comb_storage::types::LogTime;
 
 use self::agenda::{Agenda, QueueTimers};
 use self::fire::{Attempt, Fire};
 use self::pauses::PauseWatch;
-use self::query::{Failure, Pending};
-use self::recurring::{ClockFollower, Recurring};
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::rows::Row;
-use crate::format::row::Space;
-use crate::format::timer::Timer;
-use crate::types::LogTime;
+use self::query::Failure;
+use self::recurring::ClockFollower;
+use crate::protocol::step::NoRoom;
+use crate::staging::feature::Feature;
+use crate::staging::rows::TableFull;
+use crate::staging::{Staging, View};
+use crate::state::rows::Row;
 
 /// Maximum queues that are reported as late.
 const LATE_QUEUES_MAX: usize = 1000;

@@ -2,38 +2,39 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, row_key};
+use comb_storage::types::IdHash;
+
 use super::collisions::id_of;
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::browse::BrowseQuery;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::rows::Row;
-use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key};
-use crate::types::IdHash;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::browse::BrowseQuery;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::rows::Row;
 
 /// Rows or queues that one step visits.
 const STEP_ROWS: usize = 4096;
 
 /// Why the due timers of a queue are waiting.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    pub(crate) attempts: u32,
-    pub(crate) error: Arc<str>,
+pub struct Failure {
+    pub attempts: u32,
+    pub error: Arc<str>,
 }
 
-pub(crate) struct Pending {
-    pub(crate) row: Row,
-    pub(crate) failure: Option<Failure>,
+pub struct Pending {
+    pub row: Row,
+    pub failure: Option<Failure>,
 }
 
 /// Lists the timers of a queue in key order.
-pub(crate) struct ListTimers {
-    pub(crate) queue: String,
-    pub(crate) prefix: String,
-    pub(crate) after: Option<String>,
-    pub(crate) limit: usize,
+pub struct ListTimers {
+    pub queue: String,
+    pub prefix: String,
+    pub after: Option<String>,
+    pub limit: usize,
 }
 
 impl Task for ListTimers {
@@ -51,7 +52,7 @@ impl Task for ListTimers {
 
 /// Finds the pending timers and delayed pushes whose message has a transaction id. The index of ids needs the partition,
 /// so this visits the rows instead.
-pub(crate) struct FindTimers {
+pub struct FindTimers {
     query: BrowseQuery,
     hash: IdHash,
     last: Option<Row>,
@@ -60,7 +61,7 @@ pub(crate) struct FindTimers {
 
 impl FindTimers {
     /// Of the query, the names, the times and the limit apply.
-    pub(crate) fn new(query: BrowseQuery, hash: IdHash) -> FindTimers {
+    pub fn new(query: BrowseQuery, hash: IdHash) -> FindTimers {
         FindTimers { query, hash, last: None, found: Vec::new() }
     }
 
@@ -108,14 +109,14 @@ impl Task for FindTimers {
 }
 
 /// Counts the timers of a queue whose keys have a prefix.
-pub(crate) struct CountTimers {
+pub struct CountTimers {
     prefix: Vec<u8>,
     last: Option<Row>,
     count: usize,
 }
 
 impl CountTimers {
-    pub(crate) fn new(queue: &str, prefix: &str) -> CountTimers {
+    pub fn new(queue: &str, prefix: &str) -> CountTimers {
         CountTimers { prefix: row_key(queue, prefix), last: None, count: 0 }
     }
 }
@@ -134,14 +135,14 @@ impl Task for CountTimers {
 }
 
 /// Lists the queues that have timers, with their counts, in name order.
-pub(crate) struct ListTimerQueues {
+pub struct ListTimerQueues {
     after: Arc<str>,
     limit: usize,
     found: Vec<(Arc<str>, usize)>,
 }
 
 impl ListTimerQueues {
-    pub(crate) fn new(after: &str, limit: usize) -> ListTimerQueues {
+    pub fn new(after: &str, limit: usize) -> ListTimerQueues {
         ListTimerQueues { after: after.into(), limit, found: Vec::new() }
     }
 }

@@ -1,17 +1,18 @@
 //! Finds and cancels the timers and schedules of a partition or a queue that is deleted, in bounded steps.
 
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, is_schedule, row_key, schedule_key};
+use comb_storage::types::DEFAULT_PARTITION;
+
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::queue::queues::delete_queue;
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::rows::{Row, record_bytes};
-use crate::format::row::Space;
-use crate::format::timer::{Timer, is_schedule, row_key, schedule_key};
-use crate::types::DEFAULT_PARTITION;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::queue::push::routing::auto_partitions;
+use crate::queue::queues::delete_queue;
+use crate::queue::tasks::DeleteQueue;
+use crate::rules::auto_partitions::destination;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::rows::{Row, record_bytes};
 
 const ROWS_PER_STEP: usize = 512;
 
@@ -41,23 +42,18 @@ impl Timers {
 }
 
 #[derive(Default)]
-pub(in crate::broker) struct PartitionTimers {
+pub(crate) struct PartitionTimers {
     /// The last row that the search has visited.
     last: Option<Row>,
     is_searched: bool,
     found: Vec<Row>,
     cancelled: u64,
-    pub(in crate::broker) has_schedules: bool,
+    pub(crate) has_schedules: bool,
 }
 
 impl PartitionTimers {
     /// Returns how many there are. Call it again after a wait.
-    pub(in crate::broker) fn find(
-        &mut self,
-        cx: &Staging<'_>,
-        queue: &str,
-        partition: &str,
-    ) -> Result<u64, Wait> {
+    pub(crate) fn find(&mut self, cx: &Staging<'_>, queue: &str, partition: &str) -> Result<u64, Wait> {
         if !self.is_searched {
             let after = self.last.take().map_or_else(|| schedule_key(queue, ""), |row| row.key().to_vec());
             let count = auto_partitions(cx, queue);
@@ -79,7 +75,7 @@ impl PartitionTimers {
     }
 
     /// Cancels those that have neither fired nor been replaced since, and returns their number.
-    pub(in crate::broker) fn cancel(
+    pub(crate) fn cancel(
         &mut self,
         cx: &mut Staging<'_>,
         timers: &mut Timers,

@@ -1,46 +1,46 @@
 //! Schedules, replaces and cancels timers, alone or in a transaction.
 
+use comb_storage::format::envelope::{HEADER_BYTES, TAG_BYTES};
+use comb_storage::format::id_hash;
+use comb_storage::format::row::Space;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key, split_delayed_key};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{DEFAULT_PARTITION, Offset, WallTime};
 use hashbrown::HashSet;
 
 use super::agenda::{QUEUE_BYTES, TIMER_BYTES};
 use super::collisions::{Collisions, Taken, hash_of, id_of, stored_copy};
 use super::{Timers, timer_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, Original, PushGroup, PushVerdict};
-use crate::broker::queue::append::backlog::check_size;
-use crate::broker::queue::append::need_partitions;
-use crate::broker::queue::append::reserved::holders;
-use crate::broker::queue::transaction::rider::{Rider, RiderFootprint};
-use crate::broker::staging::Staging;
-use crate::broker::staging::ownership::Parts;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::rows::timer_ids::identity;
-use crate::broker::state::rows::{self, Row};
-use crate::format::envelope::{HEADER_BYTES, TAG_BYTES};
-use crate::format::id_hash;
-use crate::format::row::Space;
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key, split_delayed_key};
-use crate::sorted::SharedSort as _;
-use crate::types::{DEFAULT_PARTITION, Offset, WallTime};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, Original, PushGroup, PushVerdict};
+use crate::queue::append::backlog::check_size;
+use crate::queue::append::need_partitions;
+use crate::queue::append::reserved::holders;
+use crate::queue::transaction::rider::{Rider, RiderFootprint};
+use crate::staging::Staging;
+use crate::staging::ownership::Parts;
+use crate::staging::rows::TableFull;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::rows::timer_ids::identity;
+use crate::state::rows::{self, Row};
 
 /// Maximum number of timers in other partitions that a cancellation examines for its warning.
 const EXAMINED_MAX: usize = 64;
 
 /// A change to one timer. Only `by_id` operations may name a timer that is already in their list.
 #[derive(Default)]
-pub(crate) struct TimerOp {
-    pub(crate) queue: String,
-    pub(crate) key: String,
+pub struct TimerOp {
+    pub queue: String,
+    pub key: String,
     /// `None` cancels.
-    pub(crate) schedule: Option<Schedule>,
+    pub schedule: Option<Schedule>,
     /// The key is a `delayed_key`. Scheduling then changes nothing if the message is pending or stored.
-    pub(crate) by_id: bool,
+    pub by_id: bool,
     /// For a cancellation by key, the partition that the timer must have.
-    pub(crate) partition: Option<String>,
+    pub partition: Option<String>,
 }
 
 impl TimerOp {
@@ -83,13 +83,13 @@ impl TimerOp {
     }
 }
 
-pub(crate) struct Schedule {
+pub struct Schedule {
     /// Exactly one message.
-    pub(crate) message: PushGroup,
-    pub(crate) delay_us: i64,
+    pub message: PushGroup,
+    pub delay_us: i64,
     /// Replaces the delay.
-    pub(crate) at: Option<WallTime>,
-    pub(crate) client_encrypted: bool,
+    pub at: Option<WallTime>,
+    pub client_encrypted: bool,
 }
 
 impl Schedule {
@@ -99,7 +99,7 @@ impl Schedule {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum TimerOutcome {
+pub enum TimerOutcome {
     Scheduled(Row),
     Rescheduled(Row),
     Cancelled(Row),
@@ -115,14 +115,14 @@ pub(crate) enum TimerOutcome {
 }
 
 /// Timer operations as a part of an atomic write.
-pub(in crate::broker) struct TimerRider<'a> {
+pub(crate) struct TimerRider<'a> {
     timers: &'a mut Timers,
     ops: &'a [TimerOp],
     checks_ids: bool,
 }
 
 impl<'a> TimerRider<'a> {
-    pub(in crate::broker) fn new(
+    pub(crate) fn new(
         cx: &Staging<'_>,
         timers: &'a mut Timers,
         ops: &'a mut [TimerOp],
@@ -291,7 +291,7 @@ fn check_appendable(cx: &Staging<'_>, message: &PushGroup) -> Result<(), BrokerE
 }
 
 /// Applies all operations or none.
-pub(crate) struct ChangeTimers(pub(crate) Vec<TimerOp>);
+pub struct ChangeTimers(pub Vec<TimerOp>);
 
 impl Task for ChangeTimers {
     type Output = Result<Vec<TimerOutcome>, TableFull>;

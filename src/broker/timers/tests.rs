@@ -1,13 +1,14 @@
 //! Timers against a manual clock.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, row_key};
+
 use super::schedule::{ChangeTimers, Schedule, TimerOp};
 use super::timer_of;
-use crate::broker::protocol::{BrokerError, Patch};
-use crate::broker::state::rows::Row;
-use crate::broker::tests::bench::Bench;
-use crate::format::row::Space;
-use crate::format::timer::{Timer, row_key};
+use crate::protocol::{BrokerError, Patch};
+use crate::state::rows::Row;
+use crate::tests::bench::Bench;
 
 const SECOND: u64 = 1_000_000;
 const DAY: u64 = 86_400 * SECOND;

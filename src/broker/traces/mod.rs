@@ -10,14 +10,14 @@
 //!
 //! Must not: touch messages, cursors or queues.
 
-pub mod store;
+pub(crate) mod store;
 
 use std::sync::Arc;
 
+use comb_storage::types::{PartitionId, TraceId};
 use smol_str::SmolStr;
 
 use self::store::{NameRow, Trace};
-use crate::types::{PartitionId, TraceId};
 
 /// A trace to be kept.
 #[derive(Clone, Debug)]

@@ -11,14 +11,13 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use comb_storage::engine::{Impossible, SnapshotCursor};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::id_hash;
+use comb_storage::format::trace::TraceDef;
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{IdHash, LogId, LogTime, PartitionId, WallTime};
 use hashbrown::HashMap;
-
-use crate::engine::machine::{Impossible, SnapshotCursor};
-use crate::format::delta::Delta;
-use crate::format::id_hash;
-use crate::format::trace::TraceDef;
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{IdHash, LogId, LogTime, PartitionId, WallTime};
 
 /// Memory of a trace in addition to its record: 75 bytes in the half-filled tree, 16 in its message's list, 16 of
 /// reference counts, and the allocator's rounding.
@@ -105,13 +104,13 @@ pub struct Traces {
 
 /// What one more trace takes in memory at most, whose record has so many bytes and so many names.
 #[must_use]
-pub fn cost_at_most(record_bytes: u64, names: usize) -> u64 {
+pub(crate) fn cost_at_most(record_bytes: u64, names: usize) -> u64 {
     // The record holds the names, and names that are new are kept once more.
     TRACE_BYTES + MESSAGE_BYTES + 2 * record_bytes + names as u64 * (NAME_BYTES + PAIR_BYTES + PLACE_BYTES)
 }
 
 impl Traces {
-    pub(in crate::broker) fn set_log(&mut self, log: LogId) {
+    pub(crate) fn set_log(&mut self, log: LogId) {
         self.log = log;
     }
 
@@ -129,7 +128,7 @@ impl Traces {
 
     /// How many names there are.
     #[must_use]
-    pub fn names_len(&self) -> usize {
+    pub(crate) fn names_len(&self) -> usize {
         self.names.len()
     }
 
@@ -148,7 +147,7 @@ impl Traces {
     /// The newest of the oldest traces that have to go: those that were logged before `since`, and as many as it takes
     /// to have `free` bytes less, or a few more. At most `most` of them; whether more have to go then.
     #[must_use]
-    pub fn surplus(&self, since: LogTime, free: u64, most: usize) -> (Option<WallTime>, bool) {
+    pub(crate) fn surplus(&self, since: LogTime, free: u64, most: usize) -> (Option<WallTime>, bool) {
         let (mut until, mut freed) = (None, 0);
         for (count, (created, kept)) in self.kept.iter().enumerate() {
             if kept.logged >= since && freed >= free {
@@ -174,17 +173,17 @@ impl Traces {
     }
 
     /// Whether any trace is about a message of this partition.
-    pub(in crate::broker) fn mentions(&self, partition: PartitionId) -> bool {
+    pub(crate) fn mentions(&self, partition: PartitionId) -> bool {
         self.messages.range((partition, IdHash(0))..).next().is_some_and(|((id, _), _)| *id == partition)
     }
 
     /// The first partition with a trace, from this id on.
-    pub(in crate::broker) fn first_partition(&self, from: PartitionId) -> Option<PartitionId> {
+    pub(crate) fn first_partition(&self, from: PartitionId) -> Option<PartitionId> {
         self.messages.range((from, IdHash(0))..).next().map(|((id, _), _)| *id)
     }
 
     /// Traces with a name, oldest first, from one on; and how many there are.
-    pub fn of_name(&self, name: &str, from: usize) -> (usize, impl Iterator<Item = &Trace>) {
+    pub(crate) fn of_name(&self, name: &str, from: usize) -> (usize, impl Iterator<Item = &Trace>) {
         self.list(self.names.get(name).map(|name| &name.traces), from)
     }
 
@@ -195,7 +194,7 @@ impl Traces {
     }
 
     /// Names, the one with the newest trace first, behind one that was listed.
-    pub fn names_behind(&self, last: Option<&NameRow>) -> impl Iterator<Item = NameRow> {
+    pub(crate) fn names_behind(&self, last: Option<&NameRow>) -> impl Iterator<Item = NameRow> {
         let end = last.map_or(Bound::Unbounded, |row| Bound::Excluded((row.last, Arc::clone(&row.name))));
         self.recent.range((Bound::Unbounded, end)).rev().filter_map(|(last, name)| {
             let known = self.names.get(name)?;
@@ -205,10 +204,7 @@ impl Traces {
     }
 
     /// Traces that were recorded after some time, oldest first.
-    pub(in crate::broker) fn after(
-        &self,
-        time: Option<WallTime>,
-    ) -> impl Iterator<Item = (WallTime, &Trace)> {
+    pub(crate) fn after(&self, time: Option<WallTime>) -> impl Iterator<Item = (WallTime, &Trace)> {
         let from = time.map_or(Bound::Unbounded, Bound::Excluded);
         self.kept.range((from, Bound::Unbounded)).map(|(created, kept)| (*created, &kept.trace))
     }
@@ -245,21 +241,21 @@ impl Traces {
     }
 
     /// When the traces of a partition were recorded, oldest first.
-    pub(in crate::broker) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
+    pub(crate) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
         let messages = self.messages.range((partition, IdHash(0))..=(partition, IdHash(u128::MAX)));
         let mut times: Vec<_> = messages.flat_map(|(_, times)| times).copied().collect();
         times.shared_sort();
         times
     }
 
-    pub(in crate::broker) fn remove_of(&mut self, partition: PartitionId, until: WallTime) {
+    pub(crate) fn remove_of(&mut self, partition: PartitionId, until: WallTime) {
         self.times_of(partition)
             .into_iter()
             .take_while(|time| *time <= until)
             .for_each(|time| self.remove(time));
     }
 
-    pub(in crate::broker) fn remove_until(&mut self, until: WallTime) {
+    pub(crate) fn remove_until(&mut self, until: WallTime) {
         while let Some(oldest) = self.kept.keys().next().copied().filter(|oldest| *oldest <= until) {
             self.remove(oldest);
         }
@@ -311,11 +307,7 @@ impl Traces {
 
 impl Traces {
     /// Applies a trace record. While recovery is catching up with a checkpoint, it may be known or already removed.
-    pub(in crate::broker) fn apply(
-        &mut self,
-        def: &TraceDef<'_>,
-        catching_up: bool,
-    ) -> Result<(), Impossible> {
+    pub(crate) fn apply(&mut self, def: &TraceDef<'_>, catching_up: bool) -> Result<(), Impossible> {
         if self.kept.last_key_value().is_none_or(|(newest, _)| def.created > *newest) {
             self.add(def);
         } else if !catching_up && !self.kept.contains_key(&def.created) {
@@ -325,7 +317,7 @@ impl Traces {
     }
 
     /// Emits up to `left` records for a checkpoint. Returns whether all traces have been emitted.
-    pub(in crate::broker) fn snapshot(
+    pub(crate) fn snapshot(
         &self,
         cursor: &mut SnapshotCursor,
         left: &mut usize,

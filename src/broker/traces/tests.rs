@@ -1,12 +1,13 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+use comb_storage::types::{PartitionId, TraceId};
+
 use super::{NamesPage, NamesWork, NewTrace, TracePage, TraceQuery, TracesOf};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Wait;
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::scripted::Bench;
-use crate::types::{PartitionId, TraceId};
+use crate::protocol::BrokerError;
+use crate::protocol::step::Wait;
+use crate::queue::tasks::DeleteQueue;
+use crate::state::journal::Fit;
+use crate::tests::scripted::Bench;
 
 const DAY: u64 = 86_400;
 

@@ -4,9 +4,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use comb::format::frame::{FrameHeader, FrameKind};
-use comb::io::BLOCK_BYTES;
-use comb::types::FileNumber;
+use comb_storage::format::frame::{FrameHeader, FrameKind};
+use comb_storage::io::BLOCK_BYTES;
+use comb_storage::types::FileNumber;
 use serde_json::json;
 use testkit::Daemon;
 use testkit::api::Message;

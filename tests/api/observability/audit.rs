@@ -47,7 +47,10 @@ impl Server {
 }
 
 fn token(subject: &str, role: &str) -> String {
-    comb::auth::Signer::from_secret(SECRET).unwrap().sign(&json!({"sub": subject, "role": role})).unwrap()
+    comb_broker::auth::Signer::from_secret(SECRET)
+        .unwrap()
+        .sign(&json!({"sub": subject, "role": role}))
+        .unwrap()
 }
 
 const QUIET_JSON: &[&str] = &["--log-json", "--log-filter=off"];

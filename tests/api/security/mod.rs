@@ -21,7 +21,7 @@ mod workers;
 
 use std::time::{Duration, Instant};
 
-use comb::auth::Signer;
+use comb_broker::auth::Signer;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use testkit::wait::block_until as eventually;

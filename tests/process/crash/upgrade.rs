@@ -221,7 +221,7 @@ async fn the_directory_of_a_released_cluster_member_opens_and_its_cluster_is_upg
         let node = Node::new(&Authority::default(), &[]);
         unpack(&fixture.join("files"), &node.daemon.data());
         node.rejoin().await;
-        node.wait_for(|status| status["formatVersion"] == comb::format::FORMAT_VERSION).await;
+        node.wait_for(|status| status["formatVersion"] == comb_storage::format::FORMAT_VERSION).await;
         check_and_continue(Arc::clone(&node.daemon), Daemon::restart_in_place, &fixture).await;
     }
 }

@@ -8,27 +8,26 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::remote::{Offloaded, Store};
 use clap::Args;
-use comb::archive::{Archive, ArchiveError, Downloaded, Location, Point};
-use comb::engine::Layout;
-use comb::format::file_header::FileKind;
-use comb::http::wire_time;
-use comb::io::{Clock, Fs as _, IdSource, OsFs};
-use comb::types::{Epoch, Seq, WallTime};
-use comb::unstable::Tolerance;
+use comb_cluster::archive::{Archive, ArchiveError, Downloaded, Location, Point, Tolerance};
+use comb_server::http::wire_time;
+use comb_storage::engine::Layout;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::io::{Clock, Fs as _, IdSource, OsFs};
+use comb_storage::types::{Epoch, Seq, WallTime};
 use serde_json::{Value, json};
 
-use crate::copy::{self, Moment};
+use crate::backup::lost_work::LostWork;
+use crate::backup::{self as copy, Moment};
+use crate::directory::partitions::has_replacement;
+use crate::directory::remote::{Offloaded, Store};
 use crate::directory::{Directory, MadeUp};
 use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
-use crate::lost_work::LostWork;
+use crate::output::progress::Progress;
+use crate::output::table::{self, Table};
 use crate::output::{Output, warn};
-use crate::partitions::has_replacement;
-use crate::progress::Progress;
 use crate::salvage::{self, Download};
-use crate::table::{self, Table};
 
 /// The archive to read instead of a data directory.
 #[derive(Clone, Debug, Args)]
@@ -100,7 +99,7 @@ impl MessageSource {
         command: impl FnOnce(&mut Directory) -> Result<bool, Failure>,
     ) -> Result<bool, Failure> {
         let command = |directory: &mut Directory| {
-            let gaps = crate::gaps::Gaps::read(directory.layout.root());
+            let gaps = crate::directory::gaps::Gaps::read(directory.layout.root());
             gaps.texts().for_each(|gap| crate::output::warn(&gap));
             let has_lost_rows = !(directory.lost_rows.is_empty() && gaps.lost_rows.is_empty());
             let is_renamed = has_lost_rows && has_replacement(&directory.state, &selection.queue);
@@ -205,7 +204,7 @@ impl Remote<'_> {
 
     /// Creates the work directory for a target, and removes what an interrupted run has written after its download.
     fn work_dir_in(&self, target: &Path) -> Result<WorkDir, Failure> {
-        comb::io::create_data_dir(target)?;
+        comb_storage::io::create_data_dir(target)?;
         let (mut id, layout) = (DefaultHasher::new(), Layout::new(target));
         target.canonicalize()?.hash(&mut id);
         let inside = target.join(format!("{}{:032x}", copy::WORK_DIR_PREFIX, id.finish()));
@@ -236,7 +235,7 @@ impl Remote<'_> {
             warn(&format!("{error}; using an older snapshot"));
         }
         let directory = match point {
-            Point::Time(time) => crate::timeline::open_at(&work.path, time),
+            Point::Time(time) => crate::directory::timeline::open_at(&work.path, time),
             _ => Directory::open(&work.path),
         };
         let directory = directory.map_err(|failure| match failure {
@@ -303,7 +302,7 @@ impl Remote<'_> {
     /// Runs `inspect`. The result is whether the last commit can be restored.
     pub(crate) fn inspect(&self, output: &Output) -> Result<bool, Failure> {
         let contents = self.archive.contents()?;
-        let missing = crate::remote::segments()?.unlisted_in(&self.archive);
+        let missing = crate::directory::remote::segments()?.unlisted_in(&self.archive);
         let is_restorable = contents.is_current && missing.as_ref().is_ok_and(Vec::is_empty);
         let snapshots = contents.snapshots.iter();
         let snapshots: Vec<Value> = snapshots
@@ -346,7 +345,7 @@ impl Remote<'_> {
         let mut audit = self.archive.audit(&|done, total| progress.set(done, total))?;
         drop(progress);
         // A restore may rebuild a segment from the log, but the node that offloaded it needs its copy.
-        for name in crate::remote::segments()?.unlisted_in(&self.archive)? {
+        for name in crate::directory::remote::segments()?.unlisted_in(&self.archive)? {
             if audit.damaged.iter().all(|(error, _)| error.damaged_object() != Some(&name)) {
                 audit.damaged.push((
                     ArchiveError::Missing(name),

@@ -9,21 +9,21 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use comb::broker::state::ledger::Ledger;
-use comb::cursor::read_body;
-use comb::format::delta::Delta;
-use comb::format::ledger::{LedgerDelta, Operation};
-use comb::format::record::Record;
-use comb::http::evidence::{full_record, full_statement, record};
-use comb::types::{FileNumber, IdHash, OperationId, Seq};
+use comb_broker::state::Ledger;
+use comb_server::http::evidence::{full_record, full_statement, record};
+use comb_storage::cursor::read_body;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::ledger::{LedgerDelta, Operation};
+use comb_storage::format::record::Record;
+use comb_storage::types::{FileNumber, IdHash, OperationId, Seq};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use crate::directory::groups::each_group;
 use crate::directory::{Directory, open_checkpoint};
 use crate::failure::{Failure, bail, failure};
-use crate::groups::each_group;
+use crate::output::table::{Table, shown};
 use crate::output::{Output, relative};
-use crate::table::{Table, shown};
 
 const HISTORY_COLUMNS: [&str; 7] = ["at", "event", "attemptId", "resultId", "by", "subject", "reason"];
 
@@ -90,7 +90,7 @@ pub(crate) fn run(directory: &mut Directory, id: &str, output: &Output) -> Resul
             "the records of operation {id} do not match its state in the ledger; please report this with the output of `combctl dump --operation {id}`"
         );
     }
-    comb::unstable::tables::load_letters(&mut directory.state, &operation)?;
+    comb_broker::state::load_letters(&mut directory.state, &operation)?;
     let report = directory.state.operation_report(directory.state.operation_view(&operation));
     let (completion, record) = (full_statement(&report), full_record(&report));
     let is_complete = completion.get("complete") == Some(&Value::Bool(true));

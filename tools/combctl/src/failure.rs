@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use comb::format::DecodeError;
-use comb::types::Seq;
+use comb_storage::format::DecodeError;
+use comb_storage::types::Seq;
 use thiserror::Error;
 
 /// A [`Failure::Plain`] with a formatted text.
@@ -18,7 +18,8 @@ macro_rules! bail {
     ($($text:tt)+) => { return Err($crate::failure::failure!($($text)+)) };
 }
 
-pub(crate) use {bail, failure};
+pub(crate) use bail;
+pub(crate) use failure;
 
 /// An error that ends the command.
 #[derive(Debug, Error)]

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use comb::Builder;
-use comb::encryption::{EncryptionError, KeyId, Keyring};
-use comb::types::MessageId;
+use comb_broker::encryption::{EncryptionError, KeyId, Keyring};
+use comb_server::embedded::Builder;
+use comb_storage::types::MessageId;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use crate::arguments::headers::{self, Headers};
 use crate::directory::Directory;
 use crate::failure::{Failure, failure};
-use crate::headers::{self, Headers};
 use crate::output::Output;
-use crate::table::Table;
+use crate::output::table::Table;
 
 /// Where the keys are. As for the daemon, they can also be in the environment.
 #[derive(Clone, Debug, Args)]

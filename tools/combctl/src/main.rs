@@ -12,69 +12,38 @@ use std::process::ExitCode;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use comb::unstable::view;
+use comb_storage::engine::View;
 
 mod archive;
 mod arguments;
+mod backup;
 mod cluster;
-mod completeness;
-mod copy;
+mod corruption;
 mod directory;
-mod disk_use;
 mod dump;
 mod evidence;
 mod export;
 mod failure;
-mod files;
-mod frame_copies;
-mod frame_repair;
-mod gaps;
-mod groups;
-mod headers;
 mod help;
-mod history;
-mod history_check;
-mod index;
-mod inside;
 mod inspect;
 mod keys;
-mod left_behind;
-mod listing;
 mod live;
-mod losses;
-mod lost_timers;
-mod lost_work;
-mod manual;
-mod member;
-mod mend;
-mod messages;
 mod output;
-mod partitions;
-mod progress;
-mod range;
-mod records;
-mod remote;
-mod repeats;
-mod rows;
+mod reindex;
 mod salvage;
-mod scan;
-mod second_checkpoint;
 mod sorter;
-mod spellings;
-mod spool;
-mod stray_blocks;
-mod table;
-mod timeline;
 mod token;
 mod transfer;
-mod unreadable;
 mod verify;
 
+use arguments::spellings;
 use directory::Directory;
+use directory::remote;
+use directory::remote::Offloaded;
 use failure::Failure;
+use help::manual;
 use live::Connection;
 use output::Output;
-use remote::Offloaded;
 
 const FOOTER: &str = "\
 Run `combctl COMMAND --help` for its options and examples.
@@ -286,7 +255,7 @@ Examples:
         #[arg(value_parser = arguments::path())]
         target: PathBuf,
         #[command(flatten)]
-        moment: copy::Moment,
+        moment: backup::Moment,
         /// Download the segments that tiering has moved to the archive, instead of referring to them.
         #[arg(long)]
         self_contained: bool,
@@ -544,7 +513,7 @@ fn check_target(
 
 fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure> {
     let output = Output { is_json: args.json };
-    view::View::read_offloaded_with(|stub| remote::segments()?.attach(stub));
+    View::read_offloaded_with(|stub| remote::segments()?.attach(stub));
     if let Command::Backup { store, .. } | Command::Reindex(store) = &args.command {
         store.select(None);
     }
@@ -584,14 +553,14 @@ fn run(args: &Args, has_data: bool, exports_live: bool) -> Result<bool, Failure>
             })
         }
         Command::Token(arguments) => token::run(arguments, &output),
-        Command::Reindex(_) => index::reindex(&args.data, &output),
+        Command::Reindex(_) => reindex::reindex(&args.data, &output),
         Command::Backup { target, local_only, .. } => {
-            copy::backup(&args.data, target, Offloaded::download_if(!local_only), &output)
+            backup::backup(&args.data, target, Offloaded::download_if(!local_only), &output)
         }
         Command::Restore { target, moment, self_contained, archive } => match archive.open()? {
             Some(remote) => remote.restore(target, moment, Offloaded::download_if(*self_contained), &output),
             None => {
-                copy::restore(&args.data, target, moment, Offloaded::download_if(*self_contained), &output)
+                backup::restore(&args.data, target, moment, Offloaded::download_if(*self_contained), &output)
             }
         },
         Command::Salvage { target, archive } => match archive.open()? {

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 /// The memory of the machine, or the limit of this process's cgroup.
-static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| comb::io::memory_limit().unwrap_or(u64::MAX));
+static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| comb_storage::io::memory_limit().unwrap_or(u64::MAX));
 
 /// The size of a large buffer, of which a command has only a few.
 pub(crate) fn buffer_bytes() -> usize {

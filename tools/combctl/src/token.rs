@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use comb::auth::{Signer, read_credential};
-use comb::config::parse;
-use comb::io::Clock;
+use comb_broker::auth::{Signer, read_credential};
+use comb_broker::config::parse;
+use comb_storage::io::Clock;
 use serde_json::{Map, Value, json};
 
 use crate::arguments;

@@ -1,4 +1,4 @@
-//! The daemon's parts by themselves: `cargo bench -p combsim`.
+//! The broker on a simulated disk: `cargo bench -p combsim`.
 //!
 //! Nothing here touches a disk: what the kernel and the device take is measured by `combload`.
 
@@ -9,33 +9,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use comb::broker::protocol::PushVerdict;
-use comb::broker::protocol::pop::{Pop, PopTarget};
-use comb::broker::runtime::start::BrokerSettings;
-use comb::broker::sim;
-use comb::config::Config;
-use comb::format::entry::Entry;
-use comb::format::frame::body_hash;
-use comb::format::id_hash;
-use comb::format::index::Filter;
-use comb::format::run::{Packing, RunForm, RunHeader};
-use comb::http::{JsonPush, render_pop};
-use comb::index::Index;
-use comb::index::runs::Place;
-use comb::index::spans::Spans;
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, ManualClock};
-use comb::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId, Seq, WallTime};
-use comb::wiring::broker_settings;
+use comb_broker::config::Config;
+use comb_broker::protocol::{Pop, PopTarget, PushVerdict};
+use comb_broker::runtime::broker_settings;
+use comb_broker::runtime::start::BrokerSettings;
+use comb_broker::sim;
+use comb_server::http::{JsonPush, render_pop};
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{Clock, ManualClock};
+use comb_storage::types::{LogId, MessageId};
 use combsim::process::Process;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
-const LOG: LogId = LogId(7);
 const BATCH: usize = 100;
 
 /// A number whose bits look random.
 fn mixed(number: u64) -> u128 {
-    let mut chance = comb::io::sim::Chance(number);
+    let mut chance = comb_storage::io::sim::Chance(number);
     u128::from(chance.draw()) << 64 | u128::from(chance.draw())
 }
 
@@ -96,72 +86,6 @@ impl Bench {
     }
 }
 
-fn bytes(bench: &mut Criterion) {
-    let payload = vec![b'x'; 256];
-    let text = MessageId(mixed(1)).text();
-    let (id, hash) = (MessageId(mixed(2)), id_hash(LOG, &text));
-    let entry =
-        Entry { id, hash, transaction_id: (&*text).into(), trace: None, producer: None, payload: &payload };
-    let mut encoded = Vec::new();
-    bench.bench_function("entry: encode", |b| {
-        b.iter(|| {
-            encoded.clear();
-            entry.encode(&mut encoded);
-        });
-    });
-    bench.bench_function("entry: decode", |b| b.iter(|| Entry::decode(black_box(&encoded)).unwrap()));
-    bench.bench_function("transaction id: hash", |b| b.iter(|| id_hash(LOG, black_box(&text))));
-    let frame = vec![1; 64 << 10];
-    let mut group = bench.benchmark_group("frame of 64 KiB");
-    group.throughput(Throughput::Bytes(frame.len() as u64));
-    group.bench_function("hash", |b| b.iter(|| body_hash(LOG, FileNumber(1), Seq(1), black_box(&frame))));
-    group.finish();
-}
-
-/// Looks for ids that are nowhere, which is what a push does, among a million in the rows of one segment.
-fn index(bench: &mut Criterion) {
-    let (mut index, mut spans) = (Index::default(), Spans::default());
-    let partition = PartitionId(1);
-    for run in 0..10_000_u64 {
-        let ids: Vec<_> =
-            (run * 100..run * 100 + 100).map(|n| (IdHash(mixed(n)), MessageId(u128::from(n)))).collect();
-        let header = RunHeader {
-            form: RunForm::Pushed,
-            packing: Packing::NONE,
-            partition,
-            base: Offset(run * 100),
-            count: 100,
-            bytes: 31_300,
-            created: WallTime(run + 1),
-            logged: LogTime(run + 1),
-        };
-        let place = Place { segment: FileNumber(1), position: 4096 + run * 32_000 };
-        index.add(&mut spans, &header, &ids, place, true);
-    }
-    let mut next = 1_000_000_u64;
-    let mut absent = || {
-        next += BATCH as u64;
-        (next..next + BATCH as u64).map(|number| IdHash(mixed(number)))
-    };
-    let mut group = bench.benchmark_group("a hundred new ids among a million");
-    group.throughput(Throughput::Elements(BATCH as u64));
-    group.bench_function("one by one", |b| {
-        b.iter(|| {
-            absent().map(|hash| index.find_resident(partition, hash, LogTime(0)).count()).sum::<usize>()
-        });
-    });
-    group.bench_function("together", |b| b.iter(|| index.may_know(partition, absent(), LogTime(0))));
-    group.finish();
-    let mut filter = Filter::for_messages(1_000_000);
-    (0..1_000_000).for_each(|number| filter.insert(mixed(number) as u64));
-    bench.bench_function("filter: ask for an absent key", |b| {
-        b.iter(|| {
-            next += 1;
-            filter.may_hold(mixed(next) as u64)
-        });
-    });
-}
-
 fn broker(bench: &mut Criterion) {
     let limits = Config::defaults().limits;
     let mut daemon = Bench::new();
@@ -209,5 +133,5 @@ fn recovery(bench: &mut Criterion) {
     });
 }
 
-criterion_group!(benches, bytes, index, broker, recovery);
+criterion_group!(benches, broker, recovery);
 criterion_main!(benches);

@@ -1,15 +1,14 @@
 //! What an answer means: handed to the oracle, and to the clients that go on from it.
 
-use comb::broker::delivery::deliveries::Delivered;
-use comb::broker::protocol::pop::{Claim, Conflation, Piece, PopReply, Source};
-use comb::broker::protocol::{BrokerError, TransactionReply};
-use comb::broker::query::dead_letters::list::DeadLetterPage;
-use comb::broker::queue::dead_letters::removal::Replayed;
-use comb::broker::runtime::handle::DeliveryGuard;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::format::run::RUN_HEADER_BYTES;
-use comb::types::Offset;
+use comb_broker::delivery::Delivered;
+use comb_broker::protocol::{BrokerError, Claim, Conflation, Piece, PopReply, Source, TransactionReply};
+use comb_broker::query::DeadLetterPage;
+use comb_broker::queue::Replayed;
+use comb_broker::runtime::DeliveryGuard;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::types::Offset;
 
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::claims::Claimed;
@@ -275,7 +274,7 @@ impl World {
         claim: &Claim,
         lane: Lane,
         group: usize,
-        lease: Option<comb::types::LeaseId>,
+        lease: Option<comb_storage::types::LeaseId>,
         seconds: u32,
     ) -> Result<Option<Vec<(u64, String)>>, Failure> {
         let Some((first, last)) = span(claim) else {

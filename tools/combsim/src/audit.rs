@@ -8,16 +8,16 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use comb::cursor::read_body;
-use comb::format::file_header::{FileHeader, FileKind};
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, frame_bytes, mark};
-use comb::format::record::Record;
-use comb::format::run::Runs;
-use comb::format::superblock::Superblock;
-use comb::io::BLOCK_BYTES;
-use comb::io::sim::SimDisk;
-use comb::log::files::Layout;
-use comb::types::{LogId, Seq};
+use comb_storage::cursor::read_body;
+use comb_storage::format::file_header::{FileHeader, FileKind};
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, body_hash, frame_bytes, mark};
+use comb_storage::format::record::Record;
+use comb_storage::format::run::Runs;
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::BLOCK_BYTES;
+use comb_storage::io::sim::SimDisk;
+use comb_storage::log::files::Layout;
+use comb_storage::types::{LogId, Seq};
 
 /// Kinds of frames, runs and records, by the numbers that they have on disk or in the code.
 pub type Kinds = BTreeSet<(&'static str, u8)>;

@@ -17,7 +17,7 @@ impl Chance {
 
     /// 64 bits.
     pub fn bits(&mut self) -> u64 {
-        let mut generator = comb::io::sim::Chance(self.0);
+        let mut generator = comb_storage::io::sim::Chance(self.0);
         let bits = generator.draw();
         self.0 = generator.0;
         bits
@@ -55,7 +55,7 @@ impl Chance {
 
 #[cfg(test)]
 mod tests {
-    use comb::io::{Clock, IdSource, sim};
+    use comb_storage::io::{Clock, IdSource, sim};
 
     use super::Chance;
 

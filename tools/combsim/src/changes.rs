@@ -3,9 +3,9 @@
 //! Nothing else is asked of the queue until the answer is there; what was lost with a process is asked again. So the
 //! oracle knows what the change found.
 
-use comb::broker::delivery::groups::GroupWork;
-use comb::broker::protocol::{GroupChange, SeekTo};
-use comb::types::WallTime;
+use comb_broker::delivery::GroupWork;
+use comb_broker::protocol::{GroupChange, SeekTo};
+use comb_storage::types::WallTime;
 
 use crate::failure::Failure;
 use crate::oracle::model::Queue;

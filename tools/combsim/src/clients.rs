@@ -2,24 +2,21 @@
 //!
 //! Must not: judge.
 
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::protocol::pop::{Open, Pop, PopTarget, StartRequest};
-use comb::broker::protocol::{
-    AckCall, AckItem, AckStatus, Configure, OptionsPatch, PackedMessages, Patch, PushGroup, PushItem,
-    Reference, Transaction, TransactionAck,
+use comb_broker::delivery::ExtendLease;
+use comb_broker::protocol::{
+    AckCall, AckItem, AckStatus, Configure, Open, OptionsPatch, PackedMessages, Patch, Pop, PopTarget,
+    PushGroup, PushItem, Reference, StartRequest, Transaction, TransactionAck,
 };
-use comb::broker::query::dead_letters::LetterFilter;
-use comb::broker::query::dead_letters::list::ListWork;
-use comb::broker::runtime::handle::Handle;
-use comb::broker::sim;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::types::{LeaseId, MessageId};
+use comb_broker::query::{LetterFilter, ListWork};
+use comb_broker::runtime::Handle;
+use comb_broker::sim;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::types::{LeaseId, MessageId};
 
 use crate::failure::Failure;
 use crate::oracle::model::CommandId;
-use crate::oracle::reasons;
-use crate::oracle::{Named, SentAck, SentGroup, SentItem, Word};
+use crate::oracle::{Named, SentAck, SentGroup, SentItem, Word, reasons};
 use crate::payload::{self, Label};
 use crate::profile::{GROUPS, LATE, NEWEST, Options, PARTITIONS, QUEUES};
 use crate::requests::{Reply, Request};
@@ -339,7 +336,11 @@ impl World {
         SentAck { lane: holding.lane, group: holding.group, lease, items }
     }
 
-    pub(crate) fn wire_items(&self, ack: &SentAck, partition: comb::types::PartitionId) -> Vec<AckItem> {
+    pub(crate) fn wire_items(
+        &self,
+        ack: &SentAck,
+        partition: comb_storage::types::PartitionId,
+    ) -> Vec<AckItem> {
         let items = ack.items.iter().map(|(text, word)| AckItem {
             hash: Some(id_hash(self.log, text)),
             partition: Reference::Id(partition),

@@ -6,15 +6,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use comb::broker::runtime::start::StartError;
-use comb::broker::state::State;
-use comb::engine::Layout;
-use comb::engine::recovery::recover;
-use comb::format::file_header::{FileHeader, FileKind};
-use comb::format::frame::FrameKind;
-use comb::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
-use comb::log::appender::{Appender, Resume, Stamp, empty_body};
-use comb::types::{LogId, Seq};
+use comb_broker::runtime::start::StartError;
+use comb_broker::state::State;
+use comb_storage::engine::Layout;
+use comb_storage::engine::recovery::recover;
+use comb_storage::format::file_header::{FileHeader, FileKind};
+use comb_storage::format::frame::FrameKind;
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt};
+use comb_storage::log::{Appender, Resume, Stamp, empty_body};
+use comb_storage::types::{LogId, Seq};
 
 use crate::failure::{Failure, Invariant, check};
 use crate::profile::Weather;

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 
-use comb::broker::protocol::AckCall;
-use comb::broker::protocol::pop::{Open, Pop, PopReply, PopTarget, StartRequest};
-use comb::broker::query::dead_letters::LetterFilter;
-use comb::broker::query::dead_letters::list::ListWork;
-use comb::format::entry::Entry;
-use comb::types::QUEUE_MODE_GROUP;
+use comb_broker::protocol::{AckCall, Open, Pop, PopReply, PopTarget, StartRequest};
+use comb_broker::query::{LetterFilter, ListWork};
+use comb_storage::format::entry::Entry;
+use comb_storage::types::QUEUE_MODE_GROUP;
 
 use crate::answers::{read, span};
 use crate::changes::request;
@@ -321,7 +319,7 @@ fn everything(queue: &str, group: usize) -> Pop {
         auto_ack: true,
         start: if group == LATE { StartRequest::New } else { StartRequest::All },
         ..Pop::new(
-            comb::broker::protocol::pop::PopTicket(u64::MAX),
+            comb_broker::protocol::PopTicket(u64::MAX),
             PopTarget::Queue(queue.to_owned()),
             GROUPS.get(group).copied().unwrap_or("").to_owned(),
         )

@@ -8,30 +8,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use comb::broker::delivery::groups::GroupWork;
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::evidence::tasks::{DeleteContract, ListOperations, ReadOperation};
-use comb::broker::operation::decisions::Subject;
-use comb::broker::operation::step::Step;
-use comb::broker::operation::steps::Standing;
-use comb::broker::protocol::evidence::{
-    Admission, Admit, Admitted, Intent, OperationPage, OperationQuery, OperationView, OwnerProof, StepRequest,
+use comb_broker::delivery::{ExtendLease, GroupWork};
+use comb_broker::evidence::{DeleteContract, ListOperations, ReadOperation};
+use comb_broker::operation::steps::Standing;
+use comb_broker::operation::{Step, Subject};
+use comb_broker::protocol::{
+    AckCall, AckItem, AckRefusal, AckStatus, Admission, Admit, Admitted, BrokerError, GroupChange, Intent,
+    OperationPage, OperationQuery, OperationView, OwnerProof, Pop, PopReply, PopTarget, PopTicket, PushGroup,
+    PushItem, Reference, SeekTo, StepRequest,
 };
-use comb::broker::protocol::pop::{Pop, PopReply, PopTarget, PopTicket};
-use comb::broker::protocol::{
-    AckCall, AckItem, AckRefusal, AckStatus, BrokerError, GroupChange, PushGroup, PushItem, Reference, SeekTo,
-};
-use comb::broker::runtime::handle::{DeliveryGuard, Handle};
-use comb::broker::sim;
-use comb::broker::state::State;
-use comb::broker::traces::{NewTrace, TraceQuery, TracesOf};
-use comb::format::contract::{Contract, Order};
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::format::ledger::Evidence;
-use comb::http::evidence::full_record;
-use comb::io::IdSource;
-use comb::types::{LeaseId, LogId, OperationId, PartitionId, TraceId, WallTime};
+use comb_broker::runtime::{DeliveryGuard, Handle};
+use comb_broker::sim;
+use comb_broker::state::State;
+use comb_broker::traces::{NewTrace, TraceQuery, TracesOf};
+use comb_server::http::evidence::full_record;
+use comb_storage::format::contract::{Contract, Order};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::format::ledger::Evidence;
+use comb_storage::io::IdSource;
+use comb_storage::types::{LeaseId, LogId, OperationId, PartitionId, TraceId, WallTime};
 
 use crate::answers::read;
 use crate::chance::Chance;

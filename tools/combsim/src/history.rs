@@ -59,7 +59,7 @@ impl History {
             return self.run_world();
         }
         let resident = if self.seed % 8 == 4 { 3 } else { 1 + self.seed as usize % 2 };
-        match comb::broker::sim::with_few_partitions(resident, || self.run_world()) {
+        match comb_broker::sim::with_few_partitions(resident, || self.run_world()) {
             (Ok(_), loads) if loads.blocking > 0 => {
                 let failure = Failure::new(Invariant::Progress, "the storage thread waited for a partition");
                 Err(Box::new(Broken { history: self.clone(), failure }))

@@ -2,15 +2,13 @@
 //!
 //! Must not: judge.
 
-use comb::broker::protocol::{PushGroup, PushItem};
-use comb::broker::query::dead_letters::LetterFilter;
-use comb::broker::query::dead_letters::list::DeadLetterPage;
-use comb::broker::queue::dead_letters::bulk::ReplayScope;
-use comb::broker::queue::dead_letters::removal::{RemovalWork, Replay};
-use comb::broker::runtime::handle::Handle;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::types::DeadLetterId;
+use comb_broker::protocol::{PushGroup, PushItem};
+use comb_broker::query::{DeadLetterPage, LetterFilter};
+use comb_broker::queue::{RemovalWork, Replay, ReplayScope};
+use comb_broker::runtime::Handle;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::types::DeadLetterId;
 
 use crate::failure::Failure;
 use crate::oracle::letters::LetterPlace;

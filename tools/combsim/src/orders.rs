@@ -1,15 +1,14 @@
 //! Histories of a queue with a short `partitionIdleSeconds`: partitions are removed and their names reused, while clients
 //! resend pushes and acks, segments are compacted and the daemon crashes. `oracle::orders` checks them.
 
-use comb::broker::protocol::{AckCall, AckStatus, AckVerdict, Configure, Patch};
-use comb::broker::queue::tasks::ChangeQueue;
-use comb::broker::sim;
+use comb_broker::protocol::{AckCall, AckStatus, AckVerdict, Configure, Patch};
+use comb_broker::queue::ChangeQueue;
+use comb_broker::sim;
 
 use crate::failure::{Failure, Invariant, check};
+pub use crate::oracle::orders::Coverage;
 use crate::oracle::orders::{Completed, GROUPS, OrderOracle, SECOND};
 use crate::sequential::{QUEUE, Sequential, unexpected};
-
-pub use crate::oracle::orders::Coverage;
 
 const PARTITIONS: u64 = 4;
 

@@ -1,7 +1,7 @@
 //! Payloads that can be judged by themselves: where they belong, which push item made them, and a filling that is
 //! a function of that.
 
-use comb::types::MessageId;
+use comb_storage::types::MessageId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::chance::Chance;

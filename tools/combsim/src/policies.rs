@@ -3,18 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use comb::broker::protocol::pop::Claim;
-use comb::broker::protocol::{
-    AckCall, AckItem, AckStatus, BrokerError, Configure, OptionsPatch, Patch, PushGroup, RetryAfter,
+use comb_broker::protocol::{
+    AckCall, AckItem, AckStatus, BrokerError, Claim, Configure, OptionsPatch, Patch, PushGroup, RetryAfter,
     Transaction, TransactionAck,
 };
-use comb::broker::query::dead_letters::LetterFilter;
-use comb::broker::query::dead_letters::list::ListWork;
-use comb::broker::queue::dead_letters::bulk::ReplayScope;
-use comb::broker::queue::dead_letters::removal::Replay;
-use comb::broker::queue::tasks::ChangeQueue;
-use comb::broker::sim;
-use comb::types::{BacklogLimit, Backoff, DeadLetterId, LeaseId, PartitionId};
+use comb_broker::query::{LetterFilter, ListWork};
+use comb_broker::queue::{ChangeQueue, Replay, ReplayScope};
+use comb_broker::sim;
+use comb_storage::types::{BacklogLimit, Backoff, DeadLetterId, LeaseId, PartitionId};
 
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::policies::{

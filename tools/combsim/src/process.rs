@@ -8,17 +8,14 @@ use std::sync::{Arc, mpsc as std_mpsc};
 use std::task::Context;
 use std::time::Duration;
 
-use comb::broker::runtime::handle::Handle;
-use comb::broker::runtime::start::{Assembled, BrokerSettings, Seams, StartError, assemble};
-use comb::broker::runtime::status::{Phase, Status};
-use comb::broker::runtime::storage::{Ended, Storage};
-use comb::broker::sim::{Compressor, compressor};
-use comb::engine::lookup::{Ask, LookedUp, LookupWorker};
-use comb::engine::maintenance::{Job, Maintenance, Outcome};
-use comb::engine::start::Workers;
-use comb::io::sim::{SimDisk, SimFile, SimFs, SimRing};
-use comb::io::{Clock, IdSource, ManualClock, Ring, Waker};
-use comb::types::Seq;
+use comb_broker::runtime::start::{Assembled, BrokerSettings, Seams, StartError, assemble};
+use comb_broker::runtime::{Ended, Handle, Phase, Status, Storage};
+use comb_broker::sim::{Compressor, compressor};
+use comb_storage::engine::start::Workers;
+use comb_storage::engine::{Ask, Job, LookedUp, LookupWorker, Maintenance, Outcome};
+use comb_storage::io::sim::{SimDisk, SimFile, SimFs, SimRing};
+use comb_storage::io::{Clock, IdSource, ManualClock, Ring, Waker};
+use comb_storage::types::Seq;
 
 /// A running process.
 pub struct Process {
@@ -88,7 +85,7 @@ impl Process {
             lookups,
             asks,
             looked_up,
-            relay: Box::pin(comb::broker::sim::relay(handle.clone())),
+            relay: Box::pin(comb_broker::sim::relay(handle.clone())),
             waker,
             status,
             handle,
@@ -115,7 +112,7 @@ impl Process {
     /// Runs the storage thread and all waiting jobs, and skips ahead to work that is due within `horizon`. Returns whether such
     /// work remains.
     pub(crate) fn step_ahead(&mut self, horizon: Duration) -> bool {
-        let is_busy = |storage: &Storage<_>| comb::broker::sim::is_busy(storage, horizon);
+        let is_busy = |storage: &Storage<_>| comb_broker::sim::is_busy(storage, horizon);
         if !is_busy(&self.storage) {
             self.waker.wake();
         }
@@ -171,9 +168,9 @@ impl Process {
 
     /// Its tiering threads, which the caller steps.
     #[must_use]
-    pub fn tiering(&self, clock: &Clock) -> comb::unstable::SimTiering {
+    pub fn tiering(&self, clock: &Clock) -> comb_cluster::archive::SimTiering {
         let Maintenance { fs, layout, log, .. } = &self.maintenance;
-        comb::unstable::SimTiering::new(fs.clone(), layout.root(), *log, &self.status, clock.clone())
+        comb_cluster::archive::SimTiering::new(fs.clone(), layout.root(), *log, &self.status, clock.clone())
     }
 
     /// Asks for a clean end.

@@ -4,11 +4,10 @@
 
 use std::path::PathBuf;
 
-use comb::broker::protocol::settings::CoreSettings;
-use comb::broker::protocol::settings::PageLimits;
-use comb::broker::runtime::start::BrokerSettings;
-use comb::engine::{Compression, EngineSettings, IndexReads};
-use comb::io::Backend;
+use comb_broker::protocol::{CoreSettings, PageLimits};
+use comb_broker::runtime::start::BrokerSettings;
+use comb_storage::engine::{Compression, EngineSettings, IndexReads};
+use comb_storage::io::Backend;
 
 use crate::chance::Chance;
 
@@ -175,7 +174,7 @@ impl Profile {
             remembered_messages: 1000,
             core,
             engine,
-            ..comb::wiring::broker_settings(&comb::config::Config::defaults())
+            ..comb_broker::runtime::broker_settings(&comb_broker::config::Config::defaults())
         };
         let queues = chance.index(QUEUES.len()) + 1;
         // The oracle of these histories does not model the removal of empty partitions under memory pressure.

@@ -9,22 +9,16 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
 
-use comb::broker::protocol::evidence::{
-    Admitted, ContractRefusal, OperationPage, OperationView, StepVerdict,
+use comb_broker::protocol::{
+    AckCall, AckVerdict, Admitted, BrokerError, Configure, ContractRefusal, ExtendReply, GroupReply,
+    OperationPage, OperationView, Pop, PopReply, PushGroup, PushVerdict, StepVerdict, TransactionReply,
 };
-use comb::broker::protocol::pop::{Pop, PopReply};
-use comb::broker::protocol::{
-    AckCall, AckVerdict, BrokerError, Configure, ExtendReply, GroupReply, PushGroup, PushVerdict,
-    TransactionReply,
-};
-use comb::broker::query::dead_letters::list::DeadLetterPage;
-use comb::broker::query::survey::Survey;
-use comb::broker::queue::dead_letters::removal::Replayed;
-use comb::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use comb::broker::runtime::handle::{Delivery, DeliveryGuard, Handle, TaskFuture};
-use comb::broker::sim;
-use comb::broker::staging::task::Task;
-use comb::broker::traces::TracePage;
+use comb_broker::query::{DeadLetterPage, Survey};
+use comb_broker::queue::{ChangeQueue, DeleteQueue, Replayed};
+use comb_broker::runtime::{Delivery, DeliveryGuard, Handle, TaskFuture};
+use comb_broker::sim;
+use comb_broker::staging::task::Task;
+use comb_broker::traces::TracePage;
 
 use crate::oracle::model::CommandId;
 

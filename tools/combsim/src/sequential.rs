@@ -3,15 +3,16 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use comb::broker::protocol::pop::{Pop, PopReply, PopTarget};
-use comb::broker::protocol::{AckItem, AckStatus, BrokerError, PushGroup, PushItem, Reference};
-use comb::broker::runtime::handle::Handle;
-use comb::broker::runtime::start::BrokerSettings;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, ManualClock};
-use comb::types::{LeaseId, PartitionId};
+use comb_broker::protocol::{
+    AckItem, AckStatus, BrokerError, Pop, PopReply, PopTarget, PushGroup, PushItem, Reference,
+};
+use comb_broker::runtime::Handle;
+use comb_broker::runtime::start::BrokerSettings;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{Clock, ManualClock};
+use comb_storage::types::{LeaseId, PartitionId};
 
 use crate::chance::Chance;
 use crate::failure::{Failure, Invariant};

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use comb::broker::protocol::{Configure, Patch, PushGroup};
-use comb::broker::queue::tasks::ChangeQueue;
-use comb::broker::sim;
-use comb::types::{DEFAULT_PARTITION, MessageId};
+use comb_broker::protocol::{Configure, Patch, PushGroup};
+use comb_broker::queue::ChangeQueue;
+use comb_broker::sim;
+use comb_storage::types::{DEFAULT_PARTITION, MessageId};
 
 use crate::failure::{Failure, Invariant, check};
 use crate::oracle::orders::SECOND;

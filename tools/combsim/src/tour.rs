@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use comb::auth::Signer;
-use comb::broker::sim::{confirm_shard, run_internal_tasks, take_stepped_tasks};
-use comb::config::{Config, Startup};
-use comb::io::sim::Crash;
+use comb_broker::auth::Signer;
+use comb_broker::config::{Config, Startup};
+use comb_broker::sim::{confirm_shard, run_internal_tasks, take_stepped_tasks};
+use comb_storage::io::sim::Crash;
 use serde_json::{Value, json};
 
 use crate::chance::Chance;
@@ -129,8 +129,10 @@ impl Tour {
         }
         if method == "INTERNAL" {
             let lease = u128::from_str_radix(&path.replace('-', ""), 16).map_err(unexpected)?;
-            let claim =
-                (comb::types::LeaseId(lease), comb::types::PartitionId(body.parse().map_err(unexpected)?));
+            let claim = (
+                comb_storage::types::LeaseId(lease),
+                comb_storage::types::PartitionId(body.parse().map_err(unexpected)?),
+            );
             return Ok(self.server.call(|handle| run_internal_tasks(handle, claim)));
         }
         let queues = if route.starts_with("SCOPED ") { "jobs" } else { "*" };

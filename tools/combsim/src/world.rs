@@ -9,17 +9,16 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use comb::broker::protocol::pop::Presence;
-use comb::broker::runtime::start::StartError;
-use comb::broker::runtime::storage::Ended;
-use comb::broker::sim::take_stepped_tasks;
-use comb::broker::state::State;
-use comb::engine::Layout;
-use comb::engine::machine::Machine;
-use comb::engine::recovery::{RecoveryError, recover};
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, Fs, ManualClock};
-use comb::types::{DeadLetterId, LogId, PartitionId};
+use comb_broker::protocol::Presence;
+use comb_broker::runtime::Ended;
+use comb_broker::runtime::start::StartError;
+use comb_broker::sim::take_stepped_tasks;
+use comb_broker::state::State;
+use comb_storage::engine::recovery::{RecoveryError, recover};
+use comb_storage::engine::{Layout, Machine};
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{Clock, Fs, ManualClock};
+use comb_storage::types::{DeadLetterId, LogId, PartitionId};
 
 use crate::audit::{Kinds, audit};
 use crate::chance::Chance;
@@ -67,14 +66,14 @@ pub enum Asked {
         /// To say that the client left.
         presence: Arc<Presence>,
         /// To cancel it.
-        ticket: comb::broker::protocol::pop::PopTicket,
+        ticket: comb_broker::protocol::PopTicket,
     },
     /// Acknowledge.
     Ack(Vec<SentAck>),
     /// Extend a lease.
     Extend {
         /// The lease.
-        lease: comb::types::LeaseId,
+        lease: comb_storage::types::LeaseId,
         /// By so much.
         seconds: u32,
     },
@@ -113,7 +112,7 @@ pub struct Holding {
     /// Index of the group.
     pub group: usize,
     /// The lease.
-    pub lease: comb::types::LeaseId,
+    pub lease: comb_storage::types::LeaseId,
     /// The partition's id.
     pub partition: PartitionId,
     /// Offsets and transaction ids.
@@ -282,7 +281,7 @@ impl World {
         for number in 0..=steps {
             if let Some(step) = given.as_ref().and_then(|given| given.get(number)) {
                 self.chance = Chance(step.clients);
-                self.disk.set_chance(comb::io::sim::Chance(step.disk));
+                self.disk.set_chance(comb_storage::io::sim::Chance(step.disk));
             }
             let step = Step { clients: self.chance.0, disk: self.disk.chance().0 };
             if let Some(desk) = &mut self.desk {
@@ -570,7 +569,7 @@ impl World {
         for path in self.disk.files().iter().filter(|path| path.extension().is_some_and(|it| it == "map")) {
             match self.chance.below(8) {
                 0 => drop(self.disk.fs().remove(path)),
-                1 => drop(self.disk.damage(path, comb::io::sim::Damage::FlipBit)),
+                1 => drop(self.disk.damage(path, comb_storage::io::sim::Damage::FlipBit)),
                 _ => {}
             }
         }

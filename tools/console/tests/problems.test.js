@@ -15,7 +15,7 @@ const { RULES, destination } = /** @type {typeof import("../src/components/desti
 const { SECTIONS } = /** @type {typeof import("../src/shell/sections")} */ (
   await importSource("console/src/shell/sections.ts")
 );
-const source = readFileSync(join(import.meta.dirname, "../../../src/problems/codes.rs"), "utf8");
+const source = readFileSync(join(import.meta.dirname, "../../../src/storage/problems/codes.rs"), "utf8");
 const CODES = [...source.matchAll(/^ +\w+ "(\w+)" (?:Critical|Warning|Info) "(.+)"$/gm)].map(
   ([, code = "", runbook = ""]) => ({ code, runbook }),
 );

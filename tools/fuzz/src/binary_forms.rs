@@ -1,6 +1,6 @@
 //! The `QPB1` and `QTB1` request bodies. The input is a body.
 
-use comb::http::fuzzing::{BinaryMessage, read_binary};
+use comb_server::http::{BinaryMessage, read_binary};
 use serde_json::value::RawValue;
 use testkit::frames::{self, FRAMES, Group, IDS, SHORT, ZSTD};
 

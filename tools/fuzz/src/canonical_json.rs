@@ -1,6 +1,6 @@
 //! The canonical JSON and the pointers that identify operations. The input is a pointer, a line feed and a document.
 
-use comb::http::fuzzing::{canonical_json, find_pointer};
+use comb_server::http::{canonical_json, find_pointer};
 use serde_json::Value;
 use serde_json::value::RawValue;
 

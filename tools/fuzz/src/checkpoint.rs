@@ -1,9 +1,9 @@
 //! Checkpoint files. The input is the fields of the file header and then the chunks, both without padding.
 
-use comb::format::checkpoint::{CHUNK_HEADER_BYTES, CheckpointInfo, Decoder, Encoder};
-use comb::format::record::Records;
-use comb::format::{BLOCK_BYTES, DecodeError};
-use comb::types::{Epoch, FileNumber, LogTime, Seq, WallTime};
+use comb_storage::format::checkpoint::{CHUNK_HEADER_BYTES, CheckpointInfo, Decoder, Encoder};
+use comb_storage::format::record::Records;
+use comb_storage::format::{BLOCK_BYTES, DecodeError};
+use comb_storage::types::{Epoch, FileNumber, LogTime, Seq, WallTime};
 
 use crate::disk::{LOG, encode, length_at, located_hash, records, repair_crc};
 

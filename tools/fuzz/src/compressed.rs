@@ -1,9 +1,9 @@
 //! Compressed segments and index files. The input is two edits of three bytes (16-bit position, bits to flip), the size
 //! of the dictionary, the dictionary, and the slices of a block. The file holds that block twice, with valid checksums.
 
-use comb::format::BLOCK_BYTES;
-use comb::io::{FsFile, ReadAt};
-use comb::unstable::Content;
+use comb_storage::format::BLOCK_BYTES;
+use comb_storage::io::{FsFile, ReadAt};
+use comb_storage::log::Content;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::disk::repair_crc;
@@ -93,10 +93,10 @@ mod tests {
     fn derived_fields_that_are_stored_as_zeros_are_valid() {
         let content = Content::new(File(build(b"", &seeds()[2][7..], [[0; 3]; 2]).into())).unwrap();
         let bytes = content.read_at(4096, 91).unwrap();
-        let run = comb::format::run::RunHeader::decode(&bytes).unwrap();
-        let log = comb::types::LogId(u128::from_le_bytes([7; 16]));
+        let run = comb_storage::format::run::RunHeader::decode(&bytes).unwrap();
+        let log = comb_storage::types::LogId(u128::from_le_bytes([7; 16]));
         run.messages(&bytes[48..], run.base, run.base, |_, entry| {
-            assert_eq!(entry.hash, comb::format::id_hash(log, &entry.transaction_id))
+            assert_eq!(entry.hash, comb_storage::format::id_hash(log, &entry.transaction_id))
         })
         .unwrap();
     }

@@ -1,7 +1,7 @@
 //! Cron expressions. The input is a time, as four bytes of seconds since 1970, and an expression with an optional zone.
 
-use comb::http::fuzzing::CronCalendar;
-use comb::types::WallTime;
+use comb_server::http::CronCalendar;
+use comb_storage::types::WallTime;
 
 /// The forward and the backward search agree on the occurrences around the time, and a calendar's texts are printable.
 pub fn check(input: &[u8]) -> bool {

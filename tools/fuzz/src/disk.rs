@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use comb::format::record::Record;
-use comb::types::LogId;
+use comb_storage::format::record::Record;
+use comb_storage::types::LogId;
 use testkit::fixtures::{children, parse_hex};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

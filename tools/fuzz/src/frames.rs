@@ -1,10 +1,10 @@
 //! The frames of both logs. The first byte of the input selects a part of a frame, and the rest is that part.
 
-use comb::format::entry::{self, Entry};
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, SealBody};
-use comb::format::record::Record;
-use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs};
-use comb::types::{FileNumber, Offset};
+use comb_storage::format::entry::{self, Entry};
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, SealBody};
+use comb_storage::format::record::Record;
+use comb_storage::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, RunItem, Runs};
+use comb_storage::types::{FileNumber, Offset};
 
 use crate::disk::{encode, fixtures, records, repair_crc};
 

@@ -5,12 +5,12 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use comb::format::BLOCK_BYTES;
-use comb::format::index::{Builder, RunRow};
-use comb::format::run::Packing;
-use comb::io::{AlignedBuf, FsFile, ReadAt};
-use comb::log::sealed::{IndexError, Sealed};
-use comb::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
+use comb_storage::format::BLOCK_BYTES;
+use comb_storage::format::index::{Builder, RunRow};
+use comb_storage::format::run::Packing;
+use comb_storage::io::{AlignedBuf, FsFile, ReadAt};
+use comb_storage::log::{IndexError, Sealed};
+use comb_storage::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
 use crate::disk::{LOG, located_hash, repair_crc};
 

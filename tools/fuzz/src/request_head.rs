@@ -1,6 +1,6 @@
 //! The scanner that detects ambiguous HTTP framing. The input is the bytes of a connection.
 
-use comb::http::fuzzing::scan_heads;
+use comb_server::http::scan_heads;
 
 /// The verdicts do not depend on how the bytes are split, and agree with the parser that hyper uses.
 pub fn check(input: &[u8]) -> bool {

@@ -1,7 +1,7 @@
 //! The stubs of offloaded files. The input is the header's fields; its size and checksum are added.
 
-use comb::format::BLOCK_BYTES;
-use comb::unstable::reencode_stub;
+use comb_cluster::archive::reencode_stub;
+use comb_storage::format::BLOCK_BYTES;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A zstd frame of one byte, which follows the header.

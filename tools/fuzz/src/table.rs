@@ -1,11 +1,12 @@
 //! Partition tables, built as `docs/internals/FORMAT.md` describes them. The first byte of the input says whether the rest is a
 //! block of rows, the block index or a manifest. Checksums are added.
 
-use comb::engine::Layout;
-use comb::format::record::Record;
-use comb::io::sim::{Faults, SimDisk};
-use comb::io::{AlignedBuf, BLOCK_BYTES, Fs as _, FsFile as _, OpenMode};
-use comb::unstable::tables::{TableFiles, reencode_manifest};
+use comb_broker::state::TableFiles;
+use comb_storage::engine::Layout;
+use comb_storage::format::record::Record;
+use comb_storage::format::table::reencode_manifest;
+use comb_storage::io::sim::{Faults, SimDisk};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Fs as _, FsFile as _, OpenMode};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::disk::encode;
@@ -86,7 +87,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use comb::format::delta::Delta;
+    use comb_storage::format::delta::Delta;
 
     use super::*;
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use comb::config::parse;
-use comb::http::fuzzing::read_times;
-use comb::http::wire_time;
-use comb::types::WallTime;
+use comb_broker::config::parse;
+use comb_server::http::{read_times, wire_time};
+use comb_storage::types::WallTime;
 
 const NOW: WallTime = WallTime(1_800_000_000_000_000);
 

@@ -1,8 +1,8 @@
 //! Names and lists as people type them: the query string of a route, and the shards of a rule. The input is a byte that
 //! selects the route, a query, a line feed and a list of shards.
 
-use comb::http::fuzzing::query_mistakes;
-use comb::unstable::shards::parse_numbers;
+use comb_server::http::query_mistakes;
+use comb_storage::shards::parse_numbers;
 
 /// Rejections are short and printable. A list of shards is sorted, and reads back from its plain form.
 pub fn check(input: &[u8]) -> bool {

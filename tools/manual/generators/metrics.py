@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from .markdown import ROOT, Page
 
-SOURCE = "src/http/routes/observe/metrics"
+SOURCE = "src/server/http/routes/observe/metrics"
 # Sections of the page, with the files that define their families.
 SECTIONS = {
     "Problems": ["problems.rs"],

@@ -5,7 +5,7 @@ import re
 
 from .markdown import ROOT, Page, anchor
 
-SOURCE = "src/problems/codes.rs"
+SOURCE = "src/storage/problems/codes.rs"
 STRING = r'("(?:[^"\\]|\\.)*")'
 CODE = re.compile(rf'((?: *///.*\n)*) *\w+ "(\w+)" (Critical|Warning|Info) "([\w-]+)"\s+{STRING}\s+{STRING};')
 

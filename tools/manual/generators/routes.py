@@ -9,7 +9,7 @@ from typing import Any
 
 from .markdown import ROOT, Page, anchor, sentence
 
-SOURCE = "src/http/routing/openapi/openapi.json"
+SOURCE = "src/server/http/routing/openapi/openapi.json"
 Json = dict[str, Any]
 # File, title, OpenAPI tags, and a pattern for the path. A route goes to the first page that matches it.
 GROUPS = [

@@ -6,7 +6,7 @@ from pathlib import Path
 from . import helptext
 from .markdown import ROOT, Page, sentence
 
-SOURCE = "src/config/settings.rs"
+SOURCE = "src/broker/config/settings.rs"
 KEY = re.compile(r'\b(?:number\(|optional\(|text\(|key:)\s*"([\w.]+)"')
 ATTRIBUTE = re.compile(r" ?\[(default|range|alias): ([^\]]*)\]")
 VALUES = {"BOOL": "true, false", "A,B": "list", "JSON": "table", "FILE": "path", "TEXT": "text"}

@@ -2,29 +2,29 @@
 //!
 //! The actions on a partition are retrying at once, releasing the lease, and dead-lettering the first message.
 
+use comb_storage::format::attribute::{FailureHistory, GroupControls, Limits, Owner, Pause, RateUsed};
+use comb_storage::format::delta::{Cause, CursorState, Lease};
+use comb_storage::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId, QueueId, WallTime};
+
 use super::status::{GroupStatus, head_of, stored_controls};
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::audience::skip_foreign;
-use crate::broker::delivery::poison::remove_head;
-use crate::broker::evidence::follow::note_unannounced_runs;
-use crate::broker::operation::history::prefix;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::rules::failures::last_error;
-use crate::broker::rules::retry::{end_backoff, stage_excuse};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::cursors::{CursorKey, live_lease};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::policies::cursor_owner;
-use crate::format::attribute::Owner;
-use crate::format::attribute::controls::{FailureHistory, GroupControls, Limits, Pause, RateUsed};
-use crate::format::delta::{Cause, CursorState, Lease};
-use crate::types::{DeadLetterId, LeaseId, Offset, OperationId, PartitionId, QueueId, WallTime};
+use crate::delivery::Dispatcher;
+use crate::delivery::audience::skip_foreign;
+use crate::delivery::poison::remove_head;
+use crate::evidence::follow::note_unannounced_runs;
+use crate::operation::history::prefix;
+use crate::protocol::BrokerError;
+use crate::protocol::step::Interrupt;
+use crate::rules::failures::last_error;
+use crate::rules::retry::{end_backoff, stage_excuse};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::cursors::{CursorKey, live_lease};
+use crate::state::journal::DELTA_BYTES;
+use crate::state::policies::cursor_owner;
 
 /// Maximum length, in bytes, of a pause's reason and of the name of the user who paused the group.
-pub(crate) const TEXT_BYTES: usize = 256;
+pub const TEXT_BYTES: usize = 256;
 
 /// The size of a change's records, without the group's name.
 const RECORD_BYTES: u64 = DELTA_BYTES + 2 * TEXT_BYTES as u64;
@@ -32,17 +32,17 @@ const RECORD_BYTES: u64 = DELTA_BYTES + 2 * TEXT_BYTES as u64;
 /// Limits the controls of unregistered groups: a queue may have this many more entries than it has consumer groups.
 const UNREGISTERED_MAX: usize = 1000;
 
-pub(crate) enum ControlChange {
+pub enum ControlChange {
     Pause { until: Option<WallTime>, reason: String },
     Resume,
     Limits(Limits),
 }
 
 /// Pauses, resumes or limits a consumer group, which need not be registered. This also works when the disk is full.
-pub(crate) struct ChangeControls {
-    pub(crate) queue: String,
-    pub(crate) group: String,
-    pub(crate) change: ControlChange,
+pub struct ChangeControls {
+    pub queue: String,
+    pub group: String,
+    pub change: ControlChange,
 }
 
 impl Task for ChangeControls {
@@ -98,7 +98,7 @@ impl Task for ChangeControls {
 }
 
 /// An upper bound of the bytes that `rename_controls` stages.
-pub(in crate::broker::delivery) fn rename_bytes(state: &State, queue: QueueId, from: &str, to: &str) -> u64 {
+pub(in crate::delivery) fn rename_bytes(state: &State, queue: QueueId, from: &str, to: &str) -> u64 {
     state
         .attributes()
         .get::<GroupControls>(GroupControls::key(queue, from))
@@ -106,12 +106,7 @@ pub(in crate::broker::delivery) fn rename_bytes(state: &State, queue: QueueId, f
 }
 
 /// Moves the controls of a renamed group to its new name.
-pub(in crate::broker::delivery) fn rename_controls(
-    cx: &mut Staging<'_>,
-    queue: QueueId,
-    from: &str,
-    to: &str,
-) {
+pub(in crate::delivery) fn rename_controls(cx: &mut Staging<'_>, queue: QueueId, from: &str, to: &str) {
     let old = GroupControls::key(queue, from);
     if let Some(controls) = cx.state.attributes().get::<GroupControls>(old).cloned() {
         cx.remove_attribute::<GroupControls>(old);
@@ -121,7 +116,7 @@ pub(in crate::broker::delivery) fn rename_controls(
 
 /// An operator's action on one partition. `lease` and `offset` are the values that the operator last saw. If they are
 /// given and have changed since, the action is rejected.
-pub(crate) enum PartitionAction {
+pub enum PartitionAction {
     /// Changes nothing, and only looks up the partition by its name.
     Find,
     Retry,
@@ -135,22 +130,22 @@ pub(crate) enum PartitionAction {
     },
 }
 
-pub(crate) struct ControlPartition {
-    pub(crate) queue: String,
-    pub(crate) group: String,
-    pub(crate) partition: String,
-    pub(crate) action: PartitionAction,
+pub struct ControlPartition {
+    pub queue: String,
+    pub group: String,
+    pub partition: String,
+    pub action: PartitionAction,
 }
 
-pub(crate) struct ActionOutcome {
-    pub(crate) partition: PartitionId,
-    pub(crate) changed: bool,
+pub struct ActionOutcome {
+    pub partition: PartitionId,
+    pub changed: bool,
     /// The offset of the first unconsumed message before the action.
-    pub(crate) offset: Option<Offset>,
-    pub(crate) dead_letter: Option<DeadLetterId>,
+    pub offset: Option<Offset>,
+    pub dead_letter: Option<DeadLetterId>,
 }
 
-pub(crate) enum ActionRejection {
+pub enum ActionRejection {
     NoQueue,
     NoGroup,
     NoPartition,

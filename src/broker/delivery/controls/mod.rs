@@ -10,11 +10,14 @@
 
 pub(crate) mod change;
 mod rate;
-pub(crate) mod status;
+pub mod status;
 mod throttle;
 
 use std::cmp::Reverse;
 
+use comb_storage::format::attribute::GroupControls;
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{GroupId, LeaseId, LogTime, OperationId, PartitionId};
 use hashbrown::HashSet;
 
 use self::throttle::{Denial, Throttle};
@@ -23,22 +26,19 @@ use super::claim::partitions_named;
 use super::parked::{Arrival, ServeOutcome};
 use super::pop::PopGroups;
 use super::ready::deferred::SLICE;
-use crate::broker::delivery::lease::held_by;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::perform::TakeSteps;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
-use crate::broker::protocol::pop::{Pop, PopTarget};
-use crate::broker::protocol::step::{Interrupt, NoRoom};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::{Queue, State};
-use crate::format::attribute::controls::GroupControls;
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{GroupId, LeaseId, LogTime, OperationId, PartitionId};
+use crate::delivery::lease::held_by;
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::perform::TakeSteps;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::protocol::evidence::{StepRequest, StepVerdict};
+use crate::protocol::pop::{Pop, PopTarget};
+use crate::protocol::step::{Interrupt, NoRoom};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::cursors::CursorKey;
+use crate::state::{Queue, State};
 
 /// If a long poll of a reopened list has to wait for index rows or yield, the remaining polls are tried again after
 /// this many microseconds.
@@ -162,10 +162,10 @@ impl Controls {
 
 /// Applies steps to ledger operations, and rejects the attempts that the group's pause or rate limit does not allow.
 /// The result includes the steps, so that the caller can retry them.
-pub(crate) struct ControlledSteps(pub(crate) TakeSteps);
+pub struct ControlledSteps(pub TakeSteps);
 
 /// Asks whether the group's pause and rate limit allow the holder of a lease to start processing one message.
-pub(crate) struct TakePermit(pub(crate) LeaseId);
+pub struct TakePermit(pub LeaseId);
 
 tasks! {
     impl Task for ControlledSteps => (Vec<StepVerdict>, Vec<StepRequest>) {
@@ -193,7 +193,7 @@ impl Dispatcher {
 
     /// Calls `stage` if the group's pause and concurrency limit allow another lease. Streams use this for leases
     /// without messages. The error is the time at which to try again.
-    pub(in crate::broker) fn lease_if_allowed(
+    pub(crate) fn lease_if_allowed(
         &mut self,
         cx: &mut Staging<'_>,
         key: CursorKey,

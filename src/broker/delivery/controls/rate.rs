@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
 
-use crate::types::LogTime;
+use comb_storage::types::LogTime;
 
 const MS: i128 = 1_000_000;
 

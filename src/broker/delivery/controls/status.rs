@@ -5,26 +5,25 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::throttle::Denial;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::ready::{Visibility, evaluate};
-use crate::broker::evidence::extend::taken_at;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::rules::failures::last_error;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::policies::attempts;
-use crate::broker::state::{Group, Partition, Queue, State};
-use crate::format::attribute::controls::{FailureHistory, GroupControls};
-use crate::format::attribute::excuse::Gate;
-use crate::format::attribute::{Attribute, Key, Owner};
-use crate::format::delta::CursorState;
-use crate::index::Lookup;
-use crate::sorted::SortedMap;
-use crate::types::{
+use comb_storage::format::attribute::{Attribute, FailureHistory, Gate, GroupControls, Key, Owner};
+use comb_storage::format::delta::CursorState;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{
     DEFAULT_PARTITION, GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime,
 };
+
+use super::throttle::Denial;
+use crate::delivery::Dispatcher;
+use crate::delivery::ready::{Visibility, evaluate};
+use crate::evidence::extend::taken_at;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::rules::failures::last_error;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::cursors::live_lease;
+use crate::state::policies::attempts;
+use crate::state::{Group, Partition, Queue, State};
 
 /// Maximum number of consumer groups or cursors that one step visits.
 pub(super) const ROWS_PER_STEP: usize = 256;
@@ -49,37 +48,37 @@ const SERIALIZED_MESSAGES: u64 = 10;
 const SAME_POP_US: u64 = 10_000;
 
 /// The names of a queue and of a group.
-pub(crate) type GroupName = (Arc<str>, Arc<str>);
+pub type GroupName = (Arc<str>, Arc<str>);
 
 #[derive(Debug, Default)]
-pub(crate) struct GroupStatus {
-    pub(crate) is_registered: bool,
+pub struct GroupStatus {
+    pub is_registered: bool,
     /// Whether an age limit of the queue removes messages even if the group has not read them.
-    pub(crate) expires_unread: bool,
-    pub(crate) controls: GroupControls,
+    pub expires_unread: bool,
+    pub controls: GroupControls,
     /// The number of the group's parked long polls.
-    pub(crate) waiting: usize,
-    pub(crate) last_pop: Option<WallTime>,
+    pub waiting: usize,
+    pub last_pop: Option<WallTime>,
 }
 
 /// The controls that are in effect now.
-pub(in crate::broker) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
+pub(crate) fn stored_controls(cx: &Staging<'_>, queue: QueueId, group: &str) -> GroupControls {
     let stored = cx.state.attributes().get::<GroupControls>(GroupControls::key(queue, group));
     stored.map(|controls| controls.clone().at(cx.wall_of(cx.now))).unwrap_or_default()
 }
 
 /// What a consumer group is waiting for in a partition. `docs/features/CONTROLS.md` describes each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(
-    test,
+    feature = "schema",
     schemars(
         rename = "DeliveryReason",
         description = "What a consumer group is waiting for in a partition."
     )
 )]
-pub(crate) enum Reason {
+pub enum Reason {
     #[default]
     CaughtUp,
     Leased,
@@ -98,16 +97,16 @@ pub(crate) enum Reason {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Diagnosis {
-    pub(crate) reason: Reason,
-    pub(crate) head: Option<Offset>,
-    pub(crate) attempts: u32,
+pub struct Diagnosis {
+    pub reason: Reason,
+    pub head: Option<Offset>,
+    pub attempts: u32,
     /// The failures of the next message. The times in it are 0 if no failure was recorded.
-    pub(crate) history: FailureHistory,
-    pub(crate) next_retry: Option<WallTime>,
-    pub(crate) lease: Option<(LeaseId, WallTime)>,
-    pub(crate) operation: Option<OperationId>,
-    pub(crate) is_stuck: bool,
+    pub history: FailureHistory,
+    pub next_retry: Option<WallTime>,
+    pub lease: Option<(LeaseId, WallTime)>,
+    pub operation: Option<OperationId>,
+    pub is_stuck: bool,
 }
 
 fn history_of<'a>(
@@ -121,7 +120,7 @@ fn history_of<'a>(
 }
 
 /// The first unconsumed message. For a conflating group it is the one that was delivered last, or else the newest.
-pub(in crate::broker) fn head_of(
+pub(crate) fn head_of(
     state: &State,
     partition: &Partition,
     group: &Group,
@@ -161,7 +160,7 @@ impl Dispatcher {
         own.max(self.ready.views.last_pop(group))
     }
 
-    pub(in crate::broker::delivery) fn group_status(
+    pub(in crate::delivery) fn group_status(
         &self,
         cx: &Staging<'_>,
         queue: &Queue,
@@ -259,12 +258,7 @@ impl Dispatcher {
 
     /// Returns the backlog of the default partition if one worker holds that partition while other workers are idle,
     /// and `autoPartitions` would help.
-    pub(in crate::broker) fn serialized_backlog(
-        &self,
-        cx: &Staging<'_>,
-        queue: &Queue,
-        group: &Group,
-    ) -> Option<u64> {
+    pub(crate) fn serialized_backlog(&self, cx: &Staging<'_>, queue: &Queue, group: &Group) -> Option<u64> {
         // A leased partition is in memory.
         let id = cx.state.resident_named(queue, DEFAULT_PARTITION)?;
         let lease = live_lease(&cx.state.cursor((id, group.id))?, cx.now)?;
@@ -303,13 +297,13 @@ impl Dispatcher {
     }
 }
 
-pub(crate) struct ReadStatuses {
+pub struct ReadStatuses {
     groups: Vec<GroupName>,
     statuses: Vec<Option<GroupStatus>>,
 }
 
 impl ReadStatuses {
-    pub(crate) fn new(groups: Vec<GroupName>) -> ReadStatuses {
+    pub fn new(groups: Vec<GroupName>) -> ReadStatuses {
         ReadStatuses { statuses: Vec::with_capacity(groups.len()), groups }
     }
 }
@@ -334,18 +328,18 @@ impl Task for ReadStatuses {
 
 /// The conditions that keep a consumer group from making progress.
 #[derive(Default)]
-pub(crate) struct Holdups {
-    pub(crate) is_paused: bool,
+pub struct Holdups {
+    pub is_paused: bool,
     /// The queue has no group of this name.
-    pub(crate) is_unregistered: bool,
+    pub is_unregistered: bool,
     /// The number of stuck partitions, and the name of one.
-    pub(crate) stuck: u64,
-    pub(crate) example: Option<String>,
+    pub stuck: u64,
+    pub example: Option<String>,
 }
 
 /// Lists the groups with a pause, a limit or a stuck partition. It visits only cursors that have failures.
 #[derive(Default)]
-pub(crate) struct ListControlled {
+pub struct ListControlled {
     queue: Option<String>,
     last_controls: Option<Key>,
     last_history: Option<Key>,
@@ -361,7 +355,7 @@ fn slice_after<'a, A: Attribute>(state: &'a State, last: &mut Option<Key>) -> Ve
 }
 
 impl ListControlled {
-    pub(crate) fn new(queue: Option<String>) -> ListControlled {
+    pub fn new(queue: Option<String>) -> ListControlled {
         ListControlled { queue, ..ListControlled::default() }
     }
 
@@ -415,14 +409,14 @@ impl Task for ListControlled {
     }
 }
 
-pub(crate) struct Diagnose {
+pub struct Diagnose {
     /// The cursors to diagnose, each as a partition and the name of a consumer group.
     cursors: Vec<(PartitionId, Arc<str>)>,
     results: Vec<Diagnosis>,
 }
 
 impl Diagnose {
-    pub(crate) fn new(cursors: Vec<(PartitionId, Arc<str>)>) -> Diagnose {
+    pub fn new(cursors: Vec<(PartitionId, Arc<str>)>) -> Diagnose {
         Diagnose { results: Vec::with_capacity(cursors.len()), cursors }
     }
 }

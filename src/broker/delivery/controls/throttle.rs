@@ -1,13 +1,13 @@
 //! Decides whether the pause and limits of one consumer group allow a delivery, or the start of delivered work.
 
+use comb_storage::format::attribute::{GroupControls, Owner, RateUsed};
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::{GroupId, LogTime, PartitionId};
+
 use super::rate::RateLimit;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::staging::Staging;
-use crate::broker::state::{Group, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::controls::{GroupControls, RateUsed};
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{GroupId, LogTime, PartitionId};
+use crate::operation::rejection::Rejection;
+use crate::staging::Staging;
+use crate::state::{Group, State};
 
 /// A pause is checked this often, because the wall clock can step past its end.
 const PAUSE_CHECK_US: u64 = 10_000_000;

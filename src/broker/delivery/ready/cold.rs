@@ -9,22 +9,22 @@
 //! all stored partitions with unread messages join a round, including those that are in memory and have a timer. Only
 //! an evaluation takes a partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
+use comb_storage::format::table::IdSet;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogTime, PartitionId};
 use smallvec::SmallVec;
 
 use super::list::{ListSlot, ReadyList};
 use super::{ReadyLists, Visibility};
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::autopilot::partitions_wanted;
-use crate::broker::delivery::claim::{PopStop, partitions_named};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::pop::{Pop, PopTarget};
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::store::RETRY_US;
-use crate::broker::state::{Partition, State};
-use crate::format::table::ids::IdSet;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogTime, PartitionId};
+use crate::delivery::Dispatcher;
+use crate::delivery::autopilot::partitions_wanted;
+use crate::delivery::claim::{PopStop, partitions_named};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::pop::{Pop, PopTarget};
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::store::RETRY_US;
+use crate::state::{Partition, State};
 
 /// A placeholder partition id. A timer with this id stands for the earliest entry of `ColdList::later`.
 pub(super) const LATER: PartitionId = PartitionId(0);
@@ -122,7 +122,7 @@ impl ReadyLists {
     }
 
     /// The number of groups that have cold partitions and none of them listed.
-    pub(in crate::broker::delivery) fn unfilled_groups(&self) -> usize {
+    pub(in crate::delivery) fn unfilled_groups(&self) -> usize {
         self.unfilled.len()
     }
 
@@ -134,12 +134,7 @@ impl ReadyLists {
 impl Dispatcher {
     /// Prepares the eviction of a partition by moving it to the cold part of its ready lists. Returns `false`, and
     /// changes nothing, if a pop is about to need the partition.
-    pub(in crate::broker) fn release_partition(
-        &mut self,
-        state: &State,
-        partition: &Partition,
-        now: LogTime,
-    ) -> bool {
+    pub(crate) fn release_partition(&mut self, state: &State, partition: &Partition, now: LogTime) -> bool {
         let (Some(queue), id) = (state.queues().get(&partition.queue), partition.id) else { return true };
         let mut slots = SmallVec::<[(GroupId, ListSlot); 4]>::new();
         for (name, group) in &queue.groups {
@@ -218,7 +213,7 @@ impl Dispatcher {
 
     /// Lists the cold partitions that a pop would claim. The pop waits once for them to load, so that it gets the
     /// oldest partitions and not just those in memory.
-    pub(in crate::broker::delivery) fn refill_for(
+    pub(in crate::delivery) fn refill_for(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,

@@ -12,22 +12,22 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
+use comb_storage::format::table::IdSet;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, PartitionId, QueueId};
 use smallvec::SmallVec;
 
 use super::INLINE_PARTITIONS;
 use super::cold::IDLE_AHEAD;
 use super::list::ReadyList;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::format::table::ids::IdSet;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, PartitionId, QueueId};
+use crate::delivery::Dispatcher;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Wait;
+use crate::staging::{Staging, View};
+use crate::state::State;
 
 /// Units of work in one slice. A unit is the evaluation of one partition for one group.
-pub(in crate::broker::delivery) const SLICE: usize = 256;
+pub(in crate::delivery) const SLICE: usize = 256;
 
 /// Scans pause while this many lookups or wake-ups are queued, so that those queues stay bounded.
 const QUEUED_MAX: usize = 4096;
@@ -37,7 +37,7 @@ const UNKNOWN_MAX: usize = 256;
 
 /// Whether a ready list reflects the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::broker::delivery) enum Freshness {
+pub(in crate::delivery) enum Freshness {
     Current,
     /// The list is out of date, and index lookups must finish before it can be updated.
     NeedsLookups,
@@ -49,7 +49,7 @@ pub(in crate::broker::delivery) enum Freshness {
 
 impl Freshness {
     /// What a pop waits for before it tries again.
-    pub(in crate::broker::delivery) fn wait(self, state: &State) -> Wait {
+    pub(in crate::delivery) fn wait(self, state: &State) -> Wait {
         let Freshness::NeedsLoad(id) = self else { return Wait::Yield };
         state.need([id]).err().map_or(Wait::Yield, Wait::optional)
     }
@@ -185,7 +185,7 @@ fn rotate<K: Ord + Copy, V>(map: &SortedMap<K, V>, last: &mut K) -> Option<K> {
 
 impl Dispatcher {
     /// Whether a scan is in progress. Until it ends, some leases may have no expiry timer.
-    pub(in crate::broker) fn has_scans(&self) -> bool {
+    pub(crate) fn has_scans(&self) -> bool {
         !self.ready.deferred.scans.is_empty()
     }
 
@@ -322,7 +322,7 @@ impl Dispatcher {
     }
 
     /// Brings the list of one group up to date, as far as `units` allow.
-    pub(in crate::broker::delivery) fn refresh(
+    pub(in crate::delivery) fn refresh(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -381,7 +381,7 @@ impl Dispatcher {
     }
 
     /// Whether `advance_deferred` can make progress.
-    pub(in crate::broker) fn has_deferred(&self, cx: View<'_>) -> bool {
+    pub(crate) fn has_deferred(&self, cx: View<'_>) -> bool {
         let deferred = &self.ready.deferred;
         !deferred.discarded.is_empty()
             || self.may_refill(cx)
@@ -390,7 +390,7 @@ impl Dispatcher {
     }
 
     /// Runs one slice of each kind of deferred work.
-    pub(in crate::broker::delivery) fn advance_deferred(
+    pub(in crate::delivery) fn advance_deferred(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,

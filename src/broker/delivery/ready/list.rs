@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use comb_storage::index::Lookup;
+use comb_storage::sharded::ShardedTable;
+use comb_storage::types::{LogTime, PartitionId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Visibility;
 use super::cold::ColdList;
-use crate::index::Lookup;
-use crate::sharded::ShardedTable;
-use crate::types::{LogTime, PartitionId};
 
 /// Says which collection of a [`ReadyList`] holds a partition, and under which key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,6 +21,9 @@ mod views;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
+use comb_storage::index::Lookup;
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
@@ -29,21 +32,18 @@ use self::list::ReadyList;
 use self::views::DiscoveryViews;
 use super::Dispatcher;
 use super::matching::QueuesByLabel;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Caller;
-use crate::broker::query::reads::fetch::Waiting;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::state::policies::attempts;
-use crate::broker::state::slack::Slack;
-use crate::broker::state::{State, Touched};
-use crate::index::Lookup;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Caller;
+use crate::query::reads::fetch::Waiting;
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::state::policies::attempts;
+use crate::state::slack::Slack;
+use crate::state::{State, Touched};
 
 /// When a consumer group can claim a partition, if the state does not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker) enum Visibility {
+pub(crate) enum Visibility {
     /// The partition is claimable now.
     Now,
     /// The partition is not claimable before this time, for example because it is leased or delayed.
@@ -69,12 +69,7 @@ const PROBE_CANDIDATES: usize = 256;
 /// Computes when a consumer group can claim a partition, from its cursor and lease, its retry backoff, its contract and
 /// the queue's delays.
 #[must_use]
-pub(in crate::broker) fn evaluate(
-    state: &State,
-    now: LogTime,
-    partition: PartitionId,
-    group: GroupId,
-) -> Visibility {
+pub(crate) fn evaluate(state: &State, now: LogTime, partition: PartitionId, group: GroupId) -> Visibility {
     let (Some(partition), Some(group)) = (state.loaded(partition), state.groups().get(&group)) else {
         return Visibility::Never;
     };
@@ -133,7 +128,7 @@ pub(in crate::broker) fn evaluate(
 
 /// The ready lists and timers of all consumer groups.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct ReadyLists {
+pub(crate) struct ReadyLists {
     /// The tables of groups and queues are sorted, because a hash table moves all its entries in the step in which it grows.
     lists: SortedMap<GroupId, ReadyList>,
     /// The earliest timer of each group's list.
@@ -167,12 +162,7 @@ impl Slack for ReadyLists {
 
 impl ReadyLists {
     /// Records a result of `evaluate` in the group's list. Returns whether the partition has just become claimable.
-    pub(in crate::broker) fn set(
-        &mut self,
-        partition: PartitionId,
-        group: GroupId,
-        visibility: Visibility,
-    ) -> bool {
+    pub(crate) fn set(&mut self, partition: PartitionId, group: GroupId, visibility: Visibility) -> bool {
         #[cfg(test)]
         {
             self.evaluations += 1;
@@ -250,13 +240,13 @@ impl ReadyLists {
     }
 
     /// The number of partition changes whose evaluation was deferred since startup.
-    pub(in crate::broker) fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.deferred.changes()
     }
 
     /// The partition that has been claimable the longest, with its position. Positions of different groups are
     /// comparable.
-    pub(in crate::broker) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
+    pub(crate) fn front(&self, group: GroupId) -> Option<(u64, PartitionId)> {
         self.lists.get(&group)?.order().first().copied()
     }
 
@@ -289,17 +279,17 @@ impl ReadyLists {
     }
 
     /// The index lookups that are needed to evaluate the remaining partitions of a consumer group.
-    pub(in crate::broker) fn unknown(&self, group: GroupId) -> impl Iterator<Item = Lookup> {
+    pub(crate) fn unknown(&self, group: GroupId) -> impl Iterator<Item = Lookup> {
         self.lists.get(&group).into_iter().flat_map(|list| list.unknown().values().copied())
     }
 
     /// The number of partitions that a consumer group can claim now.
-    pub(in crate::broker) fn claimable(&self, group: GroupId) -> usize {
+    pub(crate) fn claimable(&self, group: GroupId) -> usize {
         self.lists.get(&group).map_or(0, |list| list.order().len())
     }
 
     /// Whether a partition is listed as claimable for a consumer group.
-    pub(in crate::broker) fn is_listed(&self, partition: PartitionId, group: GroupId) -> bool {
+    pub(crate) fn is_listed(&self, partition: PartitionId, group: GroupId) -> bool {
         self.lists.get(&group).is_some_and(|list| list.is_listed(partition))
     }
 
@@ -322,13 +312,13 @@ impl ReadyLists {
     }
 
     /// The time of the earliest timer of any consumer group.
-    pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
+    pub(crate) fn next_due(&self) -> Option<LogTime> {
         self.timers.first().map(|(time, ..)| *time)
     }
 
     /// The numbers of list entries, lists and timers. Tests use them to check that memory is freed.
     #[cfg(test)]
-    pub(in crate::broker) fn kept(&self) -> (usize, usize, usize) {
+    pub(crate) fn kept(&self) -> (usize, usize, usize) {
         let timers = self.lists.values().map(|list| list.len() - list.order().len() - list.unknown().len());
         (self.lists.values().map(ReadyList::len).sum(), self.lists.len(), timers.sum())
     }
@@ -336,14 +326,14 @@ impl ReadyLists {
 
 /// Counts the pairs of a partition and a consumer group that have messages to deliver. Each will need memory for a
 /// cursor.
-pub(in crate::broker) struct PendingPairs {
-    pub(in crate::broker) listed: u64,
+pub(crate) struct PendingPairs {
+    pub(crate) listed: u64,
     /// Pairs that deferred work has yet to evaluate.
-    pub(in crate::broker) unevaluated: u64,
+    pub(crate) unevaluated: u64,
 }
 
 impl Dispatcher {
-    pub(in crate::broker) fn pending(&self, state: &State) -> PendingPairs {
+    pub(crate) fn pending(&self, state: &State) -> PendingPairs {
         PendingPairs { listed: self.ready.listed as u64, unevaluated: self.ready.deferred.unevaluated(state) }
     }
 
@@ -357,7 +347,7 @@ impl Dispatcher {
     }
 
     /// Starts building every list and timer from the state; large queues are scanned while requests are served.
-    pub(in crate::broker) fn rebuild_ready(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) {
+    pub(crate) fn rebuild_ready(&mut self, cx: &mut Staging<'_>, keeper: &mut EvidenceKeeper) {
         self.ready = ReadyLists::default();
         let mut queues: Vec<QueueId> = cx.state.queues().keys().copied().collect();
         queues.sort_unstable(); // the same log must give the same list order at every start
@@ -398,7 +388,7 @@ impl Dispatcher {
 
     /// Handles the arrival of a partition's index rows: the partition is evaluated again, and long polls that waited
     /// for the rows are retried.
-    pub(in crate::broker) fn rows_arrived(
+    pub(crate) fn rows_arrived(
         &mut self,
         cx: &mut Staging<'_>,
         retention: &mut Retention,
@@ -434,7 +424,7 @@ impl Dispatcher {
     }
 
     /// Evaluates every partition of a queue for a group: the first few now, the rest in slices.
-    pub(in crate::broker) fn scan_group(
+    pub(crate) fn scan_group(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,

@@ -9,22 +9,22 @@
 
 use std::sync::Arc;
 
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{GroupId, LogTime, QueueId};
 use smallvec::SmallVec;
 
 use super::INLINE_PARTITIONS;
 use super::deferred::{Freshness, spend};
 use super::list::ReadyList;
-use crate::broker::delivery::Dispatcher;
-use crate::broker::delivery::autopilot::{GroupLoad, RateCounter, partitions_wanted};
-use crate::broker::delivery::claim::PopStop;
-use crate::broker::delivery::matching::Labels;
-use crate::broker::delivery::pop::PopGroups;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::staging::Staging;
-use crate::broker::state::{Group, Queue};
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{GroupId, LogTime, QueueId};
+use crate::delivery::Dispatcher;
+use crate::delivery::autopilot::{GroupLoad, RateCounter, partitions_wanted};
+use crate::delivery::claim::PopStop;
+use crate::delivery::matching::Labels;
+use crate::delivery::pop::PopGroups;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::pop::Pop;
+use crate::staging::Staging;
+use crate::state::{Group, Queue};
 
 /// Units of work charged for adding a queue to a view, which may register a group and scan a few partitions.
 const JOIN_UNITS: usize = 6;
@@ -107,7 +107,7 @@ impl DiscoveryView {
 
 /// All views of discovery pops, indexed by id, by filter and by member group.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct DiscoveryViews {
+pub(crate) struct DiscoveryViews {
     by_id: SortedMap<ViewId, DiscoveryView>,
     by_filter: SortedMap<Labels, SortedMap<Arc<str>, ViewId>>,
     members: SortedMap<GroupId, ViewMember>,
@@ -232,12 +232,12 @@ impl DiscoveryViews {
     }
 
     /// Whether the view of a pop is partly built.
-    pub(in crate::broker::delivery) fn is_building(&self, pop: &Pop) -> bool {
+    pub(in crate::delivery) fn is_building(&self, pop: &Pop) -> bool {
         self.id_of(pop).and_then(|id| self.by_id.get(&id)).is_some_and(|view| view.building.is_some())
     }
 
     /// The totals over all member groups of the pop's view, if it has one.
-    pub(in crate::broker) fn load(&self, pop: &Pop, now: LogTime) -> Option<GroupLoad> {
+    pub(crate) fn load(&self, pop: &Pop, now: LogTime) -> Option<GroupLoad> {
         let view = self.by_id.get(&self.id_of(pop)?)?;
         Some(GroupLoad {
             claimable: view.claimable,
@@ -247,12 +247,12 @@ impl DiscoveryViews {
     }
 
     /// The time of the last pop through any view that contains this consumer group.
-    pub(in crate::broker::delivery) fn last_pop(&self, group: GroupId) -> Option<LogTime> {
+    pub(in crate::delivery) fn last_pop(&self, group: GroupId) -> Option<LogTime> {
         self.members.get(&group)?.views.iter().filter_map(|id| self.by_id.get(id)?.last_pop).max()
     }
 
     /// Counts delivered messages towards the rate of the pop's view.
-    pub(in crate::broker::delivery) fn count_delivered(&mut self, pop: &Pop, messages: u32, now: LogTime) {
+    pub(in crate::delivery) fn count_delivered(&mut self, pop: &Pop, messages: u32, now: LogTime) {
         if let Some(view) = self.id_of(pop).and_then(|id| self.by_id.get_mut(&id)) {
             view.delivered.add(u64::from(messages), now);
             view.last_pop = Some(now);
@@ -260,21 +260,21 @@ impl DiscoveryViews {
     }
 
     #[cfg(test)]
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_id.is_empty() && self.by_filter.is_empty() && self.members.is_empty()
     }
 }
 
 impl Dispatcher {
     /// The filter of a pop, if it is served through a view.
-    pub(in crate::broker::delivery) fn view_filter(&self, pop: &Pop) -> Option<Labels> {
+    pub(in crate::delivery) fn view_filter(&self, pop: &Pop) -> Option<Labels> {
         let ready = &self.ready;
         Labels::of_pop(pop)
             .filter(|filter| ready.matching.is_wide(filter) || ready.views.id_of(pop).is_some())
     }
 
     /// Registers the pop's group in the matching queues and adds them to its view; returns whether that is complete.
-    pub(in crate::broker::delivery) fn build_view(
+    pub(in crate::delivery) fn build_view(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -318,7 +318,7 @@ impl Dispatcher {
     }
 
     /// Brings the lists of all members up to date, as far as `units` allow.
-    pub(in crate::broker::delivery) fn refresh_view(
+    pub(in crate::delivery) fn refresh_view(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -344,7 +344,7 @@ impl Dispatcher {
     /// Selects the member groups that determine the response to a pop: those with the oldest claimable partitions, and
     /// those that wait for lookups. It adds one example of each kind of group (conflating, not conflating, with a
     /// contract), because the kinds affect the conflation status and whether auto-ack is allowed.
-    pub(in crate::broker::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> PopGroups {
+    pub(in crate::delivery) fn view_groups(&self, cx: &Staging<'_>, pop: &Pop) -> PopGroups {
         let views = &self.ready.views;
         let Some(view) = views.id_of(pop).and_then(|id| views.by_id.get(&id)) else {
             return PopGroups::new();

@@ -3,20 +3,20 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{Key, Subscriber};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::WallTime;
+
 use super::{RECORDS_PER_STEP, TableUsage};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Key;
-use crate::format::attribute::delivery::Subscriber;
-use crate::sorted::SortedMap;
-use crate::types::WallTime;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// A filter for subscriptions, with the position up to which a task has searched the table.
 #[derive(Default)]
-pub(crate) struct Selection {
+pub struct Selection {
     group: Option<String>,
     unused_since: Option<WallTime>,
     after: Option<Key>,
@@ -30,7 +30,7 @@ struct Selected {
 }
 
 impl Selection {
-    pub(crate) fn new(group: Option<String>, unused_since: Option<WallTime>) -> Selection {
+    pub fn new(group: Option<String>, unused_since: Option<WallTime>) -> Selection {
         Selection { group, unused_since, after: None }
     }
 
@@ -52,13 +52,13 @@ impl Selection {
 }
 
 /// Counts the selected subscriptions of each group, and finds their last use.
-pub(crate) struct CountSubscriptions {
+pub struct CountSubscriptions {
     selection: Selection,
     groups: SortedMap<Arc<str>, (TableUsage, WallTime)>,
 }
 
 impl CountSubscriptions {
-    pub(crate) fn new(selection: Selection) -> CountSubscriptions {
+    pub fn new(selection: Selection) -> CountSubscriptions {
         CountSubscriptions { selection, groups: SortedMap::new() }
     }
 }
@@ -82,13 +82,13 @@ impl Task for CountSubscriptions {
 }
 
 /// Deletes the selected subscriptions and returns their number. Registrations and cursors stay.
-pub(crate) struct DeleteSubscriptions {
+pub struct DeleteSubscriptions {
     selection: Selection,
     deleted: u64,
 }
 
 impl DeleteSubscriptions {
-    pub(crate) fn new(selection: Selection) -> DeleteSubscriptions {
+    pub fn new(selection: Selection) -> DeleteSubscriptions {
         DeleteSubscriptions { selection, deleted: 0 }
     }
 }

@@ -4,18 +4,18 @@
 
 use std::ops::Bound;
 
+use comb_storage::format::attribute::{Key, Subscriber};
+use comb_storage::format::subscription::Subscription;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{LogTime, QueueId};
+
 use super::{DELETED_QUEUE_GROUPS_MAX, RECORDS_PER_STEP, SUBSCRIPTIONS_MAX, TableUsage};
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Key;
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::subscription::Subscription;
-use crate::sorted::SortedSet;
-use crate::types::{LogTime, QueueId};
+use crate::protocol::step::NoRoom;
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::consumers::Consumer;
+use crate::state::journal::DELTA_BYTES;
 
 const DAY_US: u64 = 86_400_000_000;
 

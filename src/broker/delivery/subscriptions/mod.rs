@@ -16,29 +16,29 @@
 //! - A full table rejects new entries. Only `expiry` and `admin` remove the entries of other groups.
 
 pub(crate) mod admin;
-pub(in crate::broker) mod expiry;
+pub(crate) mod expiry;
+
+use comb_storage::format::attribute::{FormerName, Subscriber};
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::format::subscription::{Subscription, Wanted, group_hash};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{QueueId, WallTime};
 
 use super::Dispatcher;
 use super::claim::PopStop;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::attribute::former_name::FormerName;
-use crate::format::delta::{Delta, StartPolicy};
-use crate::format::subscription::{Subscription, Wanted, group_hash};
-use crate::sorted::SharedSort as _;
-use crate::types::{QueueId, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// Approximate memory of a subscription, without its group's name.
 const SUBSCRIPTION_BYTES: u64 = 250;
 
 /// Maximum number of subscriptions.
-pub(crate) const SUBSCRIPTIONS_MAX: usize = 100_000;
+pub const SUBSCRIPTIONS_MAX: usize = 100_000;
 
 /// With this many subscriptions, a pop that names a missing queue can no longer add one. The remaining capacity is left
 /// for pops by namespace or task.
@@ -46,7 +46,7 @@ const BY_NAME_MAX: usize = 90_000;
 
 /// Maximum number of remembered groups of deleted queues. Groups that start at the first message get only half of it:
 /// they miss nothing by registering late, and most temporary queues have only such groups.
-pub(crate) const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
+pub const DELETED_QUEUE_GROUPS_MAX: usize = 50_000;
 
 /// A pop updates a subscription's time of last use if the stored time is older than this, in microseconds.
 const REFRESH_US: u64 = 86_400_000_000;
@@ -56,9 +56,9 @@ const RECORDS_PER_STEP: usize = 512;
 
 /// The numbers of entries that count against `SUBSCRIPTIONS_MAX` and against `DELETED_QUEUE_GROUPS_MAX`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TableUsage {
-    pub(crate) subscriptions: usize,
-    pub(crate) deleted_queues: usize,
+pub struct TableUsage {
+    pub subscriptions: usize,
+    pub deleted_queues: usize,
 }
 
 impl TableUsage {
@@ -151,7 +151,7 @@ pub(super) fn subscribe_to_wanted(cx: &mut Staging<'_>, pop: &Pop) -> Result<(),
 
 /// Subscribes a consumer group to a queue that it does not read yet, so that a message that is replayed only to this
 /// group is retained and delivered.
-pub(in crate::broker) fn subscribe_recipient(cx: &mut Staging<'_>, group: &str, queue: &str) {
+pub(crate) fn subscribe_recipient(cx: &mut Staging<'_>, group: &str, queue: &str) {
     let subscription = Subscription::new(cx.state.log(), group, Wanted::Queue(queue));
     let is_consumer = match cx.state.queue_named(queue) {
         Some(known) => known.groups.contains_key(group) || cx.state.subscribed_since(group, known).is_some(),
@@ -191,7 +191,7 @@ pub(super) fn move_subscription(cx: &mut Staging<'_>, old: Subscription, group: 
 
 /// Before a queue is deleted, subscribes its consumer groups to the queue's name. After a wait, it resumes where the
 /// earlier call stopped. A deletion must always succeed, so groups that exceed the limit are not subscribed.
-pub(in crate::broker) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<(), Wait> {
+pub(crate) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<(), Wait> {
     let Some(queue) = cx.state.queues().get(&queue) else { return Ok(()) };
     let key =
         |group: &str| Subscriber::key(Subscription::new(cx.state.log(), group, Wanted::Queue(&queue.name)));

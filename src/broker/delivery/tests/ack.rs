@@ -1,15 +1,14 @@
 use bytes::Bytes;
+use comb_storage::types::{LeaseId, Offset, PartitionId};
 
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::bench::entry_at;
-use crate::broker::tests::scripted::{self, Bench, because, hash, item, with};
-
-use crate::types::{LeaseId, Offset, PartitionId};
+use crate::delivery::ack::AckWork;
+use crate::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
+use crate::protocol::pop::Piece;
+use crate::protocol::step::Wait;
+use crate::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
+use crate::state::journal::Fit;
+use crate::tests::bench::entry_at;
+use crate::tests::scripted::{self, Bench, because, hash, item, with};
 
 const G: &str = "g";
 
@@ -27,7 +26,7 @@ fn refusals(verdicts: &[AckVerdict]) -> Vec<Option<AckRefusal>> {
     verdicts.iter().map(|verdict| verdict.refusal).collect()
 }
 
-pub(in crate::broker) fn payload(piece: &Piece) -> (String, String) {
+pub(crate) fn payload(piece: &Piece) -> (String, String) {
     let entry = entry_at(piece, piece.first);
     (entry.transaction_id.to_string(), String::from_utf8(entry.payload.to_vec()).unwrap())
 }
@@ -501,7 +500,7 @@ fn a_copy_larger_than_any_group_is_refused_and_changes_nothing() {
     assert_eq!((bench.records(), bench.cursor(p, G)), (before, cursor));
     // Also where the message is known from its delivery only.
     let remembered = AckItem {
-        hash: Some(crate::types::IdHash(1)),
+        hash: Some(comb_storage::types::IdHash(1)),
         delivered: Some(DeliveredAt::One(Offset(0))),
         ..with(lease, item(p, "0", DeadLetter))
     };
@@ -612,7 +611,7 @@ fn pushes_do_not_touch_leases_or_cursors() {
 
 #[test]
 fn a_released_partition_is_marked_so_that_polls_wake() {
-    use crate::broker::state::Touched;
+    use crate::state::Touched;
     let (mut bench, p, lease) = leased(1);
     let group = bench.consumer("q", G);
     bench.core.state.touched.clear();

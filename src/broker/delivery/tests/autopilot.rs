@@ -1,8 +1,8 @@
 //! What is chosen for a pop that leaves its size to the broker.
 
-use crate::broker::delivery::tasks::ReturnLease;
-use crate::broker::protocol::pop::{Autopilot, Open, Pop, PopReply};
-use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, waiting};
+use crate::delivery::tasks::ReturnLease;
+use crate::protocol::pop::{Autopilot, Open, Pop, PopReply};
+use crate::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, waiting};
 
 const OPEN: Open = Open { batch: true, partitions: true, autopilot: true };
 

@@ -1,9 +1,10 @@
 //! What one pop takes.
 
-use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::protocol::{AckStatus, Patch};
-use crate::broker::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans};
-use crate::types::QUEUE_MODE_GROUP;
+use comb_storage::types::QUEUE_MODE_GROUP;
+
+use crate::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::protocol::{AckStatus, Patch};
+use crate::tests::bench::{Bench, GROUP, Spans, discovery, named, pinned, pop, span, spans};
 
 #[test]
 fn a_pop_of_nothing_is_empty_and_has_no_lease() {
@@ -359,9 +360,9 @@ fn copies_of_dead_letters_are_never_delivered() {
 #[test]
 fn two_groups_and_many_consumers_get_everything_in_order_and_never_twice_at_once() {
     let mut bench = Bench::new();
-    let mut chance = crate::io::sim::Chance(7);
+    let mut chance = comb_storage::io::sim::Chance(7);
     let mut random = move |below: u64| chance.below(below);
-    let mut held: Vec<(&str, crate::broker::protocol::pop::PopReply)> = Vec::new();
+    let mut held: Vec<(&str, crate::protocol::pop::PopReply)> = Vec::new();
     let mut completed = std::collections::BTreeMap::<(&str, String), u64>::new();
     for round in 0..3_000 {
         match random(4) {

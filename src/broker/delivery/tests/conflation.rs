@@ -1,12 +1,13 @@
 //! Groups that get the newest message of a partition only.
 
-use crate::broker::delivery::tasks::ReturnLease;
-use crate::broker::protocol::pop::{Conflation, Open, Pop, PopReply};
-use crate::broker::protocol::{AckStatus, BrokerError, Patch, SeekTo};
-use crate::broker::tests::bench::{
+use comb_storage::meters::Event;
+
+use crate::delivery::tasks::ReturnLease;
+use crate::protocol::pop::{Conflation, Open, Pop, PopReply};
+use crate::protocol::{AckStatus, BrokerError, Patch, SeekTo};
+use crate::tests::bench::{
     Bench, GROUP, ack_item, discovery, named, pinned, pop, seek_group, span, spans, waiting,
 };
-use crate::meters::Event;
 
 const APPLIED: Conflation = Conflation { applied: true, conflict: false };
 
@@ -262,7 +263,8 @@ fn a_seek_moves_a_conflating_group() {
     let mut bench = Bench::new();
     bench.push("q", "p", 3);
     bench.pop(newest(pop("q")));
-    for (to, expected) in [(SeekTo::End, vec![]), (SeekTo::Time(crate::types::WallTime(0)), span("p", 2, 2))]
+    for (to, expected) in
+        [(SeekTo::End, vec![]), (SeekTo::Time(comb_storage::types::WallTime(0)), span("p", 2, 2))]
     {
         bench.run_task(seek_group(GROUP, "q", None, to));
         let reply = bench.pop(newest(pop("q")));

@@ -1,18 +1,19 @@
 //! Retention, lag and message status agree with delivery about who still needs a message.
 
+use comb_storage::format::attribute::Subscriber;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::subscription::{Subscription, Wanted};
+use comb_storage::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+
 use super::subscriptions::{forget, new, requests};
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::query::survey::{Survey, SurveyQuery, TakeSurvey};
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, discovery, named, pinned, pop, span};
-use crate::format::attribute::delivery::Subscriber;
-use crate::format::delta::Delta;
-use crate::format::subscription::{Subscription, Wanted};
-use crate::types::{Offset, QUEUE_MODE_GROUP, WallTime};
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::query::survey::{Survey, SurveyQuery, TakeSurvey};
+use crate::queue::tasks::DeleteQueue;
+use crate::tests::bench::{Bench, GROUP, SWEEP_US, discovery, named, pinned, pop, span};
 
 const QUEUE: &str = "n.t";
 
-pub(in crate::broker) fn full_survey(bench: &mut Bench) -> Survey {
+pub(crate) fn full_survey(bench: &mut Bench) -> Survey {
     let query = SurveyQuery { groups: true, pairs: 100, unread_us: Some(0), ..SurveyQuery::default() };
     bench.run_task(TakeSurvey::new(query))
 }

@@ -1,17 +1,17 @@
 //! Failures that must not dead-letter a healthy message: those of its batch, postponements, and Comb's own rejections.
 
+use comb_storage::format::attribute::{Excused, Isolation};
+use comb_storage::types::{BacklogLimit, Offset, UNLIMITED};
+
 use super::policies::queue;
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::protocol::AckStatus::{Completed, Failed, Retry};
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::{
+use crate::delivery::ack::AckWork;
+use crate::protocol::AckStatus::{Completed, Failed, Retry};
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::{
     AckCall, AckItem, AckStatus, BrokerError, Patch, RetryAfter, Transaction, TransactionAck,
 };
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
-use crate::format::attribute::excuse::Excused;
-use crate::format::attribute::policy::Isolation;
-use crate::types::{BacklogLimit, Offset, UNLIMITED};
+use crate::queue::transaction::TransactionWork;
+use crate::tests::bench::{Bench, GROUP, ack_item, entry_at, pop, span, spans};
 
 /// An ack for every message of a pop.
 pub(super) fn items(reply: &PopReply, status: AckStatus) -> Vec<AckItem> {

@@ -1,12 +1,13 @@
 //! Where a group begins.
 
+use comb_storage::types::{QUEUE_MODE_GROUP, WallTime};
+
 use super::subscriptions::new;
-use crate::broker::protocol::Patch;
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::step::Wait;
-use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
-use crate::broker::tests::harness::wait_of;
-use crate::types::{QUEUE_MODE_GROUP, WallTime};
+use crate::protocol::Patch;
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::protocol::step::Wait;
+use crate::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
+use crate::tests::harness::wait_of;
 
 #[test]
 fn a_group_is_registered_durably_once_at_its_first_pop() {
@@ -159,7 +160,7 @@ fn the_first_waiter_of_a_group_decides_its_policy() {
     bench.push("q", "p", 1);
     let group = bench.registered("q", GROUP).unwrap();
     let start = bench.core.state.groups()[&group].start;
-    assert_eq!(start, crate::format::delta::StartPolicy::From(WallTime(5)));
+    assert_eq!(start, comb_storage::format::delta::StartPolicy::From(WallTime(5)));
 }
 
 #[test]

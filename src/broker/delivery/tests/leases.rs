@@ -1,13 +1,14 @@
 //! Leases that are extended and handed back.
 
-use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckStatus, ExtendReply, Patch, Reference};
-use crate::broker::staging::task::Task;
-use crate::broker::tests::bench::{Bench, GROUP, discovery, pop, span, spans, waiting};
-use crate::broker::tests::harness::wait_of;
-use crate::types::{LeaseId, WallTime};
+use comb_storage::types::{LeaseId, WallTime};
+
+use crate::delivery::tasks::{ExtendLease, ReturnLease};
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::step::Wait;
+use crate::protocol::{AckStatus, ExtendReply, Patch, Reference};
+use crate::staging::task::Task;
+use crate::tests::bench::{Bench, GROUP, discovery, pop, span, spans, waiting};
+use crate::tests::harness::wait_of;
 
 const NOT_RENEWED: ExtendReply = ExtendReply { renewed: 0, expires: None, left: None, refusal: None };
 

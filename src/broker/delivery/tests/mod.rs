@@ -2,11 +2,11 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-pub(in crate::broker) mod ack;
+pub(crate) mod ack;
 mod autopilot;
 mod claims;
 mod conflation;
-pub(in crate::broker) mod consumers;
+pub(crate) mod consumers;
 mod excuses;
 mod groups;
 mod leases;

@@ -1,23 +1,24 @@
 //! Queue policies and scoped replay, with a manual clock.
 
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::tasks::ReturnLease;
-use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{
+use comb_storage::format::attribute::{Audience, Isolation, Retries};
+use comb_storage::types::{BacklogLimit, Backoff, UNLIMITED, WallTime};
+
+use crate::delivery::ack::AckWork;
+use crate::delivery::tasks::ReturnLease;
+use crate::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::step::Wait;
+use crate::protocol::{
     AckCall, BrokerError, OptionsPatch, Patch, RetryAfter, SeekTo, Transaction, TransactionAck,
 };
-use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop, seek_group, span, spans, waiting};
-use crate::broker::tests::harness::wait_of;
-use crate::format::attribute::policy::{Audience, Isolation, Retries};
-use crate::types::{BacklogLimit, Backoff, UNLIMITED, WallTime};
+use crate::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::queue::dead_letters::removal::{Replay, Replayed};
+use crate::queue::push::PushWork;
+use crate::queue::transaction::TransactionWork;
+use crate::staging::task::Task;
+use crate::state::journal::Fit;
+use crate::tests::bench::{Bench, GROUP, ack_item, named, pop, seek_group, span, spans, waiting};
+use crate::tests::harness::wait_of;
 
 const BACKOFF: Backoff =
     Backoff { initial_ms: 100, max_ms: 300, multiplier_permille: 2000, jitter_permille: 0 };

@@ -1,12 +1,12 @@
 //! Parked polls: whose turn it is, how they end, what they cost.
 
-use crate::broker::delivery::tasks::CancelPoll;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Pop, PopTicket};
-use crate::broker::protocol::step::{Caller, Wait};
-use crate::broker::queue::push::PushWork;
-use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
-use crate::broker::tests::harness::wait_of;
+use crate::delivery::tasks::CancelPoll;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::{Pop, PopTicket};
+use crate::protocol::step::{Caller, Wait};
+use crate::queue::push::PushWork;
+use crate::tests::bench::{Bench, GROUP, discovery, named, pinned, pop, span, spans, waiting};
+use crate::tests::harness::wait_of;
 
 #[test]
 fn waiters_are_served_in_the_order_of_their_arrival() {
@@ -274,7 +274,7 @@ fn a_pop_waits_for_room_with_nothing_done() {
 fn a_full_disk_does_not_stop_pops() {
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
-    bench.core.journal.fit = Some(crate::broker::state::journal::Fit::Full { free_bytes: 0, copies: true });
+    bench.core.journal.fit = Some(crate::state::journal::Fit::Full { free_bytes: 0, copies: true });
     assert_eq!(bench.spans(pop("q")), span("p", 0, 0));
 }
 

@@ -1,13 +1,13 @@
 //! Renamed groups, and the ids of contracts that began in an older format.
 
-use crate::broker::delivery::contracts::PutContract;
-use crate::broker::delivery::rename::{RenameGroup, Renamed};
-use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
-use crate::broker::tests::harness::put_contract;
-use crate::format::attribute::contract_options::IdOrigin;
-use crate::format::attribute::lost_interval::LostInterval;
-use crate::format::contract::Contract;
-use crate::types::WallTime;
+use comb_storage::format::attribute::{IdOrigin, LostInterval};
+use comb_storage::format::contract::Contract;
+use comb_storage::types::WallTime;
+
+use crate::delivery::contracts::PutContract;
+use crate::delivery::rename::{RenameGroup, Renamed};
+use crate::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
+use crate::tests::harness::put_contract;
 
 fn rename() -> RenameGroup {
     RenameGroup::new(GROUP.to_owned(), "new".to_owned(), None)

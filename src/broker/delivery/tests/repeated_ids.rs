@@ -1,13 +1,14 @@
 //! The work for a transaction id does not grow with the number of messages that carry it.
 
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{AckStatus, Patch};
-use crate::broker::query::browse::message::MessageWork;
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::ListWork;
-use crate::broker::queue::push::PushWork;
-use crate::broker::tests::bench::{Bench, GROUP, ack_item, named, pop};
-use crate::index::search::{EXAMINED, IdQuery};
+use comb_storage::index::{EXAMINED, IdQuery};
+
+use crate::protocol::pop::Pop;
+use crate::protocol::{AckStatus, Patch};
+use crate::query::browse::message::MessageWork;
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::ListWork;
+use crate::queue::push::PushWork;
+use crate::tests::bench::{Bench, GROUP, ack_item, named, pop};
 
 /// A queue with five runs of copies of one id. Two sealed segments hold the first four.
 fn repeated(per_run: usize) -> Bench {
@@ -87,7 +88,7 @@ fn a_new_time_ordered_id_reads_no_old_index_and_skewed_ones_are_still_duplicates
     let id = |bench: &mut Bench, skew_seconds: i64| {
         let ms =
             bench.core.with(|cx, _| cx.wall_of(cx.now).0 / 1000).saturating_add_signed(skew_seconds * 1000);
-        crate::types::MessageId(u128::from(ms) << 80 | 7 << 76 | 1 << 63).text()
+        comb_storage::types::MessageId(u128::from(ms) << 80 | 7 << 76 | 1 << 63).text()
     };
     let is_duplicate = |bench: &mut Bench, id: &str| {
         let push = bench.group_named("q", "p", &[1], &[id]);

@@ -1,17 +1,18 @@
 //! Large operations do a bounded amount of work per storage step, and pops stay correct while they run.
 
-use crate::broker::delivery::groups::GroupWork;
-use crate::broker::delivery::ready::deferred::SLICE;
-use crate::broker::protocol::pop::{Pop, PopReply, StartRequest};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use crate::broker::staging::task::Task;
-use crate::broker::tests::bench::{
+use comb_storage::types::WallTime;
+
+use crate::delivery::groups::GroupWork;
+use crate::delivery::ready::deferred::SLICE;
+use crate::protocol::pop::{Pop, PopReply, StartRequest};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, GroupChange, Patch, SeekTo};
+use crate::queue::push::PushWork;
+use crate::queue::tasks::{ChangeQueue, DeleteQueue};
+use crate::staging::task::Task;
+use crate::tests::bench::{
     Bench, GROUP, Spans, discovery, forget_group, named, pinned, pop, seek_group, span, spans, waiting,
 };
-use crate::types::WallTime;
 
 /// Several times more than a step may process.
 const MANY: usize = 16 * SLICE;
@@ -84,7 +85,7 @@ impl Bench {
     }
 
     fn set_delay(&mut self, seconds: u32) {
-        let mut change = crate::broker::protocol::Configure { queue: "q".to_owned(), ..Default::default() };
+        let mut change = crate::protocol::Configure { queue: "q".to_owned(), ..Default::default() };
         change.options.delayed_processing_seconds = Patch::Set(seconds);
         self.sliced(ChangeQueue(change)).unwrap();
     }
@@ -259,10 +260,10 @@ fn a_long_poll_keeps_working_when_its_namespace_grows_large() {
 /// Compares every pop with a direct evaluation of all partitions, while background work is mostly withheld.
 #[test]
 fn a_pop_is_empty_only_if_nothing_is_claimable_whatever_changes() {
-    use crate::broker::delivery::ready::{Visibility, evaluate};
+    use crate::delivery::ready::{Visibility, evaluate};
 
     let mut bench = Bench::new();
-    let random = crate::io::IdSource::seeded(crate::io::Clock::manual(0, 0).0, 21);
+    let random = comb_storage::io::IdSource::seeded(comb_storage::io::Clock::manual(0, 0).0, 21);
     let below = |limit: u64| random.random_u64() % limit;
     for _ in 0..1200 {
         let (queue, group) = (format!("n.t.{}", below(50)), below(7).to_string());
@@ -281,7 +282,7 @@ fn a_pop_is_empty_only_if_nothing_is_claimable_whatever_changes() {
             8 => bench.core.tick(),
             _ => {
                 let request = named(&group, discovery(Some("n"), (below(2) == 0).then_some("t")));
-                let filter = crate::broker::delivery::matching::Labels::of_pop(&request).unwrap();
+                let filter = crate::delivery::matching::Labels::of_pop(&request).unwrap();
                 let reply = bench.pop(Pop { partitions: 64, batch: 1000, auto_ack: below(4) > 0, ..request });
                 let state = &bench.core.state;
                 for claim in &reply.claims {

@@ -1,8 +1,8 @@
 //! Where a group without a stated start begins.
 
-use crate::broker::protocol::Patch;
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::tests::bench::{Bench, discovery, forget_group, named, pinned, pop, span, spans, waiting};
+use crate::protocol::Patch;
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::tests::bench::{Bench, discovery, forget_group, named, pinned, pop, span, spans, waiting};
 
 fn unstated(group: &str, pop: Pop) -> Pop {
     Pop { start: StartRequest::Unfinished(None), partitions: 64, ..named(group, pop) }

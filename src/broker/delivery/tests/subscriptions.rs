@@ -1,12 +1,11 @@
 //! Queues that are born between two pops of a group that asks for them.
 
-use crate::broker::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
-use crate::broker::protocol::Patch;
-use crate::broker::protocol::pop::{Pop, PopTarget, StartRequest};
-use crate::broker::tests::bench::{
-    Bench, GROUP, Spans, discovery, forget_group, named, pinned, pop, span, waiting,
-};
-use crate::types::{QUEUE_MODE_GROUP, WallTime};
+use comb_storage::types::{QUEUE_MODE_GROUP, WallTime};
+
+use crate::delivery::subscriptions::admin::{CountSubscriptions, DeleteSubscriptions, Selection};
+use crate::protocol::Patch;
+use crate::protocol::pop::{Pop, PopTarget, StartRequest};
+use crate::tests::bench::{Bench, GROUP, Spans, discovery, forget_group, named, pinned, pop, span, waiting};
 
 pub(super) fn new(pop: Pop) -> Pop {
     Pop { start: StartRequest::New, ..pop }

@@ -1,10 +1,10 @@
 //! Delays, windows, ready lists and timers.
 
-use crate::broker::delivery::ready::{Visibility, evaluate};
-use crate::broker::delivery::tasks::ExtendLease;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{Patch, Reference};
-use crate::broker::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
+use crate::delivery::ready::{Visibility, evaluate};
+use crate::delivery::tasks::ExtendLease;
+use crate::protocol::pop::Pop;
+use crate::protocol::{Patch, Reference};
+use crate::tests::bench::{Bench, GROUP, discovery, named, pop, span, waiting};
 
 fn delayed(bench: &mut Bench, delay: u32, window: u32) {
     bench.options("q", |change| {
@@ -34,7 +34,7 @@ fn a_claim_ends_where_the_delay_begins() {
     bench.push("q", "p", 2);
     bench.pass_ms(1_000);
     let reply = bench.pop(pop("q"));
-    assert_eq!(crate::broker::tests::bench::spans(&reply), span("p", 0, 1));
+    assert_eq!(crate::tests::bench::spans(&reply), span("p", 0, 1));
     bench.complete(GROUP, &reply);
     assert!(bench.spans(pop("q")).is_empty());
     bench.pass_ms(1_000);
@@ -85,7 +85,7 @@ fn delay_and_window_both_apply_and_everything_arrives() {
     assert!(bench.spans(pop("q")).is_empty(), "the delay of the first is over, but not quiet");
     bench.pass_ms(1_000);
     let reply = bench.pop(pop("q"));
-    assert_eq!(crate::broker::tests::bench::spans(&reply), span("p", 0, 0));
+    assert_eq!(crate::tests::bench::spans(&reply), span("p", 0, 0));
     bench.complete(GROUP, &reply);
     bench.pass_ms(1_000);
     assert_eq!(bench.spans(pop("q")), span("p", 1, 1));
@@ -102,7 +102,7 @@ fn times_are_log_times_so_a_wall_clock_that_jumps_does_nothing() {
     bench.hands.set_wall_us(5);
     bench.pass_ms(2_000);
     let reply = bench.pop(Pop { lease_seconds: Some(1), ..pop("q") });
-    assert_eq!(crate::broker::tests::bench::spans(&reply), span("p", 0, 0));
+    assert_eq!(crate::tests::bench::spans(&reply), span("p", 0, 0));
     bench.hands.set_wall_us(3_800_000_000_000_000);
     bench.core.tick();
     assert!(bench.spans(pop("q")).is_empty(), "the lease is live");
@@ -123,7 +123,7 @@ fn visibility_says_now_later_or_never() {
     delayed(&mut bench, 5, 0);
     bench.push("q", "p", 1);
     assert_eq!(look(&bench), Visibility::At(bench.core.now.plus_seconds(5)));
-    let group = crate::types::GroupId(99);
+    let group = comb_storage::types::GroupId(99);
     assert_eq!(evaluate(&bench.core.state, bench.core.now, partition, group), Visibility::Never);
 }
 
@@ -218,12 +218,12 @@ fn lists_and_timers_are_rebuilt_at_start() {
     let mut bench = bench.restart(1);
     assert_eq!(bench.core.features.dispatcher.ready().kept(), (3, 1, 2));
     let reply = bench.pop(Pop { partitions: 9, ..discovery(Some("n"), None) });
-    assert_eq!(crate::broker::tests::bench::spans(&reply), span("open", 0, 1));
+    assert_eq!(crate::tests::bench::spans(&reply), span("open", 0, 1));
     assert_ne!(reply.lease, leased.lease);
     bench.pass_ms(3_000);
     assert_eq!(bench.spans(pop("n.q")), span("late", 0, 0), "the delay went on");
     bench.pass_ms(6_001);
     let reply = bench.pop(pop("n.q"));
-    assert_eq!(crate::broker::tests::bench::spans(&reply), span("leased", 0, 1), "so did the lease");
+    assert_eq!(crate::tests::bench::spans(&reply), span("leased", 0, 1), "so did the lease");
     assert_eq!(reply.claims[0].attempt, 2);
 }

@@ -1,10 +1,10 @@
 //! Every path to visibility wakes whoever waits.
 
-use crate::broker::delivery::tasks::{ExtendLease, ReturnLease};
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::{AckStatus, Patch, Reference, Transaction, TransactionReply};
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::tests::bench::{Bench, GROUP, discovery, pinned, pop, waiting};
+use crate::delivery::tasks::{ExtendLease, ReturnLease};
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::{AckStatus, Patch, Reference, Transaction, TransactionReply};
+use crate::queue::transaction::TransactionWork;
+use crate::tests::bench::{Bench, GROUP, discovery, pinned, pop, waiting};
 
 const QUEUE: &str = "n.t";
 
@@ -153,6 +153,6 @@ fn what_is_not_for_a_poll_does_not_wake_it() {
     bench.park(waiting(discovery(Some("n"), Some("x"))));
     bench.park(waiting(discovery(Some("x"), None)));
     bench.push(QUEUE, "r", 1);
-    bench.pop(crate::broker::tests::bench::named("another", pop(QUEUE)));
+    bench.pop(crate::tests::bench::named("another", pop(QUEUE)));
     assert!(bench.answers().is_empty());
 }

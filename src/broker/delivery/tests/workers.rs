@@ -1,18 +1,18 @@
 //! What a worker can ask for: acceptance of an expired lease, long retries, postponement, and the hints about suspects.
 
+use comb_storage::format::attribute::{FailureHistory, Postponed, Suspects};
+use comb_storage::types::{Backoff, UNLIMITED, WallTime};
+
 use super::excuses::items;
 use super::policies::queue;
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::tasks::ExtendLease;
-use crate::broker::protocol::AckStatus::{self, Completed, Failed, Retry};
-use crate::broker::protocol::pop::{Hints, Pop, PopReply, Suspicion};
-use crate::broker::protocol::{
+use crate::delivery::ack::AckWork;
+use crate::delivery::tasks::ExtendLease;
+use crate::protocol::AckStatus::{self, Completed, Failed, Retry};
+use crate::protocol::pop::{Hints, Pop, PopReply, Suspicion};
+use crate::protocol::{
     AckCall, AckItem, AckOptions, AckVerdict, OptionsPatch, Patch, Reference, RetryAfter, SeekTo,
 };
-use crate::broker::tests::bench::{Bench, GROUP, ack_item, pop, seek_group, span, spans};
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::policy::{Postponed, Suspects};
-use crate::types::{Backoff, UNLIMITED, WallTime};
+use crate::tests::bench::{Bench, GROUP, ack_item, pop, seek_group, span, spans};
 
 const WORKER: AckOptions = AckOptions { counts_per_message: true, accepts_expired: true, long_retries: true };
 
@@ -49,7 +49,7 @@ impl Bench {
         self.tell(&reply, "a", Failed)
     }
 
-    fn count<A: crate::format::attribute::Attribute>(&self) -> usize {
+    fn count<A: comb_storage::format::attribute::Attribute>(&self) -> usize {
         self.core.state.attributes().count::<A>()
     }
 }

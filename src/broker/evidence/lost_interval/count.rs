@@ -3,23 +3,22 @@
 //! The result is an upper bound: the lower of the number that is stored with the group's mark and of its present backlog.
 //! Messages also leave without a delivery, as by a seek, retention or a cancellation, and only the backlog shows that.
 
+use comb_storage::format::attribute::{CopyProgress, Owner, Undelivered};
+use comb_storage::types::{GroupId, Offset, PartitionId, WallTime};
+
 use super::waiting::{lost_since, pending_timers, unread};
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Group, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::copy::CopyProgress;
-use crate::format::attribute::lost_interval::Undelivered;
-use crate::types::{GroupId, Offset, PartitionId, WallTime};
+use crate::protocol::step::Wait;
+use crate::state::consumers::Consumer;
+use crate::state::store::counts::Position;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Group, State};
 
 /// Maximum partitions that one step counts.
 const PARTITIONS_PER_STEP: usize = 4096;
 
 /// A count that walks the partitions which the summary of their queue does not include, and may have to load them.
 #[derive(Default)]
-pub(in crate::broker) struct UndeliveredCount {
+pub(crate) struct UndeliveredCount {
     group: GroupId,
     limit: u64,
     /// The unread messages that have been found, and how many messages of the group have an operation.
@@ -47,7 +46,7 @@ impl UndeliveredCount {
     }
 
     /// Begins the count of a group. It is 0 unless the group is marked.
-    pub(in crate::broker) fn of(state: &mut State, id: GroupId) -> UndeliveredCount {
+    pub(crate) fn of(state: &mut State, id: GroupId) -> UndeliveredCount {
         let Some((since, group)) = lost_since(state, id).zip(state.groups().get(&id).cloned()) else {
             return UndeliveredCount::default();
         };
@@ -71,7 +70,7 @@ impl UndeliveredCount {
     }
 
     /// The result in one step, without loading anything. If a partition would have to be loaded, that is the limit.
-    pub(in crate::broker) fn at_most(mut self, state: &State) -> u64 {
+    pub(crate) fn at_most(mut self, state: &State) -> u64 {
         while self.found() < self.limit
             && let Some(id) = self.rest.advance()
         {
@@ -85,7 +84,7 @@ impl UndeliveredCount {
 
     /// Counts a slice of the remaining partitions, and returns the result after the last. One that is unreadable counts as
     /// one message.
-    pub(in crate::broker) fn finish(&mut self, state: &State) -> Result<u64, Wait> {
+    pub(crate) fn finish(&mut self, state: &State) -> Result<u64, Wait> {
         for _ in 0..PARTITIONS_PER_STEP {
             let is_open = self.found() < self.limit && state.groups().contains_key(&self.group);
             let next = if is_open { self.rest.try_load(state)? } else { None };

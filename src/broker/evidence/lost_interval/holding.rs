@@ -5,40 +5,40 @@
 
 use std::sync::Arc;
 
-use super::{period, waiting};
-use crate::broker::evidence::keeper::{EvidenceKeeper, HoldProgress, MESSAGES_PER_TURN};
-use crate::broker::evidence::owners::contract_for;
-use crate::broker::evidence::stage::{ledger_room, stage_operation};
-use crate::broker::evidence::view::record_bytes;
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::{held, stale_commit, unresolved};
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{
-    LookupPeriod, LossCause, LostInterval, PeriodPhase, Undelivered,
+use comb_storage::format::attribute::{
+    LookupPeriod, LossCause, LostInterval, Owner, PeriodPhase, Undelivered,
 };
-use crate::format::ledger::Operation;
-use crate::sorted::SharedSort as _;
-use crate::types::GroupId;
+use comb_storage::format::ledger::Operation;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::GroupId;
+
+use super::{period, waiting};
+use crate::evidence::keeper::{EvidenceKeeper, HoldProgress, MESSAGES_PER_TURN};
+use crate::evidence::owners::contract_for;
+use crate::evidence::stage::{ledger_room, stage_operation};
+use crate::evidence::view::record_bytes;
+use crate::operation::steps::Standing;
+use crate::operation::{held, stale_commit, unresolved};
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// Groups that are marked in one step.
 const GROUPS_PER_STEP: usize = 16;
 
 /// Whether a loss is recorded and not yet applied to all work.
-pub(in crate::broker) fn is_holding(state: &State) -> bool {
+pub(crate) fn is_holding(state: &State) -> bool {
     period::latest(state).is_some_and(|period| period.phase.is_unfinished())
 }
 
 /// Whether an older release has marked groups. It did not count their undelivered messages.
-pub(in crate::broker::evidence) fn has_uncounted_marks(state: &State) -> bool {
+pub(in crate::evidence) fn has_uncounted_marks(state: &State) -> bool {
     state.attributes().count::<LostInterval>() > 0 && period::latest(state).is_none()
 }
 
 /// Counts those messages. The expired period records that this is done.
-pub(in crate::broker::evidence) fn count_marked(cx: &mut Staging<'_>) -> Result<(), Wait> {
+pub(in crate::evidence) fn count_marked(cx: &mut Staging<'_>) -> Result<(), Wait> {
     if !has_uncounted_marks(cx.state) {
         return Ok(());
     }
@@ -72,7 +72,7 @@ pub(super) fn has_failure_step(state: &State, group: GroupId) -> bool {
 impl EvidenceKeeper {
     /// Does one slice of the work. `Ok` means that none is left.
     #[inline]
-    pub(in crate::broker) fn finish_holding(&self, cx: &mut Staging<'_>) -> Result<(), Wait> {
+    pub(crate) fn finish_holding(&self, cx: &mut Staging<'_>) -> Result<(), Wait> {
         match period::latest(cx.state).filter(|period| period.phase.is_unfinished()) {
             Some(period) => self.hold_some(cx, period),
             None => Ok(()),

@@ -11,11 +11,11 @@
 //! `restore` records the loss offline. A running broker learns of it through `period::ReportLoss`, or from the position of a
 //! worker (`runs`).
 
-pub(in crate::broker) mod count;
-pub(in crate::broker) mod holding;
+pub(crate) mod count;
+pub(crate) mod holding;
 pub(crate) mod period;
 pub(crate) mod power_cut;
 mod provider_keys;
 pub(crate) mod report;
 pub(crate) mod runs;
-pub(in crate::broker) mod waiting;
+pub(crate) mod waiting;

@@ -1,21 +1,21 @@
 //! The lookup period: its beginning, its length and its end.
 
+pub use comb_storage::format::attribute::LossCause;
+use comb_storage::format::attribute::{LookupPeriod, Owner, PeriodPhase, RUNS_BYTES};
+use comb_storage::format::ledger::{Effect, Operation};
+use comb_storage::types::{GroupId, LogTime, WallTime};
+
 use super::runs::forget_earlier_runs;
 use super::waiting::is_contracted_after;
-use crate::broker::evidence::keeper::EvidenceKeeper;
-use crate::broker::evidence::stage::ledger_room;
-use crate::broker::operation::failure_step;
-use crate::broker::operation::steps::may_be_attempted;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::task::{Task, tasks};
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-pub(crate) use crate::format::attribute::lost_interval::LossCause;
-use crate::format::attribute::lost_interval::{LookupPeriod, PeriodPhase, RUNS_BYTES};
-use crate::format::ledger::{Effect, Operation};
-use crate::types::{GroupId, LogTime, WallTime};
+use crate::evidence::keeper::EvidenceKeeper;
+use crate::evidence::stage::ledger_room;
+use crate::operation::failure_step;
+use crate::operation::steps::may_be_attempted;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::task::{Task, tasks};
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 pub(super) const DAY_US: u64 = 86_400 * 1_000_000;
 
@@ -30,7 +30,7 @@ const LOST_US_MAX: u64 = 83 * DAY_US;
 const SAME_LOSS_US: u64 = 60 * 1_000_000;
 
 /// The latest period, even if it has ended.
-pub(in crate::broker) fn latest(state: &State) -> Option<LookupPeriod> {
+pub(crate) fn latest(state: &State) -> Option<LookupPeriod> {
     (state.attributes().count::<LookupPeriod>() > 0).then(|| state.attributes().get(Owner::Log).copied())?
 }
 
@@ -53,7 +53,7 @@ pub(super) fn lapsed(cx: View<'_>, group: GroupId) -> Option<LookupPeriod> {
 }
 
 /// Whether an operation from before the loss would now run without a lookup.
-pub(in crate::broker::evidence) fn outlives(cx: View<'_>, operation: &Operation) -> bool {
+pub(in crate::evidence) fn outlives(cx: View<'_>, operation: &Operation) -> bool {
     lapsed(cx, operation.group)
         .is_some_and(|period| operation.times.received <= period.began_at && may_run(operation))
 }
@@ -73,7 +73,7 @@ pub(super) fn fresh(cx: View<'_>) -> Option<LookupPeriod> {
 }
 
 /// Whether a result that a lookup finds may be from the lost interval, and not from an attempt since then.
-pub(in crate::broker::evidence) fn may_be_earlier(cx: View<'_>, operation: &Operation) -> bool {
+pub(in crate::evidence) fn may_be_earlier(cx: View<'_>, operation: &Operation) -> bool {
     current(cx)
         .is_some_and(|period| operation.attempt.as_ref().is_none_or(|last| last.opened <= period.began_at))
 }
@@ -81,14 +81,14 @@ pub(in crate::broker::evidence) fn may_be_earlier(cx: View<'_>, operation: &Oper
 /// The age of the period in whole seconds, while workers have to look up before they run anything.
 ///
 /// Log time does not advance while the daemon is down, so at least this much time has passed since the lost interval.
-pub(in crate::broker) fn seconds_since_restore(cx: View<'_>) -> Option<u64> {
+pub(crate) fn seconds_since_restore(cx: View<'_>) -> Option<u64> {
     let period = current(cx)?;
     let began = if period.phase == PeriodPhase::Recorded { cx.now } else { period.began };
     Some(cx.now.0.saturating_sub(began.0) / 1_000_000)
 }
 
 /// A period that begins with the broker's next step.
-pub(in crate::broker::evidence) fn recorded(state: &State, loss: Loss) -> LookupPeriod {
+pub(in crate::evidence) fn recorded(state: &State, loss: Loss) -> LookupPeriod {
     let is_recent = |earlier: &LookupPeriod| {
         earlier.phase == PeriodPhase::Recorded || state.last_stamp().0 < earlier.began_at.0 + DAY_US
     };
@@ -159,7 +159,7 @@ pub(super) fn of_older_release(cx: &Staging<'_>) -> LookupPeriod {
 ///
 /// Call it when held work continues. That work, and whatever it pushes, may have run in the lost interval, however long ago
 /// that was.
-pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_>) {
+pub(in crate::evidence) fn extend(cx: &mut Staging<'_>) {
     let period = latest(cx.state).unwrap_or_else(|| of_older_release(cx));
     if period.phase.is_unfinished() {
         return;
@@ -175,31 +175,31 @@ pub(in crate::broker::evidence) fn extend(cx: &mut Staging<'_>) {
 
 /// A sign that the log has lost commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Loss {
+pub struct Loss {
     pub(crate) cause: LossCause,
     /// False for a copy that may only have been moved.
-    pub(crate) is_certain: bool,
+    pub is_certain: bool,
 }
 
 impl Loss {
-    pub(crate) const fn certain(cause: LossCause) -> Loss {
+    pub const fn certain(cause: LossCause) -> Loss {
         Loss { cause, is_certain: true }
     }
 }
 
 /// Commits in an archive that the log lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ArchiveLoss {
+pub struct ArchiveLoss {
     /// The hash of the archive's URL, which is not 0.
-    pub(crate) url: u64,
+    pub url: u64,
     /// When the last of them was uploaded.
-    pub(crate) uploaded: WallTime,
+    pub uploaded: WallTime,
     /// They may be those of a clone of this log. They then count only if this log is itself a recent copy.
-    pub(crate) may_be_of_clone: bool,
+    pub may_be_of_clone: bool,
 }
 
 /// Begins the period and holds the earlier work. Returns false if the loss was already known.
-pub(crate) struct ReportLoss {
+pub struct ReportLoss {
     loss: Loss,
     /// An archive shows the same loss at every start.
     archive: Option<ArchiveLoss>,
@@ -207,7 +207,7 @@ pub(crate) struct ReportLoss {
 }
 
 impl ReportLoss {
-    pub(crate) fn new(loss: Loss) -> ReportLoss {
+    pub fn new(loss: Loss) -> ReportLoss {
         ReportLoss { loss, archive: None, is_recorded: false }
     }
 
@@ -253,7 +253,7 @@ impl ReportLoss {
 }
 
 /// Ends the period. Returns whether there was one.
-pub(crate) struct EndPeriod;
+pub struct EndPeriod;
 
 impl Task for EndPeriod {
     type Output = bool;

@@ -4,19 +4,19 @@
 //! only if it has lost both. A worker asks for an attempt only after the delivery of its operation is durable. Operations that
 //! the ledger receives later are therefore not in doubt, and neither held nor delayed.
 
+use comb_storage::format::attribute::{Owner, PowerCut};
+use comb_storage::format::contract::Boundary;
+use comb_storage::format::ledger::Operation;
+use comb_storage::problems::Code;
+
 use super::period::seconds_since_restore;
-use crate::broker::evidence::stage::ledger_room;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::Admitted;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::task::tasks;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::PowerCut;
-use crate::format::contract::Boundary;
-use crate::format::ledger::Operation;
-use crate::problems::Code;
+use crate::evidence::stage::ledger_room;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::Admitted;
+use crate::protocol::step::Interrupt;
+use crate::staging::task::tasks;
+use crate::staging::{Staging, View};
+use crate::state::journal::DELTA_BYTES;
 
 /// The states from which one commit can lead to a new attempt.
 const OPEN: [Standing; 4] =
@@ -66,7 +66,7 @@ fn latest(cx: View<'_>) -> Option<PowerCut> {
 }
 
 /// If a worker must look this operation up first, the whole seconds since the latest restore or power cut that affects it.
-pub(in crate::broker) fn seconds_in_doubt(cx: View<'_>, operation: &Operation) -> Option<u64> {
+pub(crate) fn seconds_in_doubt(cx: View<'_>, operation: &Operation) -> Option<u64> {
     let is_affected = |cut: &PowerCut| {
         operation.times.received <= cut.since
             && operation.attempt.as_ref().is_none_or(|last| last.opened <= cut.since)
@@ -77,7 +77,7 @@ pub(in crate::broker) fn seconds_in_doubt(cx: View<'_>, operation: &Operation) -
 }
 
 /// Adds the result of [`seconds_in_doubt`] to each of these operations.
-pub(in crate::broker) fn with_doubts(cx: View<'_>, mut all: Vec<Admitted>) -> Vec<Admitted> {
+pub(crate) fn with_doubts(cx: View<'_>, mut all: Vec<Admitted>) -> Vec<Admitted> {
     let since_restore = seconds_since_restore(cx);
     if since_restore.is_some() || latest(cx).is_some() {
         for admitted in &mut all {

@@ -4,14 +4,15 @@
 //!   from after the loss, beside one from before it whose group nobody reads.
 //! - The key or the scope of its contract may have changed in that interval. The sign is the same change after the loss.
 
+use comb_storage::format::attribute::LostInterval;
+use comb_storage::types::GroupId;
+
 use super::period;
 use super::waiting::{is_contracted_after, lost_since};
-use crate::broker::evidence::details::same_provider_keys;
-use crate::broker::evidence::keeper::EvidenceKeeper;
-use crate::broker::staging::View;
-use crate::broker::state::{Group, State};
-use crate::format::attribute::lost_interval::LostInterval;
-use crate::types::GroupId;
+use crate::evidence::details::same_provider_keys;
+use crate::evidence::keeper::EvidenceKeeper;
+use crate::staging::View;
+use crate::state::{Group, State};
 
 /// Whether an unreleased group got its contract after the loss. `None` for any other group.
 fn is_newer_than_loss(state: &State, group: GroupId) -> Option<bool> {
@@ -39,14 +40,14 @@ pub(super) fn has_changed_key(cx: View<'_>, group: GroupId) -> bool {
 
 impl EvidenceKeeper {
     #[inline]
-    pub(in crate::broker) fn note_pop(&mut self, state: &State, group: GroupId) {
+    pub(crate) fn note_pop(&mut self, state: &State, group: GroupId) {
         if state.attributes().count::<LostInterval>() > 0 && lost_since(state, group).is_some() {
             self.read_since_loss.insert(group);
         }
     }
 
     /// The group of which this one may be the successor, until either is released.
-    pub(in crate::broker::evidence) fn possible_predecessor<'a>(
+    pub(in crate::evidence) fn possible_predecessor<'a>(
         &self,
         state: &'a State,
         group: GroupId,

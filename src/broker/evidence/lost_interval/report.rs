@@ -2,68 +2,69 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{LostInterval, PeriodPhase};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{GroupId, OperationId, WallTime};
+
 use super::count::UndeliveredCount;
 use super::period::{self, LossCause};
 use super::provider_keys::{has_changed_key, has_new_contract};
 use super::waiting::lost_since;
-use crate::broker::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
-use crate::broker::operation::decisions::digest;
-use crate::broker::operation::held::is_held;
-use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::format::attribute::lost_interval::{LostInterval, PeriodPhase};
-use crate::sorted::SharedSort as _;
-use crate::types::{GroupId, OperationId, WallTime};
+use crate::evidence::keeper::{EvidenceKeeper, MESSAGES_PER_TURN};
+use crate::operation::decisions::digest;
+use crate::operation::held::is_held;
+use crate::protocol::evidence::ContractQuery;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// A lookup period that has not ended.
-pub(crate) struct PeriodView {
-    pub(crate) cause: LossCause,
-    pub(crate) may_be_move: bool,
+pub struct PeriodView {
+    pub cause: LossCause,
+    pub may_be_move: bool,
     /// See `period::fresh`.
-    pub(crate) is_fresh: bool,
-    pub(crate) since: WallTime,
-    pub(crate) first_since: WallTime,
-    pub(crate) began: WallTime,
-    pub(crate) ends: WallTime,
+    pub is_fresh: bool,
+    pub since: WallTime,
+    pub first_since: WallTime,
+    pub began: WallTime,
+    pub ends: WallTime,
 }
 
 /// A group that has not been released, or that has held work.
-pub(crate) struct HeldGroup {
-    pub(crate) id: GroupId,
-    pub(crate) queue: Arc<str>,
-    pub(crate) group: Arc<str>,
-    pub(crate) since: WallTime,
-    pub(crate) operations: u64,
+pub struct HeldGroup {
+    pub id: GroupId,
+    pub queue: Arc<str>,
+    pub group: Arc<str>,
+    pub since: WallTime,
+    pub operations: u64,
     /// The sum of the ids of those operations. Ids are hashes, so it identifies the set.
     id_sum: u128,
-    pub(crate) undelivered: u64,
+    pub undelivered: u64,
     /// The group of which it may be the successor; see `provider_keys`.
-    pub(crate) predecessor: Option<Arc<str>>,
-    pub(crate) has_changed_key: bool,
-    pub(crate) has_new_contract: bool,
+    pub predecessor: Option<Arc<str>>,
+    pub has_changed_key: bool,
+    pub has_new_contract: bool,
 }
 
 impl HeldGroup {
     /// An opaque value that changes with what a release would cover.
-    pub(crate) fn revision(&self) -> String {
+    pub fn revision(&self) -> String {
         let numbers = [self.since.0, self.undelivered].map(u64::to_le_bytes);
         format!("{:016x}", digest(&[numbers.as_flattened(), &self.id_sum.to_le_bytes()]))
     }
 }
 
 #[derive(Default)]
-pub(crate) struct LossReport {
-    pub(crate) period: Option<PeriodView>,
+pub struct LossReport {
+    pub period: Option<PeriodView>,
     /// An operator has ended the period before its time.
-    pub(crate) was_ended: bool,
+    pub was_ended: bool,
     /// Ordered by id.
-    pub(crate) groups: Vec<HeldGroup>,
+    pub groups: Vec<HeldGroup>,
 }
 
 /// Reports on the matching groups that the caller may see.
-pub(crate) struct ShowLoss {
+pub struct ShowLoss {
     query: Option<ContractQuery>,
     /// The last indeterminate operation that was examined. `None` if operations are not counted.
     counted: Option<(WallTime, OperationId)>,
@@ -73,7 +74,7 @@ pub(crate) struct ShowLoss {
 }
 
 impl ShowLoss {
-    pub(crate) fn new(query: ContractQuery, counts_operations: bool) -> ShowLoss {
+    pub fn new(query: ContractQuery, counts_operations: bool) -> ShowLoss {
         let counted = counts_operations.then(Default::default);
         ShowLoss { query: Some(query), counted, counts: Vec::new(), report: LossReport::default() }
     }

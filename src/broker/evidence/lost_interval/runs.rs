@@ -7,25 +7,25 @@
 //! Once a loss is handled, the positions up to that time are ignored. A later one of an unlisted run shows that the original has kept
 //! serving beside this copy, which is a further loss.
 
+use comb_storage::format::attribute::{Owner, Position, RUNS_BYTES, Run, Runs};
+use comb_storage::types::{Seq, WallTime};
+
 use super::period::{self, Loss, LossCause, ReportLoss};
-use crate::broker::evidence::keeper::EvidenceKeeper;
-use crate::broker::evidence::stage::ledger_room;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{Position, RUNS_BYTES, Run, Runs};
-use crate::types::{Seq, WallTime};
+use crate::evidence::keeper::EvidenceKeeper;
+use crate::evidence::stage::ledger_room;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// Whether the log lists its runs, which it does from the first request for a position on.
-pub(in crate::broker::evidence) fn are_listed(state: &State) -> bool {
+pub(in crate::evidence) fn are_listed(state: &State) -> bool {
     state.attributes().get::<Runs>(Owner::Log).is_some()
 }
 
 /// Adds this run to the list, unless it is there.
-pub(in crate::broker::evidence) fn list_run(cx: &mut Staging<'_>, run: Run) -> Result<(), Wait> {
+pub(in crate::evidence) fn list_run(cx: &mut Staging<'_>, run: Run) -> Result<(), Wait> {
     let mut runs = cx.state.attributes().get::<Runs>(Owner::Log).cloned().unwrap_or_default();
     if runs.list.last() != Some(&run) {
         ledger_room(cx, RUNS_BYTES)?;
@@ -41,7 +41,7 @@ pub(super) fn forget_earlier_runs(cx: &mut Staging<'_>, keeper: &EvidenceKeeper)
 }
 
 /// Reports a loss if the log lacks a worker's position. Returns the current run, which is durable by then.
-pub(crate) struct CheckPosition {
+pub struct CheckPosition {
     seen: Option<Position>,
     /// Otherwise a lost position holds no work.
     is_trusted: bool,
@@ -51,7 +51,7 @@ pub(crate) struct CheckPosition {
 
 impl CheckPosition {
     /// `last` is the latest seq at the time of the request.
-    pub(crate) fn new(seen: Option<Position>, is_trusted: bool, last: Seq) -> CheckPosition {
+    pub fn new(seen: Option<Position>, is_trusted: bool, last: Seq) -> CheckPosition {
         CheckPosition { seen, is_trusted, last, report: None }
     }
 }

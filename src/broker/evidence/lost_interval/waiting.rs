@@ -7,30 +7,29 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{LookupPeriod, LostInterval, Owner, RestoredTimers, Undelivered};
+use comb_storage::format::contract::Boundary;
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::format::ledger::Operation;
+use comb_storage::format::row::Space;
+use comb_storage::format::timer;
+use comb_storage::types::{GroupId, PartitionId, WallTime};
+
 use super::count::UndeliveredCount;
 use super::holding::{has_failure_step, holds_group};
 use super::period::{self, DAY_US};
-use crate::broker::evidence::keeper::EvidenceKeeper;
-use crate::broker::operation::{held, unproven};
-use crate::broker::protocol::evidence::Admission;
-use crate::broker::protocol::evidence::PushedAgain;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::{Group, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval, RestoredTimers, Undelivered};
-use crate::format::contract::Boundary;
-use crate::format::delta::StartPolicy;
-use crate::format::ledger::Operation;
-use crate::format::row::Space;
-use crate::format::timer;
-use crate::types::{GroupId, PartitionId, WallTime};
+use crate::evidence::keeper::EvidenceKeeper;
+use crate::operation::{held, unproven};
+use crate::protocol::evidence::{Admission, PushedAgain};
+use crate::protocol::step::Wait;
+use crate::staging::{Staging, View};
+use crate::state::consumers::Consumer;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::store::counts::Position;
+use crate::state::{Group, State};
 
 /// The room that `mark_group` and `mark_new_contract` need.
-pub(in crate::broker) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
+pub(crate) const MARK_BYTES: u64 = 2 * DELTA_BYTES;
 
 /// Puts the messages of a group that were created up to `since` in doubt, and counts them.
 pub(super) fn mark_group(cx: &mut Staging<'_>, id: GroupId, since: WallTime) {
@@ -52,14 +51,14 @@ fn set_undelivered(cx: &mut Staging<'_>, group: GroupId, count: Undelivered) {
 }
 
 /// Whether the period holds the earlier work of a group under its present contract.
-pub(in crate::broker) fn is_covered(cx: &Staging<'_>, group: GroupId) -> bool {
+pub(crate) fn is_covered(cx: &Staging<'_>, group: GroupId) -> bool {
     period::unexpired(cx.view()).is_some_and(|period| holds_group(cx.state, &period, group))
 }
 
 /// Where a new group with `"start": "new"` begins just after a loss, instead of now.
 ///
 /// The same group may have existed in the lost interval. It must not skip what was pushed between the restore and the start of its workers.
-pub(in crate::broker) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper) -> Option<WallTime> {
+pub(crate) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper) -> Option<WallTime> {
     let period = period::fresh(cx)?;
     // A loss can be noticed or declared some time after the start on the old data.
     let restart = keeper.run.map(|run| run.started).filter(|start| start.0 + DAY_US > period.first_since.0);
@@ -69,7 +68,7 @@ pub(in crate::broker) fn start_after_loss(cx: View<'_>, keeper: &EvidenceKeeper)
 /// Marks a group that was not covered before its contract changed. The same contract may have run in the lost interval.
 ///
 /// `held_until` is given for a group that began at `start_after_loss`. If it is really new, the messages until then are not its work.
-pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, held_until: Option<WallTime>) {
+pub(crate) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, held_until: Option<WallTime>) {
     if let Some(time) = held_until {
         return mark_group(cx, id, time);
     }
@@ -94,17 +93,13 @@ pub(in crate::broker) fn mark_new_contract(cx: &mut Staging<'_>, id: GroupId, he
 }
 
 /// The offsets of a partition in memory that a group has yet to pass.
-pub(in crate::broker::evidence) fn unread(
-    state: &State,
-    group: &Group,
-    partition: PartitionId,
-) -> Range<u64> {
+pub(in crate::evidence) fn unread(state: &State, group: &Group, partition: PartitionId) -> Range<u64> {
     let Some(known) = state.resident(partition) else { return 0..0 };
     state.cursor_or_seed(known, group).map_or(known.start, |cursor| cursor.next).0..known.next.0
 }
 
 /// The messages that a group has yet to pass, including its review queue. It omits partitions on disk that are uncounted.
-pub(in crate::broker::evidence) fn backlog(state: &mut State, group: &Group) -> u64 {
+pub(in crate::evidence) fn backlog(state: &mut State, group: &Group) -> u64 {
     let stored = state.stored_sum(group.queue, Position::Of(Consumer::Registered(group.id))).messages;
     let partitions = state.uncounted(group.queue);
     let unread =
@@ -113,13 +108,13 @@ pub(in crate::broker::evidence) fn backlog(state: &mut State, group: &Group) -> 
 }
 
 /// The timers of a queue that were set up to `since`.
-pub(in crate::broker::evidence) fn pending_timers(state: &State, queue: &str, since: WallTime) -> u64 {
+pub(in crate::evidence) fn pending_timers(state: &State, queue: &str, since: WallTime) -> u64 {
     let prefix = timer::row_key(queue, "");
     state.rows(Space::Timers).scan(&prefix, None).filter(|row| row.version() <= since.0).count() as u64
 }
 
 /// When the unreleased lost interval of a group began.
-pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
+pub(in crate::evidence) fn lost_since(state: &State, group: GroupId) -> Option<WallTime> {
     if state.attributes().count::<LostInterval>() == 0 {
         return None;
     }
@@ -130,12 +125,12 @@ pub(in crate::broker::evidence) fn lost_since(state: &State, group: GroupId) -> 
 /// Whether a worker without a lookup must treat every message of a group as one that was pushed again.
 ///
 /// The period limits this, because a group that had no work at a restore may never be released.
-pub(in crate::broker::evidence) fn holds_new_work(cx: View<'_>, group: GroupId) -> bool {
+pub(in crate::evidence) fn holds_new_work(cx: View<'_>, group: GroupId) -> bool {
     lost_since(cx.state, group).is_some() && period::unexpired(cx).is_some()
 }
 
 /// Whether an unreleased group may have handed work to a relay before the loss.
-pub(in crate::broker) fn has_handoffs_in_doubt(state: &State, group: GroupId) -> bool {
+pub(crate) fn has_handoffs_in_doubt(state: &State, group: GroupId) -> bool {
     let had_queue = |since: &WallTime| {
         let queue = state.groups().get(&group).and_then(|group| state.queues().get(&group.queue));
         queue.is_some_and(|queue| queue.created <= *since)
@@ -154,7 +149,7 @@ pub(super) fn is_contracted_after(state: &State, group: GroupId, time: WallTime)
 }
 
 /// The time up to which the timers of a queue are in doubt. During the period, the queue or its contract may be yet to come.
-pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<WallTime> {
+pub(crate) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<WallTime> {
     let owner = cx.state.queue_named(queue).map(|queue| Owner::Queue(queue.id));
     let marks = owner.into_iter().flat_map(|owner| cx.state.attributes().of::<LostInterval>(owner));
     marks.map(|(_, lost)| lost.0).chain(period::unexpired(cx).map(|period| period.since)).max()
@@ -163,7 +158,7 @@ pub(in crate::broker) fn queue_lost_since(cx: View<'_>, queue: &str) -> Option<W
 /// Extends the doubt to the current end of a partition. Takes `DELTA_BYTES`.
 ///
 /// This includes newer pushes before a timer's message, because admission relies on the doubt covering a prefix.
-pub(in crate::broker) fn doubt_fired_timers(cx: &mut Staging<'_>, queue: &str, partition: &str) {
+pub(crate) fn doubt_fired_timers(cx: &mut Staging<'_>, queue: &str, partition: &str) {
     let id = cx.state.queue_named(queue).and_then(|queue| cx.state.loaded_named(queue, partition));
     if let Some(id) = id
         && let Some(end) = cx.state.loaded(id).map(|partition| partition.next)
@@ -192,7 +187,7 @@ fn was_stored(state: &State, message: &Admission, time: WallTime) -> Result<bool
 }
 
 /// Whether `Undelivered` includes a message that has no operation yet.
-pub(in crate::broker::evidence) fn is_counted(
+pub(in crate::evidence) fn is_counted(
     state: &State,
     group: GroupId,
     message: &Admission,
@@ -203,7 +198,7 @@ pub(in crate::broker::evidence) fn is_counted(
 }
 
 /// Subtracts counted messages that now have operations. Takes `DELTA_BYTES`.
-pub(in crate::broker::evidence) fn note_delivered(cx: &mut Staging<'_>, group: GroupId, messages: u64) {
+pub(in crate::evidence) fn note_delivered(cx: &mut Staging<'_>, group: GroupId, messages: u64) {
     if let Some(count) = cx.state.attributes().get::<Undelivered>(Owner::Group(group)).copied() {
         set_undelivered(
             cx,
@@ -221,7 +216,7 @@ fn is_released(state: &State, group: GroupId, message: &Admission) -> Result<boo
 }
 
 /// Holds an operation if this message was waiting during a lost interval, or may repeat one from it. Returns whether it did.
-pub(in crate::broker::evidence) fn doubt_if_restored(
+pub(in crate::evidence) fn doubt_if_restored(
     cx: &Staging<'_>,
     operation: &mut Arc<Operation>,
     message: &Admission,
@@ -255,7 +250,7 @@ pub(in crate::broker::evidence) fn doubt_if_restored(
 
 /// Whether a message that may have run in the lost interval would now run without a lookup, because the period is over.
 #[inline]
-pub(in crate::broker::evidence) fn outlives_period(
+pub(in crate::evidence) fn outlives_period(
     cx: View<'_>,
     operation: &Operation,
     message: &Admission,
@@ -269,11 +264,7 @@ pub(in crate::broker::evidence) fn outlives_period(
 }
 
 /// An operation that was given up before a lost interval may have been reopened and run during it.
-pub(in crate::broker::evidence) fn doubt_reopened(
-    cx: &Staging<'_>,
-    operation: &mut Operation,
-    given_up: WallTime,
-) {
+pub(in crate::evidence) fn doubt_reopened(cx: &Staging<'_>, operation: &mut Operation, given_up: WallTime) {
     if lost_since(cx.state, operation.group).is_some_and(|since| given_up <= since) {
         held::hold(operation, cx.moment());
     }

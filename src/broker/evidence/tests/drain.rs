@@ -1,16 +1,17 @@
 //! The end of a history: everything is reconciled and drained.
 
+use comb_storage::format::id_hash;
+use comb_storage::format::ledger::Place;
+use comb_storage::types::OperationId;
+
 use super::operators::RECONCILER;
 use super::world::{GROUPS, QUEUE, World};
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{OwnerProof, StepRequest};
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{AckItem, AckStatus, Reference};
-use crate::broker::tests::bench::{named, pop};
-use crate::format::id_hash;
-use crate::format::ledger::Place;
-use crate::types::OperationId;
+use crate::operation::step::Step;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{OwnerProof, StepRequest};
+use crate::protocol::pop::Pop;
+use crate::protocol::{AckItem, AckStatus, Reference};
+use crate::tests::bench::{named, pop};
 
 /// Rounds in which everything must be done: one per message that stands behind another is more than enough.
 const ROUNDS: usize = 400;
@@ -114,7 +115,7 @@ impl World {
                     _ => AckStatus::Completed,
                 };
                 let item = AckItem {
-                    hash: Some(id_hash(crate::broker::evidence::tests::world::LOG, &held.transaction)),
+                    hash: Some(id_hash(crate::evidence::tests::world::LOG, &held.transaction)),
                     partition: Reference::Id(held.partition),
                     status,
                     lease: Reference::Id(held.lease),

@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use comb_storage::format::contract::Boundary;
+use comb_storage::format::ledger::{Effect, Event, EventKind, Operation, Place, Settlement};
+use comb_storage::types::{GroupId, Offset, OperationId, PartitionId};
+
 use super::world::{GROUPS, Held, QUEUE, World};
-use crate::broker::delivery::ready::{Visibility, evaluate};
-use crate::broker::evidence::acks::contract_over;
-use crate::broker::evidence::tasks::ReadOperation;
-use crate::broker::operation::history;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{Admission, StepRequest, StepVerdict};
-use crate::broker::protocol::{AckItem, AckStatus, AckVerdict};
-use crate::broker::staging::stamps::minted_at;
-use crate::broker::state::cursors::live_lease;
-use crate::format::contract::Boundary;
-use crate::format::ledger::event::{Event, EventKind};
-use crate::format::ledger::{Effect, Operation, Place, Settlement};
-use crate::types::{GroupId, Offset, OperationId, PartitionId};
+use crate::delivery::ready::{Visibility, evaluate};
+use crate::evidence::acks::contract_over;
+use crate::evidence::tasks::ReadOperation;
+use crate::operation::history;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{Admission, StepRequest, StepVerdict};
+use crate::protocol::{AckItem, AckStatus, AckVerdict};
+use crate::staging::stamps::minted_at;
+use crate::state::cursors::live_lease;
 
 /// Whether a record has this result.
 fn has(operation: &Operation, result: &str) -> bool {
@@ -125,8 +125,9 @@ impl World {
                     continue;
                 };
                 let before = self.cursors.get(&key).copied().unwrap_or_default();
-                let older =
-                    |lease: &crate::format::delta::Lease| minted_at(lease.id) < minted_at(contract.since);
+                let older = |lease: &comb_storage::format::delta::Lease| {
+                    minted_at(lease.id) < minted_at(contract.since)
+                };
                 if self.skips || before.lease.as_ref().is_some_and(older) {
                     continue;
                 }

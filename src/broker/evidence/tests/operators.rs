@@ -1,24 +1,25 @@
 //! What relays, reconcilers and operators do, and time.
 
+use comb_storage::format::contract::{Attempts, Boundary, Contract, Order, Route};
+use comb_storage::format::ledger::Operation;
+use comb_storage::types::{LeaseId, OperationId, WallTime};
+
 use super::world::{GROUPS, Held, PARTITIONS, QUEUE, World, identify};
-use crate::broker::delivery::groups::GroupWork;
-use crate::broker::delivery::tasks::ExtendLease;
-use crate::broker::evidence::replay::AskedAgain;
-use crate::broker::evidence::tasks::{DeleteContract, NoteDiffering};
-use crate::broker::operation::decisions::Subject;
-use crate::broker::operation::step::Step;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{ContractQuery, DifferingPush, OwnerProof, StepRequest};
-use crate::broker::protocol::{GroupChange, Patch, Reference, SeekTo};
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::ListWork;
-use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::tests::harness::put_contract;
-use crate::format::contract::{Attempts, Boundary, Contract, Order, Route};
-use crate::format::ledger::Operation;
-use crate::types::{LeaseId, OperationId, WallTime};
+use crate::delivery::groups::GroupWork;
+use crate::delivery::tasks::ExtendLease;
+use crate::evidence::replay::AskedAgain;
+use crate::evidence::tasks::{DeleteContract, NoteDiffering};
+use crate::operation::decisions::Subject;
+use crate::operation::step::Step;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{ContractQuery, DifferingPush, OwnerProof, StepRequest};
+use crate::protocol::{GroupChange, Patch, Reference, SeekTo};
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::ListWork;
+use crate::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::queue::dead_letters::removal::{Replay, Replayed};
+use crate::queue::tasks::DeleteQueue;
+use crate::tests::harness::put_contract;
 
 /// Who may decide about what is unknown.
 pub(super) const RECONCILER: &str = "on-call";
@@ -86,11 +87,11 @@ impl World {
     pub(super) fn restart(&mut self) {
         self.tell(|| "restart".to_owned());
         self.compare();
-        let bench = std::mem::replace(&mut self.bench, crate::broker::tests::bench::Bench::new());
+        let bench = std::mem::replace(&mut self.bench, crate::tests::bench::Bench::new());
         self.bench = bench.recover();
         self.parked.clear();
         self.bench.core.tick();
-        self.checkpoint = crate::broker::evidence::tests::rebuilt::Checkpoint::default();
+        self.checkpoint = crate::evidence::tests::rebuilt::Checkpoint::default();
     }
 
     pub(super) fn operate(&mut self) {
@@ -162,9 +163,9 @@ impl World {
     /// Gives a group a contract, or another version of it.
     pub(super) fn put_contract(&mut self) {
         let chance = &mut self.chance;
-        let small = |chance: &mut crate::io::sim::Chance| 1 + u32::try_from(chance.below(12)).unwrap();
+        let small = |chance: &mut comb_storage::io::sim::Chance| 1 + u32::try_from(chance.below(12)).unwrap();
         let contract = Contract {
-            evidence_source: crate::broker::evidence::tests::world::SOURCE.to_owned(),
+            evidence_source: crate::evidence::tests::world::SOURCE.to_owned(),
             require_result: true,
             attempts: if chance.one_in(4) { Attempts::Optional } else { Attempts::Required },
             attempt_max_seconds: small(chance),
@@ -224,7 +225,7 @@ impl World {
         let Some(known) = self.bench.registered_if(QUEUE, group) else { return };
         let (queue, id) = known;
         let name = format!("t{}", self.chance.below(25));
-        let place = (crate::types::PartitionId(0), crate::types::Offset(0));
+        let place = (comb_storage::types::PartitionId(0), comb_storage::types::Offset(0));
         let asked = identify((queue, group), place, (&name, 9));
         let push = DifferingPush { group: id, intent: asked.intent };
         self.bench.run_task(NoteDiffering(vec![push]));

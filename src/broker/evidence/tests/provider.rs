@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::broker::protocol::evidence::OwnerProof;
-use crate::types::{LogTime, OperationId};
+use comb_storage::types::{LogTime, OperationId};
+
+use crate::protocol::evidence::OwnerProof;
 
 /// A worker may call the provider for an attempt, once, until this moment.
 #[derive(Clone, Debug)]

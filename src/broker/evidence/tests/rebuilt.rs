@@ -1,11 +1,12 @@
 //! The log says the same as the state: replayed from the beginning, and over a checkpoint that was taken in slices.
 
+use comb_storage::engine::{Machine, Snapshot};
+use comb_storage::format::record::Record;
+
 use super::world::World;
-use crate::broker::state::State;
-use crate::broker::state::tests::tables;
-use crate::broker::tests::journal::Staged;
-use crate::engine::machine::{Machine, Snapshot};
-use crate::format::record::Record;
+use crate::state::State;
+use crate::state::tests::tables;
+use crate::tests::journal::Staged;
 
 /// A checkpoint that is being taken.
 #[derive(Default)]

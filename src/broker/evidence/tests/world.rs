@@ -2,29 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::provider::{Permit, Provider};
-use super::rebuilt::Checkpoint;
-use crate::broker::delivery::tasks::ReturnLease;
-use crate::broker::evidence::perform::TakeSteps;
-use crate::broker::evidence::tasks::MoveToReview;
-use crate::broker::operation::step::Step as Taking;
-use crate::broker::protocol::evidence::{
-    AckEvidence, Admission, Admit, Admitted, Intent, OwnerProof, StepRequest, StepVerdict,
-};
-use crate::broker::protocol::pop::{Pop, PopReply, PopTicket};
-use crate::broker::protocol::step::Caller;
-use crate::broker::protocol::{AckItem, AckStatus, Reference, Transaction, TransactionAck, TransactionReply};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::Signal;
-use crate::broker::tests::bench::{Bench, entry_at, named, pop};
-use crate::format::delta::CursorState;
-use crate::format::id_hash;
-use crate::format::ledger::Evidence;
-use crate::io::sim::Chance;
-use crate::types::{
+use comb_storage::format::delta::CursorState;
+use comb_storage::format::id_hash;
+use comb_storage::format::ledger::Evidence;
+use comb_storage::io::sim::Chance;
+use comb_storage::types::{
     GroupId, LeaseId, LogId, Offset, OperationId, OwnerToken, PartitionId, QueueId, WallTime,
 };
+
+use super::provider::{Permit, Provider};
+use super::rebuilt::Checkpoint;
+use crate::delivery::tasks::ReturnLease;
+use crate::evidence::perform::TakeSteps;
+use crate::evidence::tasks::MoveToReview;
+use crate::operation::step::Step as Taking;
+use crate::protocol::evidence::{
+    AckEvidence, Admission, Admit, Admitted, Intent, OwnerProof, StepRequest, StepVerdict,
+};
+use crate::protocol::pop::{Pop, PopReply, PopTicket};
+use crate::protocol::step::Caller;
+use crate::protocol::{AckItem, AckStatus, Reference, Transaction, TransactionAck, TransactionReply};
+use crate::queue::push::PushWork;
+use crate::queue::transaction::TransactionWork;
+use crate::staging::Signal;
+use crate::tests::bench::{Bench, entry_at, named, pop};
 
 pub(super) const QUEUE: &str = "q";
 
@@ -365,7 +366,7 @@ impl World {
         let known = ledger.operations.get(&operation);
         known
             .and_then(|known| ledger.contract_of(known))
-            .is_some_and(|contract| contract.attempts == crate::format::contract::Attempts::Optional)
+            .is_some_and(|contract| contract.attempts == comb_storage::format::contract::Attempts::Optional)
     }
 
     /// Announces an attempt. Whoever is allowed to may call the provider from then on.

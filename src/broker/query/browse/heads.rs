@@ -9,7 +9,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use crate::types::{Offset, PartitionId, WallTime};
+use comb_storage::types::{Offset, PartitionId, WallTime};
 
 /// The next message of a partition, as far as it is known. Ordered by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use comb_storage::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions};
+
 use super::Slice;
 use super::standing::{mark_at, standing_of};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::dead_letters::list::copy_of;
-use crate::broker::query::dead_letters::reasons::Reasons;
-use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
-use crate::broker::rules::create::dotted;
-use crate::broker::staging::Staging;
-use crate::broker::state::letters::LetterKey;
-use crate::broker::state::{DeadLetter, State};
-use crate::types::{IdHash, LogTime, Offset, PartitionId, QueueOptions};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::dead_letters::list::copy_of;
+use crate::query::dead_letters::reasons::Reasons;
+use crate::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::rules::create::dotted;
+use crate::staging::Staging;
+use crate::state::letters::LetterKey;
+use crate::state::{DeadLetter, State};
 
 /// A message with everything that is known about it.
 #[derive(Clone, Debug)]
@@ -28,8 +29,8 @@ pub struct Message {
 /// A message being looked for.
 #[derive(Debug, Default)]
 pub struct MessageWork {
-    pub(in crate::broker) partition: PartitionId,
-    pub(in crate::broker) hash: IdHash,
+    pub(crate) partition: PartitionId,
+    pub(crate) hash: IdHash,
     /// Selects the message instead of the hash.
     offset: Option<Offset>,
     /// For its dead letters, where the message itself is gone.
@@ -49,7 +50,7 @@ impl MessageWork {
     }
 
     /// Looks for the message with this offset.
-    pub(crate) fn at(partition: PartitionId, offset: Offset) -> MessageWork {
+    pub fn at(partition: PartitionId, offset: Offset) -> MessageWork {
         MessageWork { offset: Some(offset), ..MessageWork::new(partition, IdHash(0)) }
     }
 }
@@ -64,10 +65,7 @@ pub(super) fn newest_letter(
 }
 
 /// Runs one step of the search for a message.
-pub(in crate::broker) fn read_message(
-    cx: &Staging<'_>,
-    work: &mut MessageWork,
-) -> Result<Option<Message>, Interrupt> {
+pub(crate) fn read_message(cx: &Staging<'_>, work: &mut MessageWork) -> Result<Option<Message>, Interrupt> {
     let partition = cx.state.partition(work.partition)?;
     let Some(partition) = partition.filter(|partition| partition.dead_letters_of().is_none()) else {
         return Ok(None);

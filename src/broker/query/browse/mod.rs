@@ -12,14 +12,17 @@
 //! Must not: know how a page is shown.
 
 mod heads;
-pub mod message;
+pub(crate) mod message;
 pub(crate) mod removed_letters;
 pub(crate) mod search;
-pub mod standing;
+pub(crate) mod standing;
 
 use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
+use comb_storage::index::{Lookup, Run};
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
@@ -27,16 +30,12 @@ use self::heads::{Head, Heads};
 use self::removed_letters::last_removal;
 use self::standing::{Standing, Status, mark_at, standing_of};
 use super::survey::queues_with;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Partition, Queue, State};
-use crate::index::Lookup;
-use crate::index::runs::Run;
-use crate::sorted::SortedSet;
-use crate::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
+use crate::protocol::BrokerError;
+use crate::protocol::pop::Piece;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Partition, Queue, State};
 
 /// What one step looks at: partitions, groups of them, runs. Some 100 ns each.
 const UNITS_PER_STEP: usize = 1024;
@@ -147,7 +146,7 @@ pub struct MessagePage {
 /// A page being made.
 #[derive(Debug, Default)]
 pub struct BrowseWork {
-    pub(in crate::broker) query: BrowseQuery,
+    pub(crate) query: BrowseQuery,
     /// The first and the last time of the window.
     window: (WallTime, WallTime),
     /// Queues whose partitions were not looked at yet; made at the first step.
@@ -199,12 +198,12 @@ impl BrowseWork {
 }
 
 /// A time window includes the whole of its last minute.
-pub(crate) fn end_of_minute(time: WallTime) -> WallTime {
+pub fn end_of_minute(time: WallTime) -> WallTime {
     WallTime((time.0 / MINUTE_US * MINUTE_US).saturating_add(MINUTE_US - 1))
 }
 
 /// Carries a page on.
-pub(in crate::broker) fn browse(cx: &Staging<'_>, work: &mut BrowseWork) -> Result<MessagePage, Interrupt> {
+pub(crate) fn browse(cx: &Staging<'_>, work: &mut BrowseWork) -> Result<MessagePage, Interrupt> {
     if work.queues.is_none() {
         // A clock that was set back does not hide what was pushed before.
         let now = cx.wall_of(cx.now).max(cx.state.last_stamp());

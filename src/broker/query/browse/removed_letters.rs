@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::rules::dead_letter::group_of_letter;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::{Group, Partition, Queue, State};
-use crate::engine::machine::Machine;
-use crate::index::search::IdQuery;
-use crate::sorted::SharedSort as _;
-use crate::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
+use comb_storage::engine::Machine;
+use comb_storage::index::IdQuery;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
+
+use crate::protocol::step::{Interrupt, Wait};
+use crate::rules::dead_letter::group_of_letter;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::{Group, Partition, Queue, State};
 
 /// Copies with one transaction id that are examined in each group.
 const COPIES_MAX: usize = 256;
@@ -18,37 +19,37 @@ const COPIES_MAX: usize = 256;
 /// Consumer groups that one step examines.
 const GROUPS_PER_STEP: usize = 256;
 
-pub(crate) struct RemovedLetter {
-    pub(crate) group: Arc<str>,
+pub struct RemovedLetter {
+    pub group: Arc<str>,
     /// `None` if the copies of that period are gone, so that the message may never have failed.
-    pub(crate) failed: Option<WallTime>,
+    pub failed: Option<WallTime>,
     group_id: GroupId,
     next_group: GroupId,
 }
 
 impl RemovedLetter {
     /// False if the dead letter with this id failed in another group.
-    pub(crate) fn may_have_id(&self, id: DeadLetterId) -> bool {
+    pub fn may_have_id(&self, id: DeadLetterId) -> bool {
         group_of_letter(id, self.next_group).is_none_or(|group| group == self.group_id)
     }
 }
 
 /// A message that may have failed.
-pub(crate) struct Suspect {
-    pub(crate) queue: Arc<str>,
-    pub(crate) hash: IdHash,
-    pub(crate) id: MessageId,
-    pub(crate) logged: LogTime,
+pub struct Suspect {
+    pub queue: Arc<str>,
+    pub hash: IdHash,
+    pub id: MessageId,
+    pub logged: LogTime,
 }
 
 /// For each message, lists its newest removed dead letter in each group.
-pub(crate) struct RemovedLetters {
+pub struct RemovedLetters {
     messages: Vec<Suspect>,
     found: Vec<Vec<RemovedLetter>>,
 }
 
 impl RemovedLetters {
-    pub(crate) fn new(messages: Vec<Suspect>) -> RemovedLetters {
+    pub fn new(messages: Vec<Suspect>) -> RemovedLetters {
         RemovedLetters { messages, found: Vec::new() }
     }
 }

@@ -3,23 +3,22 @@
 //! The hash indexes are keyed by partition and id, so a search by id probes them once per partition. It reads only the
 //! partitions and index files that the filters name. A message that retention has removed is found in its dead letter.
 
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::dead_letters::list::copy_of;
-use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
-use crate::broker::query::reads::times::first_from;
-use crate::broker::query::survey::queues_with;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::format::attribute::policy::Audience;
-use crate::index::Lookup;
-use crate::index::search::IdQuery;
-use crate::sorted::SortedSet;
-use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
+use comb_storage::format::attribute::Audience;
+use comb_storage::index::{IdQuery, Lookup};
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 use super::BrowseQuery;
 use super::message::newest_letter;
 use super::removed_letters::has_removed_letters;
+use crate::protocol::pop::Piece;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::dead_letters::list::copy_of;
+use crate::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::query::reads::times::first_from;
+use crate::query::survey::queues_with;
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// Partitions and runs per step, and steps per stage.
 const UNITS_PER_STEP: usize = 512;
@@ -31,24 +30,24 @@ const BYTES_MAX: u64 = 1 << 20;
 
 /// Where a search continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Position {
-    pub(crate) queue: QueueId,
-    pub(crate) partition: PartitionId,
-    pub(crate) offset: Offset,
+pub struct Position {
+    pub queue: QueueId,
+    pub partition: PartitionId,
+    pub offset: Offset,
 }
 
 #[derive(Default)]
-pub(crate) struct Stage {
+pub struct Stage {
     /// Messages with the id. Without an id, the messages to read and the position of their first.
-    pub(crate) candidates: Vec<(Position, Option<Piece>)>,
+    pub candidates: Vec<(Position, Option<Piece>)>,
     /// Partitions that were probed for the id.
-    pub(crate) probed: u64,
+    pub probed: u64,
     /// `None` at the end.
-    pub(crate) next: Option<Position>,
+    pub next: Option<Position>,
 }
 
 #[derive(Default)]
-pub(crate) struct SearchStage {
+pub struct SearchStage {
     query: BrowseQuery,
     hash: Option<IdHash>,
     only_replays: bool,
@@ -65,7 +64,7 @@ pub(crate) struct SearchStage {
 
 impl SearchStage {
     /// Of the query, only the names and times apply, and the times only without an id.
-    pub(crate) fn new(query: BrowseQuery, hash: Option<IdHash>, at: Position) -> SearchStage {
+    pub fn new(query: BrowseQuery, hash: Option<IdHash>, at: Position) -> SearchStage {
         let (queue, partition) = (query.queue.clone(), query.partition.clone());
         let letters =
             Walk::new(LetterFilter { transaction: hash, queue, partition, ..LetterFilter::default() });
@@ -73,7 +72,7 @@ impl SearchStage {
     }
 
     /// Selects only the messages that can be replays. A replay is always stored as a run of one message.
-    pub(crate) fn of_replays(query: BrowseQuery, at: Position) -> SearchStage {
+    pub fn of_replays(query: BrowseQuery, at: Position) -> SearchStage {
         SearchStage { only_replays: true, ..SearchStage::new(query, None, at) }
     }
 

@@ -10,18 +10,18 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{DroppedUntil, Owner};
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{DeadLetterId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
+
 use super::removed_letters::last_removal;
-use crate::broker::staging::Staging;
-use crate::broker::state::audiences::NOBODY;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::ledger::unresolved::Unresolved;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy::DroppedUntil;
-use crate::format::delta::StartPolicy;
-use crate::index::Lookup;
-use crate::sorted::SharedSort as _;
-use crate::types::{DeadLetterId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
+use crate::staging::Staging;
+use crate::state::audiences::NOBODY;
+use crate::state::cursors::live_lease;
+use crate::state::ledger::unresolved::Unresolved;
+use crate::state::{Partition, Queue, State};
 
 /// What became of a message so far. Among several groups or replays, the greatest value applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,8 +52,8 @@ pub struct Reader {
     /// Last offset and end of its live lease.
     pub lease: Option<(Offset, WallTime)>,
     /// Its start, unless that is the first message.
-    pub(crate) start: Option<WallTime>,
-    pub(crate) is_conflating: bool,
+    pub start: Option<WallTime>,
+    pub is_conflating: bool,
 }
 
 impl Reader {
@@ -78,23 +78,23 @@ pub struct Standing {
     /// Below this every group of the queue is through.
     slowest: Offset,
     /// The earliest start of the queue's groups, unless there is none or one starts at the first message.
-    pub(crate) first_start: Option<WallTime>,
+    pub first_start: Option<WallTime>,
     /// Passed messages whose operation is parked, by offset.
     unresolved: Vec<Unresolved>,
     /// For a single message: its dead letters by group, oldest first.
-    pub(crate) letters: Vec<(Arc<str>, DeadLetterId)>,
+    pub letters: Vec<(Arc<str>, DeadLetterId)>,
     /// The messages below this offset have expired.
-    pub(crate) retained_from: Offset,
+    pub retained_from: Offset,
     /// Newer messages have had no dead letter that was replayed or purged.
-    pub(crate) removals_until: Option<WallTime>,
+    pub removals_until: Option<WallTime>,
     /// A deleted group may have had a replay in the partition.
-    pub(crate) has_marks: bool,
+    pub has_marks: bool,
     /// Messages up to this time were stored before or while the queue kept no dead letters.
-    pub(crate) dropped_until: Option<WallTime>,
+    pub dropped_until: Option<WallTime>,
     /// A group of the queue has or had a contract.
-    pub(crate) has_contracts: bool,
+    pub has_contracts: bool,
     /// The messages were lost to corruption.
-    pub(crate) is_lost: bool,
+    pub is_lost: bool,
 }
 
 impl Standing {
@@ -115,22 +115,22 @@ impl Standing {
     }
 
     /// The parked operations of a message, one per group.
-    pub(crate) fn unresolved(&self, offset: Offset) -> impl Iterator<Item = &Unresolved> {
+    pub fn unresolved(&self, offset: Offset) -> impl Iterator<Item = &Unresolved> {
         let first = self.unresolved.partition_point(|message| message.offset < offset);
         self.unresolved.iter().skip(first).take_while(move |message| message.offset == offset)
     }
 
     /// Whether a group has finished with a message.
-    pub(crate) fn is_consumed_by(&self, reader: &Reader, offset: Offset) -> bool {
+    pub fn is_consumed_by(&self, reader: &Reader, offset: Offset) -> bool {
         reader.next > offset && self.unresolved(offset).all(|message| message.group != reader.group)
     }
 
-    pub(crate) fn reader(&self, group: &str) -> Option<&Reader> {
+    pub fn reader(&self, group: &str) -> Option<&Reader> {
         self.readers.iter().find(|reader| *reader.group == *group)
     }
 
     /// The newest dead letter of a single message in one group.
-    pub(crate) fn letter_in(&self, group: &str) -> Option<DeadLetterId> {
+    pub fn letter_in(&self, group: &str) -> Option<DeadLetterId> {
         self.letters.iter().rfind(|(name, _)| **name == *group).map(|(_, id)| *id)
     }
 
@@ -145,7 +145,7 @@ impl Standing {
     }
 
     /// Newer messages have no replay.
-    pub(crate) fn replays_until(&self) -> Option<WallTime> {
+    pub fn replays_until(&self) -> Option<WallTime> {
         self.removals_until.max(self.first_start.filter(|_| self.has_marks))
     }
 

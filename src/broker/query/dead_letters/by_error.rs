@@ -2,46 +2,47 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::reason;
+use comb_storage::types::WallTime;
 use hashbrown::HashMap;
 
 use super::{LetterFilter, Walk, origin, walk_letters};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::{Staging, task::Task};
-use crate::format::reason;
-use crate::types::WallTime;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// Enough for 100,000 dead letters, or fewer if long error texts are searched.
 const MAX_UNITS: usize = 100_000;
 const MAX_GROUPS: usize = 10_000;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct ErrorKey {
-    pub(crate) queue: Arc<str>,
-    pub(crate) group: Arc<str>,
-    pub(crate) hash: u128,
+pub struct ErrorKey {
+    pub queue: Arc<str>,
+    pub group: Arc<str>,
+    pub hash: u128,
 }
 
-pub(crate) struct ErrorCount {
+pub struct ErrorCount {
     /// At least the first `reason::PREFIX_CHARACTERS` of the text.
-    pub(crate) text: Arc<str>,
-    pub(crate) count: u64,
-    pub(crate) last_failed: WallTime,
+    pub text: Arc<str>,
+    pub count: u64,
+    pub last_failed: WallTime,
 }
 
 #[derive(Default)]
-pub(crate) struct ErrorCounts {
-    pub(crate) groups: HashMap<ErrorKey, ErrorCount>,
+pub struct ErrorCounts {
+    pub groups: HashMap<ErrorKey, ErrorCount>,
     /// Older dead letters were not counted.
-    pub(crate) truncated: bool,
+    pub truncated: bool,
 }
 
-pub(crate) struct CountByError {
+pub struct CountByError {
     walk: Walk,
     counts: ErrorCounts,
 }
 
 impl CountByError {
-    pub(crate) fn new(filter: LetterFilter) -> CountByError {
+    pub fn new(filter: LetterFilter) -> CountByError {
         CountByError { walk: Walk::new(filter).reading_errors(), counts: ErrorCounts::default() }
     }
 }

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
+use comb_storage::index::Lookup;
+use comb_storage::types::{DeadLetterId, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use super::stored::need_origin;
 use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, walk_letters};
-use crate::broker::protocol::pop::Piece;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::DeadLetter;
-use crate::broker::state::letters::LetterKey;
-use crate::index::Lookup;
-use crate::types::{DeadLetterId, Offset, PartitionId, WallTime};
+use crate::protocol::pop::Piece;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::state::DeadLetter;
+use crate::state::letters::LetterKey;
 
 /// Copies that are looked up at once, so that the answers are still in memory when their turn comes.
 const LOOKED_UP_AT_ONCE: usize = 64;
@@ -80,10 +80,7 @@ impl ListWork {
 }
 
 /// Carries a list on.
-pub(in crate::broker) fn dead_letters(
-    cx: &Staging<'_>,
-    work: &mut ListWork,
-) -> Result<DeadLetterPage, Interrupt> {
+pub(crate) fn dead_letters(cx: &Staging<'_>, work: &mut ListWork) -> Result<DeadLetterPage, Interrupt> {
     let end = work.offset.saturating_add(work.limit);
     let mut walked = false;
     while work.page.is_none() {
@@ -139,10 +136,7 @@ pub(in crate::broker) fn dead_letters(
 }
 
 /// A row with the part of the reason that is in memory; nothing if the letter is gone by now. Call `need_letter` first.
-pub(in crate::broker) fn letter_row(
-    cx: &Staging<'_>,
-    key: LetterKey,
-) -> Result<Option<DeadLetterRow>, Lookup> {
+pub(crate) fn letter_row(cx: &Staging<'_>, key: LetterKey) -> Result<Option<DeadLetterRow>, Lookup> {
     let Some(letter) = cx.state.letter(&key) else { return Ok(None) };
     let Some((queue, partition, group)) = origin(cx.state, letter) else { return Ok(None) };
     let copy = copy_of(cx, letter)?;
@@ -162,10 +156,7 @@ pub(in crate::broker) fn letter_row(
 }
 
 /// Where the copy of a letter is.
-pub(in crate::broker::query) fn copy_of(
-    cx: &Staging<'_>,
-    letter: &DeadLetter,
-) -> Result<Option<Piece>, Lookup> {
+pub(in crate::query) fn copy_of(cx: &Staging<'_>, letter: &DeadLetter) -> Result<Option<Piece>, Lookup> {
     let Some(copies) = cx.state.loaded(letter.copy_partition) else { return Ok(None) };
     let at = letter.copy_offset;
     let run = cx.run_before(copies, at)?;

@@ -9,25 +9,25 @@
 //! Must not: read payloads; a row says where its copy is.
 
 pub(crate) mod by_error;
-pub mod list;
+pub(crate) mod list;
 pub(super) mod reasons;
 mod stored;
 
 use std::sync::Arc;
 
+use comb_storage::format::reason;
+use comb_storage::format::table::{END, RowKey};
+use comb_storage::index::IdQuery;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use self::reasons::Reasons;
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::letters::LetterKey;
-use crate::broker::state::{DeadLetter, Group, Queue, State};
 use crate::encryption::is_encrypted_text;
-use crate::format::reason;
-use crate::format::table::letters::{END, RowKey};
-use crate::index::search::IdQuery;
-use crate::sorted::SortedSet;
-use crate::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::letters::LetterKey;
+use crate::state::{DeadLetter, Group, Queue, State};
 
 /// What one step looks at: a letter is one unit, and so are some bytes of its error text where that is searched.
 const UNITS_PER_STEP: usize = 1024;
@@ -85,17 +85,17 @@ pub struct Walk {
 }
 
 impl Walk {
-    pub(in crate::broker) fn new(filter: LetterFilter) -> Walk {
+    pub(crate) fn new(filter: LetterFilter) -> Walk {
         Walk { reads_errors: filter.error_hash.is_some(), filter, below_row: END, ..Walk::default() }
     }
 
     /// Makes `error_of` available.
-    pub(in crate::broker) fn reading_errors(self) -> Walk {
+    pub(crate) fn reading_errors(self) -> Walk {
         Walk { reads_errors: true, ..self }
     }
 
     /// The hash and at least the prefix of the plaintext reason of a letter that the last step has returned.
-    pub(in crate::broker) fn error_of(&self, cx: &Staging<'_>, letter: &DeadLetter) -> (u128, Arc<str>) {
+    pub(crate) fn error_of(&self, cx: &Staging<'_>, letter: &DeadLetter) -> (u128, Arc<str>) {
         match is_encrypted_text(&letter.error).then(|| self.reasons.get(cx, letter)).flatten() {
             Some(whole) => (reason::hash(whole.as_bytes()), whole),
             None => (cx.state.dead_letters().reasons().hash(letter), Arc::clone(&letter.error)),
@@ -107,13 +107,13 @@ impl Walk {
         self.below.is_some()
     }
 
-    pub(in crate::broker) fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.over
     }
 }
 
 /// The next dead letters that match, newest first. There may be more even if there are none in this step.
-pub(in crate::broker) fn walk_letters(cx: &Staging<'_>, walk: &mut Walk) -> Result<Vec<LetterKey>, Wait> {
+pub(crate) fn walk_letters(cx: &Staging<'_>, walk: &mut Walk) -> Result<Vec<LetterKey>, Wait> {
     let Some(below) = walk.below else {
         cx.state.need_letter_ids(walk.filter.id)?;
         cx.state.need(walk.filter.place)?;
@@ -237,7 +237,7 @@ fn is_meant(cx: &Staging<'_>, letter: &DeadLetter, filter: &LetterFilter) -> boo
 }
 
 /// Where a letter comes from; nothing once its queue is deleted.
-pub(in crate::broker) fn origin<'a>(
+pub(crate) fn origin<'a>(
     state: &'a State,
     letter: &DeadLetter,
 ) -> Option<(&'a Queue, &'a SmolStr, &'a Group)> {

@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::Staging;
-use crate::broker::state::DeadLetter;
+use comb_storage::engine::ReasonRead;
+use comb_storage::format::reason;
+
 use crate::encryption::is_encrypted_text;
-use crate::engine::reasons::read::ReasonRead;
-use crate::format::reason;
+use crate::protocol::step::Wait;
+use crate::staging::Staging;
+use crate::state::DeadLetter;
 
 /// Holds the batch of reasons that the task read last.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Reasons {
+pub(crate) struct Reasons {
     batch: Option<Arc<ReasonRead>>,
 }
 
 impl Reasons {
     /// The whole reason in plaintext, or a placeholder if it is unreadable. `None` if it has to be read first.
-    pub(in crate::broker) fn get(&self, cx: &Staging<'_>, letter: &DeadLetter) -> Option<Arc<str>> {
+    pub(crate) fn get(&self, cx: &Staging<'_>, letter: &DeadLetter) -> Option<Arc<str>> {
         let whole = match cx.state.dead_letters().reasons().get(letter.id) {
             None => Arc::clone(&letter.error),
             Some(stored) => match self.batch.as_ref()?.get(stored)? {
@@ -43,7 +44,7 @@ impl Reasons {
     }
 
     /// Requests the reasons of the first of these dead letters, as many as fit a batch.
-    pub(in crate::broker) fn read<'a>(
+    pub(crate) fn read<'a>(
         &mut self,
         cx: &Staging<'_>,
         letters: impl IntoIterator<Item = &'a DeadLetter>,

@@ -3,12 +3,12 @@
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
+use comb_storage::format::table::{FIRST_LETTER, IdSet, RowKey};
+use comb_storage::sorted::SharedSort as _;
+
 use super::{LetterFilter, Walk};
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::{LetterKey, State};
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::{FIRST_LETTER, RowKey};
-use crate::sorted::SharedSort as _;
+use crate::protocol::step::Wait;
+use crate::state::{LetterKey, State};
 
 /// Bounds of the rows that one step reads. Each can have a long reason.
 const ROWS_MIN: usize = 4;

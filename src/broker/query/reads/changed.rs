@@ -5,13 +5,13 @@
 //!   partition is listed once, and those that are created meanwhile come at the end.
 //! - `until` is read before anything else: every message with a stamp up to it is counted in what follows.
 
+use comb_storage::types::{PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use super::{Bounds, ReadFault};
-use crate::broker::protocol::Reference;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::state::State;
-use crate::types::{PartitionId, WallTime};
+use crate::protocol::Reference;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::state::State;
 
 /// Partitions and queues that are looked at in one step: 100 ns each.
 const UNITS_PER_STEP: usize = 4096;
@@ -89,7 +89,7 @@ impl ChangedWork {
     }
 }
 
-pub(in crate::broker) fn changed(state: &State, work: &mut ChangedWork) -> Result<Changed, Interrupt> {
+pub(crate) fn changed(state: &State, work: &mut ChangedWork) -> Result<Changed, Interrupt> {
     if !std::mem::replace(&mut work.begun, true) {
         work.answer.until = state.last_stamp();
     }

@@ -17,25 +17,24 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{FirstOffset, Owner};
+use comb_storage::index::Lookup;
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{LogTime, Offset, PartitionId, QueueId};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
 use super::{Bounds, ReadFault, find_partition};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::pop::{Piece, PopTicket};
-use crate::broker::protocol::step::{Caller, Interrupt, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::messages::Span;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::State;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::FirstOffset;
-use crate::index::Lookup;
-use crate::sorted::SortedSet;
-use crate::types::{LogTime, Offset, PartitionId, QueueId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::BrokerError;
+use crate::protocol::pop::{Piece, PopTicket};
+use crate::protocol::step::{Caller, Interrupt, Wait};
+use crate::reclaim::retention::Retention;
+use crate::staging::feature::Feature;
+use crate::staging::messages::Span;
+use crate::staging::{Staging, View};
+use crate::state::State;
+use crate::state::journal::DELTA_BYTES;
 
 /// Entries and runs that are looked at in one step: 100 ns each, or less.
 const UNITS_PER_STEP: usize = 4096;
@@ -93,7 +92,7 @@ pub struct Fetched {
 pub struct FetchWork {
     pub fetch: Fetch,
     /// The caller keeps no offsets, so the queue need not keep its idle partitions for it.
-    pub(in crate::broker) is_inspection: bool,
+    pub(crate) is_inspection: bool,
     /// When it is answered with whatever is there. Set when it begins.
     pub(super) ends: Option<LogTime>,
     /// It waited, and something changed in one of its partitions.
@@ -192,7 +191,7 @@ impl Feature for Waiting {
 
 impl Waiting {
     /// Runs a fetch, which parks to wait for messages. `parked_pops` count towards the limit on long polls.
-    pub(in crate::broker) fn fetch_messages(
+    pub(crate) fn fetch_messages(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -247,12 +246,12 @@ impl Waiting {
     }
 
     /// The number of partitions that fetches wait for. Each counts as one long poll.
-    pub(in crate::broker) fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.entries
     }
 
     /// When the first of them goes on.
-    pub(in crate::broker) fn next_due(&self) -> Option<LogTime> {
+    pub(crate) fn next_due(&self) -> Option<LogTime> {
         self.due.first().map(|(time, _)| *time)
     }
 
@@ -289,7 +288,7 @@ impl Waiting {
 
     /// Entries of every index: for tests of what is kept.
     #[cfg(test)]
-    pub(in crate::broker) fn index_entries(&self) -> usize {
+    pub(crate) fn index_entries(&self) -> usize {
         self.fetches.len() + self.due.len() + self.queues.len() + self.entries
     }
 
@@ -329,7 +328,7 @@ impl Waiting {
     }
 
     /// Messages came or went in a partition.
-    pub(in crate::broker) fn wake_readers(&mut self, cx: &mut Staging<'_>, partition: PartitionId) {
+    pub(crate) fn wake_readers(&mut self, cx: &mut Staging<'_>, partition: PartitionId) {
         if self.queues.is_empty() {
             return;
         }
@@ -340,7 +339,7 @@ impl Waiting {
     }
 
     /// Wakes who waits for partitions of a queue, if it is gone.
-    pub(in crate::broker) fn wake_readers_of(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
+    pub(crate) fn wake_readers_of(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
         if !cx.state.queues().contains_key(&queue)
             && let Some(names) = self.queues.get(&queue)
         {
@@ -350,7 +349,7 @@ impl Waiting {
     }
 
     /// Goes on with fetches whose time has come.
-    pub(in crate::broker) fn end_fetches(&mut self, cx: &mut Staging<'_>) {
+    pub(crate) fn end_fetches(&mut self, cx: &mut Staging<'_>) {
         while let Some((due, ticket)) = self.due.first().copied()
             && due <= cx.now
         {
@@ -359,7 +358,7 @@ impl Waiting {
     }
 
     /// Ends all of them: the daemon stops.
-    pub(in crate::broker) fn end_all_fetches(&mut self, cx: &mut Staging<'_>) {
+    pub(crate) fn end_all_fetches(&mut self, cx: &mut Staging<'_>) {
         while let Some((_, ticket)) = self.due.first().copied() {
             if let Some(waiter) = self.fetches.get_mut(&ticket) {
                 waiter.work.ends = Some(LogTime(0));
@@ -369,7 +368,7 @@ impl Waiting {
     }
 
     /// The client of a fetch left. Whoever keeps the other end of its answer learns that it can let go of it.
-    pub(in crate::broker) fn forget_fetch(&mut self, cx: &mut Staging<'_>, ticket: PopTicket) {
+    pub(crate) fn forget_fetch(&mut self, cx: &mut Staging<'_>, ticket: PopTicket) {
         if let Some(waiter) = self.remove(ticket) {
             cx.wake(waiter.caller, ());
         }

@@ -9,12 +9,13 @@
 //!
 //! Must not: read payloads; look at delays, which are about delivery.
 
-pub mod changed;
-pub mod fetch;
-pub mod times;
+pub(crate) mod changed;
+pub(crate) mod fetch;
+pub(crate) mod times;
 
-use crate::broker::state::{Partition, Queue, State};
-use crate::types::Offset;
+use comb_storage::types::Offset;
+
+use crate::state::{Partition, Queue, State};
 
 /// Why one element of an answer is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

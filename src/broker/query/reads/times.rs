@@ -1,10 +1,11 @@
 //! Offsets by time.
 
+use comb_storage::index::Lookup;
+use comb_storage::types::{Offset, WallTime};
+
 use super::{Bounds, ReadFault, find_partition};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::state::{Partition, State};
-use crate::index::Lookup;
-use crate::types::{Offset, WallTime};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::state::{Partition, State};
 
 /// Queries that are answered in one step.
 const QUERIES_PER_STEP: usize = 256;
@@ -48,7 +49,7 @@ impl TimesWork {
     }
 }
 
-pub(in crate::broker) fn times(state: &State, work: &mut TimesWork) -> Result<Vec<TimeFound>, Interrupt> {
+pub(crate) fn times(state: &State, work: &mut TimesWork) -> Result<Vec<TimeFound>, Interrupt> {
     let next = work.queries.iter().skip(work.found.len()).take(QUERIES_PER_STEP);
     state.need_named(next.map(|query| (&*query.queue, &*query.partition)))?;
     for _ in 0..QUERIES_PER_STEP {
@@ -73,7 +74,7 @@ fn first_at(state: &State, query: &TimeQuery, walked: &mut Offset) -> Result<Tim
 }
 
 /// The first message created at or after a time; the end if there is none. `walked`: how far an earlier call got.
-pub(in crate::broker) fn first_from(
+pub(crate) fn first_from(
     state: &State,
     partition: &Partition,
     time: WallTime,

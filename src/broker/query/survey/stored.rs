@@ -1,11 +1,12 @@
 //! The part of a survey that comes from the summary of a queue's stored partitions.
 
+use comb_storage::types::WallTime;
+
 use super::{Open, SurveyQuery};
-use crate::broker::staging::Staging;
-use crate::broker::state::age::Cutoffs;
-use crate::broker::state::store::counts::{Detail, Position};
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::types::WallTime;
+use crate::staging::Staging;
+use crate::state::age::Cutoffs;
+use crate::state::store::counts::{Detail, Position};
+use crate::state::store::loads::PartitionWalk;
 
 /// Adds the sums of the summary, and starts the walk over the partitions that they leave out.
 pub(super) fn begin(cx: &mut Staging<'_>, query: &SurveyQuery, open: &mut Open) {

@@ -1,17 +1,17 @@
 //! Pages of messages, compared with a look at every message there is.
 
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::types::{Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
 use hashbrown::HashMap;
 use proptest::prelude::*;
 
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::settings::PageLimits;
-use crate::broker::protocol::{AckStatus, BrokerError};
-use crate::broker::query::browse::standing::Status;
-use crate::broker::query::browse::{BrowseQuery, BrowseWork, MessagePage, Mode};
-use crate::broker::query::survey::{SurveyQuery, TakeSurvey};
-use crate::broker::tests::bench::{Bench, named, pinned, pop};
-use crate::format::delta::{Delta, StartPolicy};
-use crate::types::{Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::protocol::settings::PageLimits;
+use crate::protocol::{AckStatus, BrokerError};
+use crate::query::browse::standing::Status;
+use crate::query::browse::{BrowseQuery, BrowseWork, MessagePage, Mode};
+use crate::query::survey::{SurveyQuery, TakeSurvey};
+use crate::tests::bench::{Bench, named, pinned, pop};
 
 const QUEUES: [&str; 2] = ["a.x", "b.x"];
 

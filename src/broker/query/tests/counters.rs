@@ -6,21 +6,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use comb_storage::format::delta::{CursorState, StartPolicy};
+use comb_storage::format::run::RunForm;
+use comb_storage::meters::Event::{self, *};
+use comb_storage::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 use proptest::prelude::*;
 
-use crate::broker::protocol::pop::{Pop, PopReply};
-use crate::broker::protocol::step::Caller;
-use crate::broker::protocol::{AckItem, AckStatus, Patch, Reference, SeekTo, Transaction, TransactionReply};
-use crate::broker::query::survey::{Counts, Survey, SurveyQuery, TakeSurvey};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::tests::bench::{Bench, forget_group, named, pop, seek_group, waiting};
-use crate::broker::tests::journal::Staged;
-use crate::format::delta::{CursorState, StartPolicy};
-use crate::format::run::RunForm;
-use crate::meters::Event::{self, *};
-use crate::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
+use crate::protocol::pop::{Pop, PopReply};
+use crate::protocol::step::Caller;
+use crate::protocol::{AckItem, AckStatus, Patch, Reference, SeekTo, Transaction, TransactionReply};
+use crate::query::survey::{Counts, Survey, SurveyQuery, TakeSurvey};
+use crate::queue::push::PushWork;
+use crate::queue::tasks::DeleteQueue;
+use crate::queue::transaction::TransactionWork;
+use crate::tests::bench::{Bench, forget_group, named, pop, seek_group, waiting};
+use crate::tests::journal::Staged;
 
 const QUEUES: [&str; 2] = ["q", "r.s"];
 
@@ -245,7 +245,7 @@ impl Check {
                 let end = group.items.last().unwrap().end;
                 if *repeat {
                     let first = group.items[0];
-                    group.items.push(crate::broker::protocol::PushItem { repeat_of: Some(0), end, ..first });
+                    group.items.push(crate::protocol::PushItem { repeat_of: Some(0), end, ..first });
                 }
                 let verdicts = if *atomic {
                     let transaction = Transaction { pushes: vec![group], ..Transaction::default() };

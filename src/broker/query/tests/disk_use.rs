@@ -1,14 +1,15 @@
 //! The sizes in a survey, compared with the runs that were staged.
 
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{AckStatus, Patch};
-use crate::broker::query::survey::{Survey, SurveyQuery, TakeSurvey};
-use crate::broker::state::usage::Tally;
-use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, pinned};
-use crate::broker::tests::journal::Staged;
-use crate::format::delta::Delta;
-use crate::format::run::{RUN_HEADER_BYTES, RunHeader};
-use crate::types::{Offset, PartitionId};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::run::{RUN_HEADER_BYTES, RunHeader};
+use comb_storage::types::{Offset, PartitionId};
+
+use crate::protocol::pop::Pop;
+use crate::protocol::{AckStatus, Patch};
+use crate::query::survey::{Survey, SurveyQuery, TakeSurvey};
+use crate::state::usage::Tally;
+use crate::tests::bench::{Bench, GROUP, SWEEP_US, pinned};
+use crate::tests::journal::Staged;
 
 impl Bench {
     /// The size of the staged runs that are still needed and match a filter.

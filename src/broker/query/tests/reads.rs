@@ -1,15 +1,16 @@
 //! Reads by offset and time, and partitions that changed. Nearly every message is in a sealed segment.
 
-use crate::broker::delivery::tasks::CancelPoll;
-use crate::broker::protocol::pop::PopTicket;
-use crate::broker::protocol::step::{Caller, Interrupt};
-use crate::broker::protocol::{BrokerError, Patch, Reference};
-use crate::broker::query::reads::ReadFault;
-use crate::broker::query::reads::changed::{Changed, ChangedEntry, ChangedQuery, ChangedWork};
-use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork, Fetched};
-use crate::broker::query::reads::times::{TimeQuery, TimesWork};
-use crate::broker::tests::bench::{Bench, pop, span, waiting};
-use crate::types::{Offset, PartitionId, WallTime};
+use comb_storage::types::{Offset, PartitionId, WallTime};
+
+use crate::delivery::tasks::CancelPoll;
+use crate::protocol::pop::PopTicket;
+use crate::protocol::step::{Caller, Interrupt};
+use crate::protocol::{BrokerError, Patch, Reference};
+use crate::query::reads::ReadFault;
+use crate::query::reads::changed::{Changed, ChangedEntry, ChangedQuery, ChangedWork};
+use crate::query::reads::fetch::{Fetch, FetchEntry, FetchWork, Fetched};
+use crate::query::reads::times::{TimeQuery, TimesWork};
+use crate::tests::bench::{Bench, pop, span, waiting};
 
 /// Queue, partition, first offset.
 type Place<'a> = (&'a str, &'a str, u64);
@@ -74,10 +75,10 @@ impl Bench {
 
     fn expire(&mut self, queue: &str) {
         self.options(queue, |configure| {
-            configure.options.max_wait_seconds = crate::broker::protocol::Patch::Set(1);
+            configure.options.max_wait_seconds = crate::protocol::Patch::Set(1);
         });
-        self.pass_us(crate::broker::tests::bench::SWEEP_US);
-        self.pass_us(crate::broker::tests::bench::SWEEP_US);
+        self.pass_us(crate::tests::bench::SWEEP_US);
+        self.pass_us(crate::tests::bench::SWEEP_US);
     }
 }
 

@@ -14,28 +14,29 @@
 //! To add a limit, add a field to [`AppendAdmission`] and run its check in `admit`. The compiler then requires a row in
 //! the table, with a decision for every origin.
 
+use comb_storage::types::{GroupId, Offset, name_bytes};
+
 use super::backlog::admit_backlog;
 use super::memory::{admit_growth, admit_if_ample};
 use super::need_partitions;
 use super::plan::{batch_cost, is_new_partition, plan_append};
 use super::probe::ProbedPartition;
 use super::quotas::admit_quotas;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{BrokerError, PushGroup};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::Reservation;
-use crate::broker::staging::memory::Promise;
-use crate::broker::staging::ownership::Parts;
-use crate::broker::staging::policies::admission::QuotaHold;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::journal::Fit;
-use crate::types::{GroupId, Offset, name_bytes};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::Interrupt;
+use crate::protocol::{BrokerError, PushGroup};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::backlog::Reservation;
+use crate::staging::memory::Promise;
+use crate::staging::ownership::Parts;
+use crate::staging::policies::admission::QuotaHold;
+use crate::state::cursors::CursorKey;
+use crate::state::journal::Fit;
 
 /// The kind of request that appends messages.
 #[derive(Clone, Copy)]
-pub(in crate::broker) enum AppendOrigin {
+pub(crate) enum AppendOrigin {
     /// A push, a combined push or an import.
     Push,
     /// A transaction of a client, or the output of a stream.
@@ -88,7 +89,7 @@ enum MemoryCheck {
 /// The checks that a request has to pass. `false` and `None` mean that it is exempt.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "the checks are independent")]
-pub(in crate::broker) struct AppendAdmission {
+pub(crate) struct AppendAdmission {
     /// This shard must own the queues and partitions.
     shard: ShardCheck,
     /// The partitions must be in memory, or known not to exist.
@@ -107,12 +108,12 @@ pub(in crate::broker) struct AppendAdmission {
 }
 
 /// Proof that a request has passed [`AppendAdmission::prepare`]. It must not be kept beyond the current step.
-pub(in crate::broker) struct PreparedBatches(AppendAdmission);
+pub(crate) struct PreparedBatches(AppendAdmission);
 
 /// Proof that a request has passed [`PreparedBatches::admit`]. Until it is dropped, other requests cannot take the
 /// request's share of the quotas and backlogs, so a push that takes several steps is admitted only once.
 #[derive(Debug)]
-pub(in crate::broker) struct AdmittedRequest {
+pub(crate) struct AdmittedRequest {
     _quotas: Vec<QuotaHold>,
     _backlog: Option<Reservation>,
     memory_bytes: u64,
@@ -121,7 +122,7 @@ pub(in crate::broker) struct AdmittedRequest {
 
 impl AdmittedRequest {
     /// Keeps the admitted memory from other requests, for a request that continues in later steps.
-    pub(in crate::broker) fn promise_memory(&self, cx: &Staging<'_>) -> Promise {
+    pub(crate) fn promise_memory(&self, cx: &Staging<'_>) -> Promise {
         cx.promise_memory(self.memory_bytes)
     }
 
@@ -144,7 +145,7 @@ impl AppendAdmission {
     /// - **fit:** A transaction checks its messages together with its other parts, in `transaction::check_capacity`.
     #[inline]
     #[rustfmt::skip]
-    pub(in crate::broker) fn new(origin: AppendOrigin) -> AppendAdmission {
+    pub(crate) fn new(origin: AppendOrigin) -> AppendAdmission {
         use self::BacklogCheck::{First, InTurn};
         use self::MemoryCheck::{Consumer, NewPartition, Producer};
         use self::ShardCheck::{NewIds, Owner};
@@ -164,7 +165,7 @@ impl AppendAdmission {
     ///
     /// If no queue has a backlog limit, all names are valid and memory is ample, these checks pass for all pushes at
     /// once. `size` is then left out too, because `fit` makes the same check for a request with one batch.
-    pub(in crate::broker) fn for_each_of(cx: &Staging<'_>, pushes: &[PushGroup]) -> AppendAdmission {
+    pub(crate) fn for_each_of(cx: &Staging<'_>, pushes: &[PushGroup]) -> AppendAdmission {
         let all = AppendAdmission::new(AppendOrigin::Push);
         if cx.backlogs.has_limits || check_names(cx, pushes).is_err() || admit_if_ample(cx, pushes).is_none()
         {
@@ -174,7 +175,7 @@ impl AppendAdmission {
     }
 
     /// Skips the loading check of a request with one batch, whose partition a probe has found in memory.
-    pub(in crate::broker) fn note_loaded(&mut self, _: &ProbedPartition) {
+    pub(crate) fn note_loaded(&mut self, _: &ProbedPartition) {
         self.loading = false;
     }
 
@@ -183,7 +184,7 @@ impl AppendAdmission {
     /// `list` names the parts of the request that this shard must own, which must cover the batches. Batches that were
     /// encoded before their queue became encrypted are encrypted here, which needs a key.
     #[inline]
-    pub(in crate::broker) fn prepare(
+    pub(crate) fn prepare(
         self,
         cx: &mut Staging<'_>,
         batches: &mut [PushGroup],
@@ -210,7 +211,7 @@ impl PreparedBatches {
     /// `finished` are the consumer groups whose messages the same commit acknowledges or replays, and `moved` are the
     /// cursors that it advances. Such a request may exceed some limits, so that a full queue can still be drained.
     #[inline]
-    pub(in crate::broker) fn admit(
+    pub(crate) fn admit(
         &self,
         cx: &mut Staging<'_>,
         (keeper, retention): (&mut EvidenceKeeper, &mut Retention),
@@ -250,12 +251,12 @@ impl PreparedBatches {
 }
 
 /// Lists the parts of a request that has nothing but new messages.
-pub(in crate::broker) fn list_messages(parts: &mut Parts<'_>, batches: &[PushGroup]) {
+pub(crate) fn list_messages(parts: &mut Parts<'_>, batches: &[PushGroup]) {
     batches.iter().for_each(|batch| parts.messages(batch));
 }
 
 /// Rejects the first batch whose names are too long.
-pub(in crate::broker) fn check_names(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
+pub(crate) fn check_names(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
     batches.iter().try_for_each(|it| cx.settings.check_name_bytes(name_bytes(&it.queue, &it.partition, "")))
 }
 
@@ -263,7 +264,7 @@ pub(in crate::broker) fn check_names(cx: &Staging<'_>, batches: &[PushGroup]) ->
 ///
 /// Nothing is stored in either case, so the error is true of the whole request. The check of the disk covers at most
 /// the size of one commit, so a push of several batches can still be stored in part when the disk becomes full.
-pub(in crate::broker) fn check_size(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
+pub(crate) fn check_size(cx: &Staging<'_>, batches: &[PushGroup]) -> Result<(), BrokerError> {
     let mut upper_bound = 0;
     for batch in batches {
         let (bytes, record_bytes) = batch_cost(batch, batch.entries.len() as u64);

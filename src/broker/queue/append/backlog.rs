@@ -6,20 +6,21 @@
 
 use std::ops::Add;
 
+use comb_storage::problems::Code;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{BacklogLimit, Offset, QueueId};
+
 use super::plan::plan_all;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::error::BacklogFull;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, PushGroup};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::create::options_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::{Reservation, Size};
-use crate::broker::state::age::Cutoffs;
-use crate::broker::state::cursors::CursorKey;
-use crate::problems::Code;
-use crate::sorted::SortedMap;
-use crate::types::{BacklogLimit, Offset, QueueId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::error::BacklogFull;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, PushGroup};
+use crate::reclaim::retention::Retention;
+use crate::rules::create::options_on_use;
+use crate::staging::Staging;
+use crate::staging::backlog::{Reservation, Size};
+use crate::state::age::Cutoffs;
+use crate::state::cursors::CursorKey;
 
 /// The maximum number of cursors and runs that one step examines to measure backlogs.
 const STEP_BUDGET: usize = 4096;
@@ -61,7 +62,7 @@ fn limit_of(cx: &Staging<'_>, name: &str) -> BacklogLimit {
 }
 
 /// Rejects a delayed push that exceeds its queue's limit by itself. When due, it would hold back all later timers.
-pub(in crate::broker) fn check_size(cx: &Staging<'_>, message: &PushGroup) -> Result<(), BrokerError> {
+pub(crate) fn check_size(cx: &Staging<'_>, message: &PushGroup) -> Result<(), BrokerError> {
     let size = Size { messages: 1, bytes: message.entries.len() as u64 };
     let full = exceeded(&message.queue, limit_of(cx, &message.queue), Size::default(), size);
     full.map_or(Ok(()), |full| Err(BrokerError::BacklogFull(Box::new(full))))

@@ -5,13 +5,14 @@
 //! is complete because `stage_append` stores every message that a push can duplicate, and calls [`record`] for the same
 //! commit.
 
-use crate::broker::protocol::PushGroup;
-use crate::broker::staging::Staging;
-use crate::broker::state::State;
-use crate::format::attribute::Owner;
-use crate::format::attribute::id_times::{IdTimes, seconds};
-use crate::format::entry::id_seconds;
-use crate::types::LogTime;
+use comb_storage::format::attribute::Owner;
+use comb_storage::format::attribute::id_times::{IdTimes, seconds};
+use comb_storage::format::entry::id_seconds;
+use comb_storage::types::LogTime;
+
+use crate::protocol::PushGroup;
+use crate::staging::Staging;
+use crate::state::State;
 
 /// The entries whose ids deduplication must search for. Ids that the daemon generated and repeats within the batch are
 /// left out.

@@ -7,10 +7,10 @@
 use hashbrown::HashSet;
 
 use super::plan::plan_append;
-use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::memory::{PAIR_BYTES, partition_bytes, queue_bytes, run_bytes};
+use crate::protocol::PushGroup;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::state::memory::{PAIR_BYTES, partition_bytes, queue_bytes, run_bytes};
 
 /// Charges each batch as if it created its queue and partition, and returns the bytes. Returns `None` and charges
 /// nothing unless memory is ample.

@@ -20,33 +20,34 @@
 //! compaction moves (`reclaim::compaction`). The messages of ephemeral queues never reach the storage thread.
 
 pub(super) mod admission;
-pub(in crate::broker) mod backlog;
+pub(crate) mod backlog;
 mod id_times;
 mod memory;
 pub(super) mod plan;
 pub(super) mod probe;
 mod quotas;
-pub(in crate::broker) mod reserved;
+pub(crate) mod reserved;
 pub(super) mod stage;
+
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{DEFAULT_PARTITION, MessageId};
 
 use self::admission::{AppendAdmission, AppendOrigin};
 use self::plan::{AdmittedAppend, plan_all};
 use self::stage::stage_append;
 use super::metering::count_batch;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::auto_partitions::Siblings;
-use crate::broker::staging::Staging;
-use crate::sorted::SortedSet;
-use crate::types::{DEFAULT_PARTITION, MessageId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::PushGroup;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::reclaim::retention::Retention;
+use crate::rules::auto_partitions::Siblings;
+use crate::staging::Staging;
 
 /// Appends the messages of due timers or of a schedule, which were accepted earlier and have no waiting client.
 ///
 /// It stages all new messages or none, and returns the ids of the duplicates. The caller can then stage `record_bytes`
 /// of its own in the same commit. The batches must name different partitions.
-pub(in crate::broker) fn append_due_timers(
+pub(crate) fn append_due_timers(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,
@@ -72,7 +73,7 @@ pub(in crate::broker) fn append_due_timers(
 /// Suspends the task until the partitions of these batches are in memory or known to be new. The same applies to the
 /// other automatic partitions in which an earlier value of `autoPartitions` may have stored their transaction ids.
 #[inline]
-pub(in crate::broker) fn need_partitions<'a>(
+pub(crate) fn need_partitions<'a>(
     cx: &Staging<'_>,
     batches: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<(), Wait> {

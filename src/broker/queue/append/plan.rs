@@ -8,27 +8,27 @@
 //! Planning changes nothing. If it needs an index file that is not in memory, the plan lists the lookups, and the task
 //! waits for them and plans again. A plan assigns offsets, so it is valid only until its partition is appended to.
 
+use comb_storage::format::attribute::Predecessors;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::index::Lookup;
+use comb_storage::types::{Offset, PartitionId};
 use smol_str::SmolStr;
 
 use super::admission::{AdmittedRequest, PreparedBatches};
 use super::probe::ProbedPartition;
 use super::{id_times, reserved};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, Original, PackedMessages, PushGroup, PushVerdict};
-use crate::broker::rules::auto_partitions::Siblings;
-use crate::broker::staging::Staging;
-use crate::broker::staging::backlog::Size;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::attribute::partitions::Predecessors;
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::index::Lookup;
-use crate::types::{Offset, PartitionId};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, Original, PackedMessages, PushGroup, PushVerdict};
+use crate::rules::auto_partitions::Siblings;
+use crate::staging::Staging;
+use crate::staging::backlog::Size;
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 /// The result of deduplicating one batch.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct AppendPlan {
+pub(crate) struct AppendPlan {
     /// One verdict for each item of the batch.
-    pub(in crate::broker) verdicts: Vec<PushVerdict>,
+    pub(crate) verdicts: Vec<PushVerdict>,
     /// `None` if the partition does not exist yet.
     pub(super) partition: Option<PartitionId>,
     /// The removed partitions from which a new partition inherits transaction ids.
@@ -38,20 +38,20 @@ pub(in crate::broker) struct AppendPlan {
     /// The number of new messages, and the bytes of their entries.
     pub(super) added: Size,
     /// The index of the first item that duplicates a stored message or a timer, as opposed to an earlier item of the batch.
-    pub(in crate::broker) first_stored: Option<usize>,
+    pub(crate) first_stored: Option<usize>,
     /// The duplicates whose original is in another automatic partition, each as its index and that partition's name.
-    pub(in crate::broker) elsewhere: Vec<(usize, SmolStr)>,
+    pub(crate) elsewhere: Vec<(usize, SmolStr)>,
     /// The index lookups that deduplication still needs. The verdicts are final only if there are none.
-    pub(in crate::broker) lookups: Vec<Lookup>,
+    pub(crate) lookups: Vec<Lookup>,
 }
 
 impl AppendPlan {
-    pub(in crate::broker) fn stores_nothing(&self) -> bool {
+    pub(crate) fn stores_nothing(&self) -> bool {
         self.added.messages == 0
     }
 
     /// The bytes of runs and of records that staging this plan takes.
-    pub(in crate::broker) fn cost(&self, batch: &PushGroup) -> (u64, u64) {
+    pub(crate) fn cost(&self, batch: &PushGroup) -> (u64, u64) {
         let bytes = self.compressed(batch).map_or(self.added.bytes, PackedMessages::bytes);
         let (run_bytes, record_bytes) = batch_cost(batch, bytes);
         let inherited = self.predecessors.as_ref().map_or(0, |_| DELTA_BYTES);
@@ -66,7 +66,7 @@ impl AppendPlan {
 
 /// Batches that have passed every check, with their plans. It must be staged in the step that created it.
 #[must_use]
-pub(in crate::broker) struct AdmittedAppend<'a> {
+pub(crate) struct AdmittedAppend<'a> {
     batches: &'a [PushGroup],
     plans: &'a [AppendPlan],
 }
@@ -75,7 +75,7 @@ impl<'a> AdmittedAppend<'a> {
     /// Runs the last check: the new messages must fit the open commit, together with the bytes of runs and of records
     /// that the caller stages with them. `plans` has a final plan for each batch, and the partitions must differ.
     #[inline]
-    pub(in crate::broker) fn new(
+    pub(crate) fn new(
         cx: &Staging<'_>,
         (_, admitted): (&PreparedBatches, &AdmittedRequest),
         batches: &'a [PushGroup],
@@ -116,7 +116,7 @@ pub(super) fn is_new_partition(cx: &Staging<'_>, batch: &PushGroup) -> bool {
 }
 
 /// Returns a final plan for each batch, or one wait for the index lookups of all of them.
-pub(in crate::broker) fn plan_all<'a>(
+pub(crate) fn plan_all<'a>(
     cx: &Staging<'_>,
     batches: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<Vec<AppendPlan>, Wait> {
@@ -127,7 +127,7 @@ pub(in crate::broker) fn plan_all<'a>(
 
 /// Plans a batch in which a probe has ruled out stored duplicates. Returns `None` if the partition has grown since the
 /// probe, or if the batch repeats one of its own ids or that of a timer.
-pub(in crate::broker) fn plan_probed(
+pub(crate) fn plan_probed(
     cx: &Staging<'_>,
     batch: &PushGroup,
     ProbedPartition { partition, next }: ProbedPartition,
@@ -155,14 +155,14 @@ pub(in crate::broker) fn plan_probed(
 /// Deduplicates a batch, and assigns offsets to its new messages. Its partition must have passed `need_partitions`.
 /// It ignores reservations, which suits the daemon's own messages and gives admission an upper bound.
 #[inline]
-pub(in crate::broker) fn plan_append(cx: &Staging<'_>, batch: &PushGroup) -> AppendPlan {
+pub(crate) fn plan_append(cx: &Staging<'_>, batch: &PushGroup) -> AppendPlan {
     plan(cx, batch, None)
 }
 
 /// Like `plan_append`, for the messages of a client. `removed` has the sorted row versions of the timers that the same
 /// request removes, whose ids are therefore free.
 #[inline]
-pub(in crate::broker) fn plan_push(cx: &Staging<'_>, batch: &PushGroup, removed: &[u64]) -> AppendPlan {
+pub(crate) fn plan_push(cx: &Staging<'_>, batch: &PushGroup, removed: &[u64]) -> AppendPlan {
     plan(cx, batch, reserved::has_reservations(cx, &batch.queue).then_some(removed))
 }
 

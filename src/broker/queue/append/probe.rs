@@ -3,18 +3,18 @@
 //! With many partitions nearly every table access misses the processor's cache. Each loop here does one kind of access
 //! for all partitions, so that the misses overlap instead of following each other.
 
+use comb_storage::format::attribute::{Owner, Predecessors};
+use comb_storage::types::{Offset, PartitionId};
+
 use super::id_times;
-use crate::broker::protocol::PushGroup;
-use crate::broker::rules::auto_partitions::Siblings;
-use crate::broker::staging::Staging;
-use crate::broker::state::names::NAMES_TOGETHER;
-use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::Predecessors;
-use crate::types::{Offset, PartitionId};
+use crate::protocol::PushGroup;
+use crate::rules::auto_partitions::Siblings;
+use crate::staging::Staging;
+use crate::state::names::NAMES_TOGETHER;
 
 /// An existing partition that holds none of a batch's ids. This result is valid until the partition is appended to.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct ProbedPartition {
+pub(crate) struct ProbedPartition {
     pub(super) partition: PartitionId,
     /// The partition's next offset at the time of the probe.
     pub(super) next: Offset,
@@ -22,7 +22,7 @@ pub(in crate::broker) struct ProbedPartition {
 
 /// Probes up to `NAMES_TOGETHER` leading batches that belong to one queue. `None` means that a batch needs
 /// `plan_append`. The result is empty if the queue does not exist, or if only one batch could be probed.
-pub(in crate::broker) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<ProbedPartition>> {
+pub(crate) fn probe(cx: &Staging<'_>, batches: &[PushGroup]) -> Vec<Option<ProbedPartition>> {
     let (state, now) = (&*cx.state, cx.now);
     let batches = batches.get(..NAMES_TOGETHER).unwrap_or(batches);
     let Some(batches @ [first, _, ..]) = batches.chunk_by(|one, other| one.queue == other.queue).next()

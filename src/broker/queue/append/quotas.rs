@@ -3,16 +3,16 @@
 //! The first estimate assumes that every message is new. Only a request that does not fit by that estimate is
 //! deduplicated, so that it is rejected only for what it really adds.
 
+use comb_storage::format::attribute::Quota;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::types::GroupId;
 use hashbrown::HashMap;
 
 use super::plan::{is_new_partition, plan_append};
-use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::policies::admission::{Demand, QuotaHold};
-use crate::format::attribute::policy_definition::Quota;
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::types::GroupId;
+use crate::protocol::PushGroup;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::policies::admission::{Demand, QuotaHold};
 
 /// Admits all batches of a request or none. `finished` are the consumer groups whose messages the same commit
 /// acknowledges or replays. The result keeps the admitted amounts from other requests until it is dropped.

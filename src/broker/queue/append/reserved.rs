@@ -3,26 +3,27 @@
 //! A push with that id is a duplicate, and another timer with it is rejected. The collision is thus decided while a
 //! client waits for the response, and the timer needs no deduplication when it fires.
 
-use crate::broker::protocol::{Original, PushGroup, PushVerdict};
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::rules::repeated_ids::window_seconds;
-use crate::broker::staging::Staging;
-use crate::broker::state::rows::Row;
-use crate::broker::state::rows::timer_ids::identity;
-use crate::format::entry;
-use crate::format::timer::Timer;
-use crate::types::{IdHash, Offset};
+use comb_storage::format::entry;
+use comb_storage::format::timer::Timer;
+use comb_storage::types::{IdHash, Offset};
+
+use crate::protocol::{Original, PushGroup, PushVerdict};
+use crate::queue::push::routing::auto_partitions;
+use crate::rules::auto_partitions::destination;
+use crate::rules::repeated_ids::window_seconds;
+use crate::staging::Staging;
+use crate::state::rows::Row;
+use crate::state::rows::timer_ids::identity;
 
 /// False if no id of the queue is reserved.
 #[inline]
-pub(in crate::broker) fn has_reservations(cx: &Staging<'_>, queue: &str) -> bool {
+pub(crate) fn has_reservations(cx: &Staging<'_>, queue: &str) -> bool {
     cx.state.timer_ids().may_have(queue) && window_seconds(cx, queue) > 0
 }
 
 /// The timers that will store this id in the partition of a batch. There are several only if they were scheduled while
 /// the queue had no deduplication window, or by an older release.
-pub(in crate::broker) fn holders<'a>(
+pub(crate) fn holders<'a>(
     cx: &'a Staging<'_>,
     batch: &'a PushGroup,
     hash: IdHash,
@@ -46,7 +47,7 @@ pub(super) fn has_reserved_id(cx: &Staging<'_>, batch: &PushGroup) -> bool {
 }
 
 /// The verdict of a message whose id this timer has reserved.
-pub(in crate::broker) fn verdict(row: &Row) -> Option<PushVerdict> {
+pub(crate) fn verdict(row: &Row) -> Option<PushVerdict> {
     let timer = Timer::decode(row.key(), row.value()).ok()?;
     let (hash, id, _) = entry::peek(timer.entry).ok()?;
     let original = Original::Timer(identity(timer.queue, timer.partition, hash));

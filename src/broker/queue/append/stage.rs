@@ -4,19 +4,18 @@
 //! created in the same commit, unless the batch has only duplicates. The messages are durable when that commit is, and
 //! the runtime holds back the task's result until then.
 
+use comb_storage::format::attribute::{Owner, Predecessors};
+use comb_storage::format::run::Packing;
+use comb_storage::types::{IdHash, MessageId};
 use smallvec::SmallVec;
 
 use super::id_times;
 use super::plan::AdmittedAppend;
-use crate::broker::rules::create::partition_on_use;
-use crate::broker::staging::Staging;
-use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::Predecessors;
-use crate::format::run::Packing;
-use crate::types::{IdHash, MessageId};
+use crate::rules::create::partition_on_use;
+use crate::staging::Staging;
 
 /// Stages the new messages of each batch at the offsets that its plan has assigned.
-pub(in crate::broker) fn stage_append(cx: &mut Staging<'_>, append: AdmittedAppend<'_>) {
+pub(crate) fn stage_append(cx: &mut Staging<'_>, append: AdmittedAppend<'_>) {
     for (batch, plan) in append.into_parts() {
         if plan.stores_nothing() {
             continue;

@@ -9,6 +9,9 @@
 pub(crate) mod progress;
 pub(crate) mod search;
 
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, IdHash, MessageId, Offset};
 use hashbrown::HashMap;
 
 use self::progress::Advance;
@@ -19,34 +22,31 @@ use super::append::stage::stage_append;
 use super::metering::count_push;
 use super::push::pacing_cost;
 use super::push::routing::route_single;
-use crate::broker::delivery::audience::restrict_message;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, Original, PushGroup, PushItem, PushVerdict};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::create::partition_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::delta::{Cause, CursorState};
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, IdHash, MessageId, Offset};
+use crate::delivery::audience::restrict_message;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, Original, PushGroup, PushItem, PushVerdict};
+use crate::reclaim::retention::Retention;
+use crate::rules::create::partition_on_use;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::journal::DELTA_BYTES;
 
 /// How a copied message is stored.
 #[derive(Default)]
-pub(crate) struct CopyTerms {
+pub struct CopyTerms {
     /// It keeps the message id of its source. Otherwise it is only deduplicated like a push.
-    pub(crate) search: Option<Search>,
+    pub search: Option<Search>,
     /// It names no partition, so `autoPartitions` applies.
-    pub(crate) is_routed: bool,
+    pub is_routed: bool,
     /// The only consumer group that receives it.
-    pub(crate) recipient: Option<String>,
-    pub(crate) finished_by: Vec<String>,
+    pub recipient: Option<String>,
+    pub finished_by: Vec<String>,
 }
 
 /// What became of a copied message or timer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Copied {
+pub enum Copied {
     Stored(Offset),
     Duplicate(PushVerdict),
     /// The message with its id goes to other groups, or the timer with its key has another message or time.
@@ -54,13 +54,13 @@ pub(crate) enum Copied {
 }
 
 /// Copies messages into one queue.
-pub(crate) struct CopyMessages {
-    pub(crate) queue: String,
+pub struct CopyMessages {
+    pub queue: String,
     /// One batch for each message. A message that is marked as `minted` is exempt from deduplication.
-    pub(crate) messages: Vec<PushGroup>,
-    pub(crate) terms: Vec<CopyTerms>,
-    pub(crate) advance: Option<Advance>,
-    pub(crate) is_dry_run: bool,
+    pub messages: Vec<PushGroup>,
+    pub terms: Vec<CopyTerms>,
+    pub advance: Option<Advance>,
+    pub is_dry_run: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -110,7 +110,7 @@ impl<'a> NewMessages<'a> {
 
 impl CopyMessages {
     /// A copy of one message, without progress.
-    pub(crate) fn single(mut message: PushGroup, is_exempt: bool, recipient: Option<String>) -> CopyMessages {
+    pub fn single(mut message: PushGroup, is_exempt: bool, recipient: Option<String>) -> CopyMessages {
         message.items.iter_mut().for_each(|item| item.minted = is_exempt);
         let terms = vec![CopyTerms { search: Some(Search::new(true)), recipient, ..CopyTerms::default() }];
         let queue = message.queue.clone();

@@ -3,23 +3,23 @@
 //! A request names the progress that it continues from and the one that it reaches. A repeat of a stored request thus
 //! changes nothing, and of two runs of one copy only one can store the next messages.
 
-use crate::broker::protocol::BrokerError;
-use crate::broker::rules::create::queue_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::tasks;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::format::attribute::copy::CopyProgress;
-use crate::format::attribute::{Key, Owner};
-use crate::types::WallTime;
+use comb_storage::format::attribute::{CopyProgress, Key, Owner};
+use comb_storage::types::WallTime;
+
+use crate::protocol::BrokerError;
+use crate::rules::create::queue_on_use;
+use crate::staging::Staging;
+use crate::staging::task::tasks;
+use crate::state::journal::DELTA_BYTES;
 
 /// A queue keeps the progress of this many copies. A new one replaces the one that has been idle longest.
 const COPIES_MAX: usize = 64;
 
 /// The change of a copy's progress that commits with a request.
-pub(crate) struct Advance {
-    pub(crate) id: u128,
-    pub(crate) previous: Option<String>,
-    pub(crate) progress: String,
+pub struct Advance {
+    pub id: u128,
+    pub previous: Option<String>,
+    pub progress: String,
 }
 
 impl Advance {
@@ -27,7 +27,7 @@ impl Advance {
     ///
     /// # Errors
     /// The queue has neither the previous progress nor the new one, or cannot store it.
-    pub(in crate::broker) fn is_stored(&self, cx: &Staging<'_>, queue: &str) -> Result<bool, BrokerError> {
+    pub(crate) fn is_stored(&self, cx: &Staging<'_>, queue: &str) -> Result<bool, BrokerError> {
         cx.require_format(7, "a copy")?;
         let owner = cx.state.queue_named(queue).map(|queue| Owner::Queue(queue.id));
         let stored = owner.and_then(|it| cx.state.attributes().get::<CopyProgress>(Key::new(it, self.id)));
@@ -45,11 +45,11 @@ impl Advance {
     }
 
     /// The maximum size of the records that `stage` adds.
-    pub(in crate::broker) fn record_bytes(&self, queue: &str) -> u64 {
+    pub(crate) fn record_bytes(&self, queue: &str) -> u64 {
         3 * DELTA_BYTES + (3 * queue.len() + self.progress.len()) as u64
     }
 
-    pub(in crate::broker) fn stage(&self, cx: &mut Staging<'_>, queue: &str) {
+    pub(crate) fn stage(&self, cx: &mut Staging<'_>, queue: &str) {
         let (owner, updated) = (Owner::Queue(queue_on_use(cx, queue)), cx.stamp());
         cx.set_attribute(Key::new(owner, self.id), CopyProgress { updated, text: self.progress.clone() });
         let all = || cx.state.attributes().of::<CopyProgress>(owner);
@@ -61,15 +61,15 @@ impl Advance {
 }
 
 /// Reads what a copy must know about its target queue before it begins.
-pub(crate) struct ReadCopies(pub(crate) String);
+pub struct ReadCopies(pub String);
 
 #[derive(Default)]
-pub(crate) struct QueueCopies {
+pub struct QueueCopies {
     /// `None` if the queue does not exist.
-    pub(crate) created: Option<WallTime>,
-    pub(crate) has_partitions: bool,
-    pub(crate) has_contract: bool,
-    pub(crate) copies: Vec<(u128, CopyProgress)>,
+    pub created: Option<WallTime>,
+    pub has_partitions: bool,
+    pub has_contract: bool,
+    pub copies: Vec<(u128, CopyProgress)>,
 }
 
 tasks! {

@@ -3,13 +3,13 @@
 //! A copy keeps its message id, so a stored message with the same transaction id and message id is the original or an
 //! earlier copy. One with the same transaction id and a later message id is what a producer has sent again.
 
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{Original, PushGroup, PushVerdict};
-use crate::broker::queue::append::reserved;
-use crate::broker::staging::Staging;
-use crate::index::search::IdQuery;
-use crate::index::{IdHit, Lookup};
-use crate::types::{LogTime, MessageId, Offset, PartitionId};
+use comb_storage::index::{IdHit, IdQuery, Lookup};
+use comb_storage::types::{LogTime, MessageId, Offset, PartitionId};
+
+use crate::protocol::step::Wait;
+use crate::protocol::{Original, PushGroup, PushVerdict};
+use crate::queue::append::reserved;
+use crate::staging::Staging;
 
 /// Maximum messages with the same transaction id that one query returns.
 const HITS_PER_QUERY: usize = 256;
@@ -22,15 +22,15 @@ const SKEW_SECONDS: u64 = 86_400;
 
 /// The searches of one step.
 #[derive(Default)]
-pub(in crate::broker) struct Effort {
-    pub(in crate::broker) lookups: Vec<Lookup>,
+pub(crate) struct Effort {
+    pub(crate) lookups: Vec<Lookup>,
     hits: usize,
     is_unfinished: bool,
 }
 
 impl Effort {
     /// Suspends the task unless every result of this step is final.
-    pub(in crate::broker) fn finish(self) -> Result<(), Wait> {
+    pub(crate) fn finish(self) -> Result<(), Wait> {
         Wait::for_lookups(self.lookups)?;
         if self.is_unfinished { Err(Wait::Yield) } else { Ok(()) }
     }
@@ -38,7 +38,7 @@ impl Effort {
 
 /// The search for one message. It runs forward, so a later step examines only the messages stored since.
 #[derive(Default)]
-pub(crate) struct Search {
+pub struct Search {
     /// Only the deduplication window can hold the message.
     is_recent: bool,
     partition: Option<PartitionId>,
@@ -48,18 +48,18 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    pub(crate) fn new(is_recent: bool) -> Search {
+    pub fn new(is_recent: bool) -> Search {
         Search { is_recent, ..Search::default() }
     }
 
     /// A stored message that has the transaction id and a later message id, as far as `find` has come.
-    pub(in crate::broker) fn later(&self) -> Option<PushVerdict> {
+    pub(crate) fn later(&self) -> Option<PushVerdict> {
         self.later
     }
 
     /// The pending timer, or the message of the partition `name`, that has both ids of a batch's only message. A removed
     /// message counts while it is in the deduplication window.
-    pub(in crate::broker) fn find(
+    pub(crate) fn find(
         &mut self,
         cx: &Staging<'_>,
         (message, name): (&PushGroup, &str),

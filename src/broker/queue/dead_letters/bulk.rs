@@ -5,15 +5,15 @@
 use std::collections::VecDeque;
 
 use super::removal::{Replay, Replayed, replay_letter};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::query::dead_letters::list::{DeadLetterRow, letter_row};
-use crate::broker::query::dead_letters::{LetterFilter, Walk, walk_letters};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::letters::LetterKey;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::query::dead_letters::list::{DeadLetterRow, letter_row};
+use crate::query::dead_letters::{LetterFilter, Walk, walk_letters};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::letters::LetterKey;
 
 /// Maximum dead letters, and approximate maximum payload bytes, that are moved at a time.
 const BATCH_LETTERS: usize = 128;
@@ -32,7 +32,7 @@ pub enum ReplayScope {
 }
 
 /// Finds the oldest dead letters that match a filter, and counts all matches.
-pub(crate) struct SelectLetters {
+pub struct SelectLetters {
     walk: Walk,
     limit: usize,
     oldest: VecDeque<LetterKey>,
@@ -40,7 +40,7 @@ pub(crate) struct SelectLetters {
 }
 
 impl SelectLetters {
-    pub(crate) fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
+    pub fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
         SelectLetters { walk: Walk::new(filter), limit, oldest: VecDeque::new(), matched: 0 }
     }
 }
@@ -67,14 +67,14 @@ impl Task for SelectLetters {
 /// Describes the next batch of selected dead letters, and returns the keys that are left. Dead letters that no
 /// longer exist are skipped. Long reasons are not read from disk, so a row may have only the start of its reason.
 #[derive(Default)]
-pub(crate) struct LocateLetters {
+pub struct LocateLetters {
     keys: VecDeque<LetterKey>,
     rows: Vec<DeadLetterRow>,
     bytes: u64,
 }
 
 impl LocateLetters {
-    pub(crate) fn new(keys: VecDeque<LetterKey>) -> LocateLetters {
+    pub fn new(keys: VecDeque<LetterKey>) -> LocateLetters {
         LocateLetters { keys, ..LocateLetters::default() }
     }
 }
@@ -102,12 +102,12 @@ impl Task for LocateLetters {
 /// Replays dead letters in order. Each replay is atomic, and the first error ends the task.
 pub struct ReplayLetters {
     pub replays: Vec<Replay>,
-    pub(in crate::broker) scope: ReplayScope,
+    pub(crate) scope: ReplayScope,
     results: Vec<Result<Replayed, BrokerError>>,
 }
 
 impl ReplayLetters {
-    pub(crate) fn new(replays: Vec<Replay>, scope: ReplayScope) -> ReplayLetters {
+    pub fn new(replays: Vec<Replay>, scope: ReplayScope) -> ReplayLetters {
         ReplayLetters { replays, scope, results: Vec::new() }
     }
 }

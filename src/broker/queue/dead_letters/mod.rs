@@ -3,5 +3,5 @@
 //! A replay stores the message and removes the dead letter in one commit. A deleted consumer group is removed in the
 //! same commit as its last dead letter.
 
-pub mod bulk;
-pub mod removal;
+pub(crate) mod bulk;
+pub(crate) mod removal;

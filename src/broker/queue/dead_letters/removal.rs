@@ -5,26 +5,26 @@
 
 use std::slice;
 
+use comb_storage::format::delta::Delta;
+use comb_storage::types::DeadLetterId;
+
 use super::bulk::ReplayScope;
-use crate::broker::delivery::audience::restrict_message;
-use crate::broker::delivery::subscriptions::subscribe_recipient;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::replay::{Again, AskedAgain, stage_replayed};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
-use crate::broker::queue::append::admission::{AppendAdmission, AppendOrigin};
-use crate::broker::queue::append::plan::{AdmittedAppend, plan_append};
-use crate::broker::queue::append::stage::stage_append;
-use crate::broker::queue::metering::count_push;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::create::partition_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::letters::LetterKey;
-use crate::format::delta::Delta;
-use crate::types::DeadLetterId;
+use crate::delivery::audience::restrict_message;
+use crate::delivery::subscriptions::subscribe_recipient;
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::replay::{Again, AskedAgain, stage_replayed};
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::query::dead_letters::{LetterFilter, Walk, origin, walk_letters};
+use crate::queue::append::admission::{AppendAdmission, AppendOrigin};
+use crate::queue::append::plan::{AdmittedAppend, plan_append};
+use crate::queue::append::stage::stage_append;
+use crate::queue::metering::count_push;
+use crate::reclaim::retention::Retention;
+use crate::rules::create::partition_on_use;
+use crate::staging::Staging;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::letters::LetterKey;
 
 /// The maximum size of the records that remove a dead letter and, if it was the last one, its deleted consumer group.
 const REMOVAL_BYTES: u64 = 2 * DELTA_BYTES;
@@ -37,7 +37,7 @@ const REMOVED_PER_STEP: usize = 256;
 /// remain. The response is sent when all of them are durable.
 #[derive(Debug)]
 pub struct RemovalWork {
-    pub(in crate::broker) walk: Walk,
+    pub(crate) walk: Walk,
     /// The dead letters that the walk has found and that are not removed yet.
     left: Vec<LetterKey>,
     removed: u64,
@@ -74,10 +74,7 @@ pub enum Replayed {
 }
 
 /// Runs one step of a removal. The last step returns the number of removed dead letters.
-pub(in crate::broker) fn remove_letters(
-    cx: &mut Staging<'_>,
-    work: &mut RemovalWork,
-) -> Result<u64, Interrupt> {
+pub(crate) fn remove_letters(cx: &mut Staging<'_>, work: &mut RemovalWork) -> Result<u64, Interrupt> {
     let (mut steps, mut has_walked) = (REMOVED_PER_STEP, false);
     loop {
         while let Some(key) = work.left.last().copied() {
@@ -115,7 +112,7 @@ fn remove_letter(cx: &mut Staging<'_>, id: DeadLetterId) -> bool {
 
 /// Appends a dead letter's message and removes the dead letter, in one commit. An encrypted message stays encrypted in
 /// any queue.
-pub(in crate::broker) fn replay_letter(
+pub(crate) fn replay_letter(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,

@@ -1,22 +1,23 @@
 //! Finds out how a push would be deduplicated and routed, without storing it.
 
+use comb_storage::types::DEFAULT_PARTITION;
+
 use super::routing::{PushRoutes, auto_partitions};
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{PushGroup, PushVerdict};
-use crate::broker::queue::append::admission::{check_names, list_messages};
-use crate::broker::queue::append::need_partitions;
-use crate::broker::queue::append::plan::plan_push;
-use crate::broker::rules::repeated_ids::window_seconds;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::types::DEFAULT_PARTITION;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{PushGroup, PushVerdict};
+use crate::queue::append::admission::{check_names, list_messages};
+use crate::queue::append::need_partitions;
+use crate::queue::append::plan::plan_push;
+use crate::rules::repeated_ids::window_seconds;
+use crate::staging::Staging;
+use crate::staging::task::Task;
 
 /// Whether the messages of a batch keep their order and are deduplicated. For a queue that does not exist, this follows
 /// from the options that a push would create it with.
 #[derive(Clone, Copy)]
-pub(crate) struct BatchHandling {
-    pub(crate) keeps_order: bool,
-    pub(crate) deduplicates: bool,
+pub struct BatchHandling {
+    pub keeps_order: bool,
+    pub deduplicates: bool,
 }
 
 impl BatchHandling {
@@ -28,14 +29,14 @@ impl BatchHandling {
 }
 
 /// Returns the handling and the verdicts of each batch. Only the repeat of a stored message or a timer counts as a duplicate.
-pub(crate) struct CheckPush {
+pub struct CheckPush {
     batches: Vec<PushGroup>,
     handling: Vec<BatchHandling>,
     routes: PushRoutes,
 }
 
 impl CheckPush {
-    pub(crate) fn new(batches: Vec<PushGroup>) -> CheckPush {
+    pub fn new(batches: Vec<PushGroup>) -> CheckPush {
         CheckPush { batches, handling: Vec::new(), routes: PushRoutes::default() }
     }
 }

@@ -7,29 +7,29 @@
 use std::slice;
 
 use super::{pacing_cost, routing, store_batch};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, PushGroup, PushVerdict};
-use crate::broker::queue::append::admission::{AppendAdmission, list_messages};
-use crate::broker::queue::append::plan::{plan_probed, plan_push};
-use crate::broker::queue::append::probe::probe;
-use crate::broker::queue::metering::count_push;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Notice, Task};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, PushGroup, PushVerdict};
+use crate::queue::append::admission::{AppendAdmission, list_messages};
+use crate::queue::append::plan::{plan_probed, plan_push};
+use crate::queue::append::probe::probe;
+use crate::queue::metering::count_push;
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::{Notice, Task};
 
 /// Pushes of one message each, and the results so far. The task returns itself, so that its caller frees the memory.
 #[derive(Debug, Default)]
-pub(crate) struct CombinedPush {
-    pub(crate) pushes: Vec<PushGroup>,
+pub struct CombinedPush {
+    pub pushes: Vec<PushGroup>,
     /// `Ok(None)` if the push was left untouched.
-    pub(crate) results: Vec<Result<Option<PushVerdict>, BrokerError>>,
+    pub results: Vec<Result<Option<PushVerdict>, BrokerError>>,
     /// Receives the indexes of the untouched pushes, if there are any, before the other pushes are durable.
-    pub(crate) untouched: Option<Notice<Vec<usize>>>,
+    pub untouched: Option<Notice<Vec<usize>>>,
 }
 
 impl CombinedPush {
-    pub(crate) fn new(pushes: Vec<PushGroup>) -> CombinedPush {
+    pub fn new(pushes: Vec<PushGroup>) -> CombinedPush {
         CombinedPush { results: Vec::with_capacity(pushes.len()), pushes, ..CombinedPush::default() }
     }
 }

@@ -8,9 +8,11 @@
 pub(crate) mod check;
 pub(crate) mod combined;
 pub(crate) mod routing;
-pub(crate) mod spare;
+pub mod spare;
 
 use std::slice;
+
+use comb_storage::types::DEFAULT_PARTITION;
 
 use self::routing::PushRoutes;
 use super::append::admission::{
@@ -20,13 +22,12 @@ use super::append::plan::{AdmittedAppend, AppendPlan, plan_probed, plan_push};
 use super::append::probe::probe;
 use super::append::stage::stage_append;
 use super::metering::count_push;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{PushGroup, PushVerdict, Pushed};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::memory::Promise;
-use crate::types::DEFAULT_PARTITION;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{PushGroup, PushVerdict, Pushed};
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::memory::Promise;
 
 /// The maximum number of partitions that a push appends to before it lets other requests run.
 const PARTITIONS_PER_STEP: usize = 1024;
@@ -64,7 +65,7 @@ impl PushWork {
     }
 
     /// Like `new`, for a caller that has no other request queued. A push of one message may then overtake other tasks.
-    pub(in crate::broker) fn independent(batches: Vec<PushGroup>) -> PushWork {
+    pub(crate) fn independent(batches: Vec<PushGroup>) -> PushWork {
         let is_quick = matches!(batches.as_slice(), [batch] if batch.items.len() == 1);
         let reports_routes = batches.iter().any(|batch| batch.partition == DEFAULT_PARTITION);
         PushWork { is_quick, reports_routes, ..PushWork::new(batches) }
@@ -77,7 +78,7 @@ pub(super) fn pacing_cost(batches: &[PushGroup]) -> u64 {
 }
 
 /// Runs one step of a push.
-pub(in crate::broker) fn push(
+pub(crate) fn push(
     cx: &mut Staging<'_>,
     keeper: &mut EvidenceKeeper,
     retention: &mut Retention,

@@ -6,18 +6,18 @@
 
 use std::collections::BTreeMap;
 
+use comb_storage::types::{DEFAULT_PARTITION, IdHash, is_automatic};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 
-use crate::broker::protocol::{ItemPosition, Patch, PushGroup, PushItem, PushVerdict};
-use crate::broker::rules::auto_partitions::destination;
-use crate::broker::rules::create::options_on_use;
-use crate::broker::staging::Staging;
-use crate::types::{DEFAULT_PARTITION, IdHash, is_automatic};
+use crate::protocol::{ItemPosition, Patch, PushGroup, PushItem, PushVerdict};
+use crate::rules::auto_partitions::destination;
+use crate::rules::create::options_on_use;
+use crate::staging::Staging;
 
 /// The `autoPartitions` that a queue has, or gets when a push creates it.
 #[inline]
-pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
+pub(crate) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
     let is_unused = !cx.state.may_have_auto_partitions()
         && !matches!(cx.defaults.auto_partitions, Patch::Set(1..))
         && cx.policies.is_empty();
@@ -30,7 +30,7 @@ pub(in crate::broker) fn auto_partitions(cx: &Staging<'_>, queue: &str) -> u32 {
 
 /// Routes a push of one message by changing its partition name, which needs no regrouping.
 #[inline]
-pub(in crate::broker::queue) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
+pub(in crate::queue) fn route_single(cx: &Staging<'_>, push: &mut PushGroup) {
     if push.partition == DEFAULT_PARTITION
         && let count @ 1.. = auto_partitions(cx, &push.queue)
     {
@@ -40,7 +40,7 @@ pub(in crate::broker::queue) fn route_single(cx: &Staging<'_>, push: &mut PushGr
 
 /// Remembers how a request was regrouped.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct PushRoutes {
+pub(crate) struct PushRoutes {
     /// The new position of each item of each original batch. It is empty if the request was not regrouped.
     positions: Vec<Vec<ItemPosition>>,
     /// The partitions of the duplicates whose original was stored under another value of `autoPartitions`.
@@ -91,7 +91,7 @@ impl PushRoutes {
 
     /// Regroups the batches, unless an earlier step has done so. Afterwards they still name different partitions.
     #[inline]
-    pub(in crate::broker) fn apply(&mut self, cx: &Staging<'_>, batches: &mut Vec<PushGroup>) {
+    pub(crate) fn apply(&mut self, cx: &Staging<'_>, batches: &mut Vec<PushGroup>) {
         let is_routed =
             |batch: &PushGroup| batch.partition == DEFAULT_PARTITION && auto_partitions(cx, &batch.queue) > 0;
         if self.positions.is_empty() && batches.iter().any(is_routed) {
@@ -106,7 +106,7 @@ impl PushRoutes {
 
     /// Arranges the verdicts like the original batches.
     #[inline]
-    pub(in crate::broker) fn restore(&self, verdicts: Vec<Vec<PushVerdict>>) -> Vec<Vec<PushVerdict>> {
+    pub(crate) fn restore(&self, verdicts: Vec<Vec<PushVerdict>>) -> Vec<Vec<PushVerdict>> {
         if self.positions.is_empty() {
             return verdicts;
         }

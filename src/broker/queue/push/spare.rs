@@ -4,11 +4,12 @@
 //! thread. Like the allocator's caches, this one belongs to the process, is bounded, and is emptied when the heap is
 //! trimmed.
 
-use crate::broker::protocol::PushGroup;
-use crate::sync::Mutex;
+use comb_storage::sync::Mutex;
+
+use crate::protocol::PushGroup;
 
 /// The minimum number of partitions in a push for which reusing buffers is worthwhile.
-pub(crate) const WIDE: usize = 4;
+pub const WIDE: usize = 4;
 
 /// The maximum number of pushes whose buffers are kept.
 const REQUESTS_MAX: usize = 32;
@@ -22,12 +23,12 @@ const ENTRY_BYTES_MAX: usize = 1024;
 static SPARE: Mutex<Vec<Vec<PushGroup>>> = Mutex::new(Vec::new());
 
 /// Returns the emptied batches of one earlier push, or an empty list if none are kept.
-pub(crate) fn take() -> Vec<PushGroup> {
+pub fn take() -> Vec<PushGroup> {
     SPARE.lock().pop().unwrap_or_default()
 }
 
 /// Returns up to `count` emptied batches, or an empty list if `count` is below [`WIDE`].
-pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
+pub fn take_for(count: usize) -> Vec<PushGroup> {
     if count < WIDE {
         return Vec::new();
     }
@@ -40,7 +41,7 @@ pub(crate) fn take_for(count: usize) -> Vec<PushGroup> {
 }
 
 /// Keeps the buffers of a finished push.
-pub(crate) fn give(mut batches: Vec<PushGroup>) {
+pub fn give(mut batches: Vec<PushGroup>) {
     if !(WIDE..=PARTITIONS_MAX).contains(&batches.len()) {
         return;
     }
@@ -59,6 +60,6 @@ pub(crate) fn give(mut batches: Vec<PushGroup>) {
 }
 
 /// Frees all buffers.
-pub(crate) fn clear() {
+pub fn clear() {
     *SPARE.lock() = Vec::new();
 }

@@ -3,33 +3,32 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::policies::change::ChangePolicies;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{
+use comb_storage::format::attribute::{ByQuota, Forced, Owner, PolicyDefinition, Quota, StoredAssignment};
+use comb_storage::shards::{Assignment, Rule, Shard, ShardMap};
+use comb_storage::types::{BacklogLimit, QueueOptions};
+
+use crate::encryption::Mode;
+use crate::evidence::EvidenceKeeper;
+use crate::memory::{self, Budget, Part, Priority};
+use crate::policies::change::ChangePolicies;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{
     AckStatus, BrokerError, Configure, Patch, PushGroup, RollbackReason, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::queue::append::append_due_timers;
-use crate::broker::queue::copy::CopyMessages;
-use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::Replay;
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::push::check::CheckPush;
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::tasks::ChangeQueue;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::tests::bench::{Bench, GROUP, ack_item, pinned};
-use crate::encryption::Mode;
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy_definition::{ByQuota, Forced, PolicyDefinition, Quota};
-use crate::format::attribute::shards::StoredAssignment;
-use crate::memory::{self, Budget, Part, Priority};
-use crate::shards::{Assignment, Rule, Shard, ShardMap};
-use crate::types::{BacklogLimit, QueueOptions};
+use crate::queue::append::append_due_timers;
+use crate::queue::copy::CopyMessages;
+use crate::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::queue::dead_letters::removal::Replay;
+use crate::queue::push::PushWork;
+use crate::queue::push::check::CheckPush;
+use crate::queue::push::combined::CombinedPush;
+use crate::queue::tasks::ChangeQueue;
+use crate::queue::transaction::TransactionWork;
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::tests::bench::{Bench, GROUP, ack_item, pinned};
 
 /// Each row names the limits that are reached, and has one word for each [`Target`] with one letter for each [`Sender`].
 ///

@@ -1,11 +1,12 @@
 //! Pushes of several requests in one task.
 
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::protocol::{BrokerError, Patch, PushGroup, PushVerdict};
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::tests::bench::Bench;
-use crate::io::sim::Chance;
-use crate::types::BacklogLimit;
+use comb_storage::io::sim::Chance;
+use comb_storage::types::BacklogLimit;
+
+use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::{BrokerError, Patch, PushGroup, PushVerdict};
+use crate::queue::push::combined::CombinedPush;
+use crate::tests::bench::Bench;
 
 fn message(bench: &mut Bench, partition: &str, id: &str) -> PushGroup {
     bench.group_named("q", partition, &[1], &[id])

@@ -1,14 +1,15 @@
-use crate::broker::delivery::tests::ack::payload;
-use crate::broker::protocol::{AckStatus, BrokerError};
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::{DeadLetterPage, ListWork};
-use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::{RemovalWork, Replay, Replayed};
-use crate::broker::queue::tasks::DeleteQueue;
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::bench::forget_group;
-use crate::broker::tests::scripted::{Bench, because, hash, item, with};
-use crate::types::{DeadLetterId, Offset, PartitionId};
+use comb_storage::types::{DeadLetterId, Offset, PartitionId};
+
+use crate::delivery::tests::ack::payload;
+use crate::protocol::{AckStatus, BrokerError};
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::{DeadLetterPage, ListWork};
+use crate::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::queue::dead_letters::removal::{RemovalWork, Replay, Replayed};
+use crate::queue::tasks::DeleteQueue;
+use crate::state::journal::Fit;
+use crate::tests::bench::forget_group;
+use crate::tests::scripted::{Bench, because, hash, item, with};
 
 fn reasons(page: &DeadLetterPage) -> Vec<&str> {
     page.rows.iter().map(|row| &*row.error).collect()
@@ -90,8 +91,9 @@ fn looking_changes_nothing() {
 
 #[test]
 fn dead_letters_are_rebuilt_from_a_snapshots_records() {
-    use crate::broker::state::State;
-    use crate::engine::machine::Machine;
+    use comb_storage::engine::Machine;
+
+    use crate::state::State;
     let bench = some();
     let mut again = State::default();
     bench.core.state.snapshot(&mut |delta| again.apply(delta).unwrap());

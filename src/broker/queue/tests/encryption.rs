@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::DeletedEncrypted;
+use comb_storage::types::Offset;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{BrokerError, PackedMessages, Patch, PushItem, Transaction};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::encryption::DELETED_QUEUES_MAX;
-use crate::broker::state::key_ranges::SEARCHED_PER_STEP;
-use crate::broker::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
-use crate::broker::tests::harness::wait_of;
 use crate::encryption::{KeyId, Keyring};
-use crate::format::attribute::encryption::DeletedEncrypted;
-use crate::types::Offset;
+use crate::protocol::pop::Pop;
+use crate::protocol::step::Wait;
+use crate::protocol::{BrokerError, PackedMessages, Patch, PushItem, Transaction};
+use crate::queue::push::PushWork;
+use crate::queue::push::combined::CombinedPush;
+use crate::queue::transaction::TransactionWork;
+use crate::staging::encryption::DELETED_QUEUES_MAX;
+use crate::state::key_ranges::SEARCHED_PER_STEP;
+use crate::tests::bench::{Bench, entry_at, named, pinned, pop, span, waiting};
+use crate::tests::harness::wait_of;
 
 /// Replaces the keys, as a restart does, and returns the active one.
 fn use_keys(bench: &mut Bench, keys: &[u8]) -> Option<KeyId> {

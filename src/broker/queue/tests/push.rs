@@ -1,14 +1,14 @@
 use bytes::Bytes;
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::types::{Offset, QueueOptions};
 
-use crate::broker::protocol::AckStatus::Completed;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckRefusal, BrokerError, PackedMessages, PushVerdict};
-use crate::broker::queue::push::PushWork;
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::scripted::{Bench, item};
-use crate::format::delta::StartPolicy;
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::types::{Offset, QueueOptions};
+use crate::protocol::AckStatus::Completed;
+use crate::protocol::step::Wait;
+use crate::protocol::{AckRefusal, BrokerError, PackedMessages, PushVerdict};
+use crate::queue::push::PushWork;
+use crate::state::journal::Fit;
+use crate::tests::scripted::{Bench, item};
 
 fn shape(verdicts: &[PushVerdict]) -> Vec<(u64, bool)> {
     verdicts.iter().map(|verdict| (verdict.offset.0, verdict.duplicate)).collect()
@@ -60,7 +60,7 @@ fn a_duplicate_stores_nothing_and_answers_the_originals_id_and_offset() {
     let first = bench.push("q", "p", &["1", "2"]);
     let before = bench.core.state.partitions().get(&bench.partition("q", "p")).unwrap().next;
     let again = bench.push("q", "p", &["2"]);
-    let original = crate::broker::protocol::Original::Stored(bench.partition("q", "p"));
+    let original = crate::protocol::Original::Stored(bench.partition("q", "p"));
     assert_eq!(again, [PushVerdict { duplicate: true, original, ..first[1] }]);
     assert_eq!(bench.core.state.partitions().get(&bench.partition("q", "p")).unwrap().next, before);
 }
@@ -145,8 +145,8 @@ fn the_window_counts_from_the_first_accept_and_a_duplicate_does_not_renew_it() {
 
 #[test]
 fn an_ack_does_not_end_the_window() {
-    use crate::broker::protocol::AckStatus;
-    use crate::broker::tests::scripted::{item, with};
+    use crate::protocol::AckStatus;
+    use crate::tests::scripted::{item, with};
     let mut bench = Bench::new();
     bench.push("q", "p", &["1"]);
     let partition = bench.partition("q", "p");

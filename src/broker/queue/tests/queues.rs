@@ -1,11 +1,12 @@
-use crate::broker::delivery::tasks::ExtendLease;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckStatus, BrokerError, Configure, OptionsPatch, Patch, Reference};
-use crate::broker::queue::queues::{Configuration, QueueChange};
-use crate::broker::queue::tasks::{ChangeQueue, DeleteQueue};
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::scripted::{Bench, item, with};
-use crate::types::{BacklogLimit, Backoff, Offset, QueueOptions, RetryScope};
+use comb_storage::types::{BacklogLimit, Backoff, Offset, QueueOptions, RetryScope};
+
+use crate::delivery::tasks::ExtendLease;
+use crate::protocol::step::Wait;
+use crate::protocol::{AckStatus, BrokerError, Configure, OptionsPatch, Patch, Reference};
+use crate::queue::queues::{Configuration, QueueChange};
+use crate::queue::tasks::{ChangeQueue, DeleteQueue};
+use crate::state::journal::Fit;
+use crate::tests::scripted::{Bench, item, with};
 
 fn configure(bench: &mut Bench, change: Configure) -> Configuration {
     bench.run_task(ChangeQueue(change)).after

@@ -1,14 +1,14 @@
 use bytes::Bytes;
+use comb_storage::types::{LeaseId, Offset, PartitionId};
 
-use crate::broker::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{
+use crate::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
+use crate::protocol::step::Wait;
+use crate::protocol::{
     AckItem, AckVerdict, BrokerError, PushVerdict, Reference, RollbackReason, TransactionReply,
 };
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::state::journal::Fit;
-use crate::broker::tests::scripted::{Bench, because, bundle, item, leased, with};
-use crate::types::{LeaseId, Offset, PartitionId};
+use crate::queue::transaction::TransactionWork;
+use crate::state::journal::Fit;
+use crate::tests::scripted::{Bench, because, bundle, item, leased, with};
 
 const G: &str = "g";
 
@@ -247,7 +247,7 @@ fn dead_letters_are_filed_inside_a_transaction() {
     assert_eq!(acks.iter().map(|ack| ack.dead_lettered).collect::<Vec<_>>(), [true, false]);
     let page = bench.all_letters();
     assert_eq!((page.total, &*page.rows[0].error), (1, "why"));
-    assert_eq!(crate::broker::delivery::tests::ack::payload(&page.rows[0].copy).0, "0");
+    assert_eq!(crate::delivery::tests::ack::payload(&page.rows[0].copy).0, "0");
 }
 
 #[test]

@@ -3,15 +3,16 @@
 
 use std::convert::Infallible;
 
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{PushGroup, TransactionReply};
-use crate::broker::staging::Staging;
-use crate::broker::staging::ownership::Parts;
-use crate::broker::state::cursors::CursorKey;
-use crate::types::Offset;
+use comb_storage::types::Offset;
+
+use crate::protocol::step::Interrupt;
+use crate::protocol::{PushGroup, TransactionReply};
+use crate::staging::Staging;
+use crate::staging::ownership::Parts;
+use crate::state::cursors::CursorKey;
 
 /// A part of a transaction besides its steps, acks and pushes. It is planned and staged after those.
-pub(in crate::broker) trait Rider {
+pub(crate) trait Rider {
     /// What `plan` decided. It is dropped if the transaction waits or rolls back.
     type Plan;
     type Output;
@@ -52,15 +53,15 @@ pub(crate) type Decided<Output, Rejection> = Result<(TransactionReply, Option<Ou
 
 /// The space that a rider needs in the commit, and the cursors that it moves.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct RiderFootprint<'a> {
+pub(crate) struct RiderFootprint<'a> {
     /// The pushes of the transaction.
-    pub(in crate::broker) pushes: &'a [PushGroup],
+    pub(crate) pushes: &'a [PushGroup],
     /// The maximum size of the rider's records.
-    pub(in crate::broker) record_bytes: u64,
+    pub(crate) record_bytes: u64,
     /// Whether the rider adds data, so that the transaction must be rejected if the disk is full.
-    pub(in crate::broker) adds_data: bool,
+    pub(crate) adds_data: bool,
     /// The cursors that the transaction moves, with their next offsets. It starts with those of the acks.
-    pub(in crate::broker) cursors: Vec<(CursorKey, Offset)>,
+    pub(crate) cursors: Vec<(CursorKey, Offset)>,
 }
 
 impl Rider for () {

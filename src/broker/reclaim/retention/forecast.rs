@@ -4,31 +4,32 @@
 //! queue has now, and then by the two new ones. Only the last two extensions are the effect of the change. The position
 //! is saved across index lookups, so no run is read twice.
 
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{LogTime, Offset, QueueId, QueueOptions};
+
 use super::sizes::Measurement;
 use super::{RUNS_PER_LOOK, RUNS_PER_UNIT, Stop, UNITS_PER_STEP, walk};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::state::age::{Cutoffs, is_swept};
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::sorted::SortedMap;
-use crate::types::{LogTime, Offset, QueueId, QueueOptions};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::state::age::{Cutoffs, is_swept};
+use crate::state::store::loads::PartitionWalk;
 
 /// After this time, the count ends with what it has found.
 const SECONDS_MAX: u64 = 5;
 
 #[derive(Debug, Default)]
-pub(crate) struct Forecast {
+pub struct Forecast {
     /// The queues that lose messages.
-    pub(crate) messages: SortedMap<QueueId, u64>,
+    pub messages: SortedMap<QueueId, u64>,
     /// Those among their messages that some group has not finished.
-    pub(crate) unread: SortedMap<QueueId, u64>,
-    pub(crate) is_complete: bool,
+    pub unread: SortedMap<QueueId, u64>,
+    pub is_complete: bool,
 }
 
 #[derive(Default)]
-pub(crate) struct CountExpiring {
+pub struct CountExpiring {
     /// The remaining queues with their new options. The last one is being counted.
     queues: Vec<(QueueId, QueueOptions)>,
     partitions: Option<PartitionWalk>,
@@ -41,7 +42,7 @@ pub(crate) struct CountExpiring {
 }
 
 impl CountExpiring {
-    pub(crate) fn new(queues: Vec<(QueueId, QueueOptions)>) -> CountExpiring {
+    pub fn new(queues: Vec<(QueueId, QueueOptions)>) -> CountExpiring {
         CountExpiring { queues, ..CountExpiring::default() }
     }
 

@@ -2,21 +2,19 @@
 //!
 //! Only the sweep and a deletion remove partitions, never a request that expires messages on demand.
 
+use comb_storage::format::attribute::{EACH, FirstOffset, Owner, PositionMetadata, Predecessors};
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::meters::Event;
+use comb_storage::types::{DEFAULT_IDLE_SECONDS, GroupId, LogTime, PartitionId};
+
 use super::{Retention, UNITS_PER_RECORD};
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::Staging;
-use crate::broker::staging::tombstones::{PREDECESSORS_MAX, Tombstones};
-use crate::broker::state::age::is_swept;
-use crate::broker::state::cursors::live_lease;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::dispatch::EACH;
-use crate::format::attribute::partitions::{FirstOffset, Predecessors};
-use crate::format::attribute::position::PositionMetadata;
-use crate::format::delta::{Delta, StartPolicy};
-use crate::meters::Event;
-use crate::types::{DEFAULT_IDLE_SECONDS, GroupId, LogTime, PartitionId};
+use crate::protocol::step::NoRoom;
+use crate::staging::Staging;
+use crate::staging::tombstones::{PREDECESSORS_MAX, Tombstones};
+use crate::state::age::is_swept;
+use crate::state::cursors::live_lease;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::{Partition, Queue, State};
 
 /// What `partitionIdleSeconds` is lowered to under memory pressure.
 const PRESSURE_IDLE_SECONDS: u64 = 1;
@@ -110,7 +108,7 @@ pub(super) fn forget_predecessors(cx: &mut Staging<'_>, id: PartitionId) -> Resu
 
 impl Retention {
     /// Removes a deleted partition now, or has the sweeps remove it once nothing holds it.
-    pub(in crate::broker) fn remove_deleted(&mut self, cx: &mut Staging<'_>, id: PartitionId) {
+    pub(crate) fn remove_deleted(&mut self, cx: &mut Staging<'_>, id: PartitionId) {
         if cx.state.resident(id).is_some_and(is_swept) {
             let latest = cx.now.plus_us(cx.settings.retention_sweep_us);
             self.due = Some(self.due.map_or(latest, |due| due.min(latest)));

@@ -19,36 +19,36 @@
 
 pub(crate) mod forecast;
 mod idle;
-pub(in crate::broker) mod on_demand;
+pub(crate) mod on_demand;
 mod settled;
 mod sizes;
 
 use std::collections::VecDeque;
 
+use comb_storage::format::attribute::Owner;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::table::Ages;
+use comb_storage::index::Lookup;
+use comb_storage::meters::Event;
+use comb_storage::problems::Code;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use hashbrown::{HashMap, HashSet};
 use smallvec::SmallVec;
 
 use self::idle::empty_deadlines;
 use self::settled::Settled;
 use self::sizes::Sizes;
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::expiry::record_expiry;
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::feature::Feature;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::age::{Cutoffs, depends_on_age, is_limited, is_swept};
-use crate::broker::state::journal::Fit;
-use crate::broker::state::slack::Slack;
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::delta::Delta;
-use crate::format::table::summary::Ages;
-use crate::index::Lookup;
-use crate::meters::Event;
-use crate::problems::Code;
-use crate::sorted::SortedMap;
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::expiry::record_expiry;
+use crate::protocol::step::NoRoom;
+use crate::staging::feature::Feature;
+use crate::staging::{Staging, View};
+use crate::state::age::{Cutoffs, depends_on_age, is_limited, is_swept};
+use crate::state::journal::Fit;
+use crate::state::slack::Slack;
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Partition, Queue, State};
 
 /// What one step does, in units: a partition is one, each of its groups another, and so are some runs. About 100 µs.
 const UNITS_PER_STEP: usize = 512;
@@ -142,12 +142,12 @@ pub struct Retention {
 
 impl Retention {
     /// The memory of the tables that have an entry per partition.
-    pub(in crate::broker) fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.firsts.allocation_size() as u64
     }
 
     /// Whether a partition must stay in memory until its index rows have arrived.
-    pub(in crate::broker) fn is_examining(&self, id: PartitionId) -> bool {
+    pub(crate) fn is_examining(&self, id: PartitionId) -> bool {
         self.waiting.contains_key(&id)
     }
 
@@ -353,12 +353,12 @@ impl Retention {
 
     /// Has the next sweep begin after so many microseconds.
     #[cfg(test)]
-    pub(in crate::broker) fn sweep_in(&mut self, cx: &Staging<'_>, us: u64) {
+    pub(crate) fn sweep_in(&mut self, cx: &Staging<'_>, us: u64) {
         self.due = Some(cx.now.plus_us(us));
     }
 
     /// A queue was created, deleted or changed: it may have limits now, or none.
-    pub(in crate::broker) fn note_limits(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
+    pub(crate) fn note_limits(&mut self, cx: &mut Staging<'_>, queue: QueueId) {
         self.sizes.note_limit(cx.state, queue);
         cx.state.age.is_used |= cx.state.queues().get(&queue).is_some_and(depends_on_age);
         let known = cx.state.queues().get(&queue);
@@ -377,14 +377,14 @@ impl Retention {
     }
 
     /// Rows of a partition arrived: if the sweep waits for them, it can decide now.
-    pub(in crate::broker) fn look_at_expiry(&mut self, partition: PartitionId) {
+    pub(crate) fn look_at_expiry(&mut self, partition: PartitionId) {
         if let Some(lookup) = self.waiting.remove(&partition) {
             self.again.push_back((partition, Some(lookup)));
         }
     }
 
     /// A lookup about a partition failed: the next sweep tries again.
-    pub(in crate::broker) fn expiry_unknown(&mut self, partition: PartitionId) {
+    pub(crate) fn expiry_unknown(&mut self, partition: PartitionId) {
         self.waiting.remove(&partition);
     }
 
@@ -569,7 +569,7 @@ impl Retention {
     }
 
     /// Starts the next sweep soon, because expired messages of stored partitions may be filling a backlog.
-    pub(in crate::broker) fn hurry_stored(&mut self) {
+    pub(crate) fn hurry_stored(&mut self) {
         self.stored.is_urgent = true;
     }
 

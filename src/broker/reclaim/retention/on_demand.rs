@@ -1,16 +1,17 @@
 //! Expiry at the moment of a read, so that results do not depend on when the sweep last ran.
 
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::index::Lookup;
+use comb_storage::meters::Event;
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId};
+
 use super::{RUNS_PER_LOOK, Retention, Stop, walk};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::step::{NoRoom, Wait};
-use crate::broker::staging::Staging;
-use crate::broker::state::age::{Cutoffs, is_swept};
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::delta::{Cause, CursorState};
-use crate::index::Lookup;
-use crate::meters::Event;
-use crate::types::{GroupId, LogTime, Offset, PartitionId};
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::step::{NoRoom, Wait};
+use crate::staging::Staging;
+use crate::state::age::{Cutoffs, is_swept};
+use crate::state::journal::DELTA_BYTES;
+use crate::state::{Partition, Queue, State};
 
 impl Retention {
     /// Messages of the partition that were logged before this time have expired, whether consumed or not.
@@ -21,7 +22,7 @@ impl Retention {
     }
 
     /// The first offset that has not expired, as far as the index in memory shows.
-    pub(in crate::broker) fn first_unexpired(&self, cx: &Staging<'_>, partition: &Partition) -> Offset {
+    pub(crate) fn first_unexpired(&self, cx: &Staging<'_>, partition: &Partition) -> Offset {
         let Some(cutoff) = self.expiry_cutoff(cx, partition) else { return partition.start };
         let end = expired_from(cx.state, partition, partition.start, cutoff).unwrap_or(partition.start);
         if end > partition.start {
@@ -34,7 +35,7 @@ impl Retention {
     }
 
     /// Removes the expired messages of a partition before a read from `offset`.
-    pub(in crate::broker) fn expire_before_read(
+    pub(crate) fn expire_before_read(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -54,7 +55,7 @@ impl Retention {
     }
 
     /// Disposes of expired messages at a group's cursor. Returns whether the partition has to be evaluated again.
-    pub(in crate::broker) fn expire_before_claim(
+    pub(crate) fn expire_before_claim(
         &mut self,
         cx: &mut Staging<'_>,
         keeper: &mut EvidenceKeeper,
@@ -116,7 +117,7 @@ fn expired_from(
 }
 
 /// The first offset that a sweep would keep now, given `first_unexpired`: contracts can hold expired messages.
-pub(in crate::broker) fn first_kept(
+pub(crate) fn first_kept(
     cx: &Staging<'_>,
     keeper: &EvidenceKeeper,
     queue: &Queue,

@@ -10,19 +10,20 @@
 //!   where the cursor is then.
 //! - One step looks at a bounded number of cursors; where none remembers anything, nothing is done.
 
+use comb_storage::format::delta::{Cause, CursorDelta, CursorState, Delta};
+use comb_storage::types::{LogTime, Offset};
+
 use super::Retention;
-use crate::broker::protocol::step::NoRoom;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::format::delta::{Cause, CursorDelta, CursorState, Delta};
-use crate::types::{LogTime, Offset};
+use crate::protocol::step::NoRoom;
+use crate::staging::{Staging, View};
+use crate::state::journal::{DELTA_BYTES, Fit};
 
 /// Time between two walks, in seconds: short against the least time for which ids are known.
 const EVERY_SECONDS: u64 = 300;
 
 /// Where the walk is.
 #[derive(Debug, Default)]
-pub(in crate::broker::reclaim) struct Settled {
+pub(in crate::reclaim) struct Settled {
     /// Positions below this are to be looked at.
     below: Option<usize>,
     due: LogTime,
@@ -30,7 +31,7 @@ pub(in crate::broker::reclaim) struct Settled {
 
 impl Settled {
     /// The first walk comes as late as any other.
-    pub(in crate::broker) fn new(now: LogTime) -> Settled {
+    pub(crate) fn new(now: LogTime) -> Settled {
         Settled { below: None, due: now.plus_seconds(EVERY_SECONDS) }
     }
 }

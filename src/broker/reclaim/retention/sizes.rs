@@ -6,13 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{LogTime, Offset, QueueId};
+
 use super::{PAUSE_PER_PARTITION_US, RUNS_PER_LOOK, RUNS_PER_UNIT, UNITS_PER_STEP};
-use crate::broker::protocol::step::Wait;
-use crate::broker::staging::{Staging, View};
-use crate::broker::state::store::loads::PartitionWalk;
-use crate::broker::state::{Partition, Queue, State};
-use crate::sorted::SortedSet;
-use crate::types::{LogTime, Offset, QueueId};
+use crate::protocol::step::Wait;
+use crate::staging::{Staging, View};
+use crate::state::store::loads::PartitionWalk;
+use crate::state::{Partition, Queue, State};
 
 /// Above this many distinct times, neighbours are merged.
 const TIMES_MAX: usize = 2048;

@@ -1,11 +1,12 @@
 //! Delays and expiry across downtime, clock changes and the interval between sweeps.
 
-use crate::broker::delivery::tests::consumers::full_survey;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{OptionsPatch, Patch};
-use crate::broker::tests::bench::{Bench, discovery, named, pinned, pop, span, waiting};
-use crate::broker::tests::harness::put_contract;
-use crate::format::contract::Contract;
+use comb_storage::format::contract::Contract;
+
+use crate::delivery::tests::consumers::full_survey;
+use crate::protocol::pop::Pop;
+use crate::protocol::{OptionsPatch, Patch};
+use crate::tests::bench::{Bench, discovery, named, pinned, pop, span, waiting};
+use crate::tests::harness::put_contract;
 
 const SECOND_US: u64 = 1_000_000;
 
@@ -80,7 +81,7 @@ fn downtime_expires_only_the_messages_that_were_stored_before_it() {
 
 #[test]
 fn a_jump_of_one_clock_during_downtime_expires_nothing() {
-    for jump in [crate::io::ManualClock::set_wall_us, crate::io::ManualClock::set_boot_us] {
+    for jump in [comb_storage::io::ManualClock::set_wall_us, comb_storage::io::ManualClock::set_boot_us] {
         let bench = with_message(LIMITS[0]);
         jump(&bench.hands, 100 * YEAR_US);
         assert_eq!(after_downtime(bench, 1).spans(pop("q")), span("p", 0, 0));

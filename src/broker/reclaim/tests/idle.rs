@@ -1,20 +1,19 @@
 //! The removal of empty partitions, and what must stay correct when their names are used again.
 
-use crate::broker::protocol::pop::{Pop, PopTicket};
-use crate::broker::protocol::{AckRefusal, AckStatus, Patch, PushVerdict};
-use crate::broker::query::reads::fetch::{Fetch, FetchEntry, FetchWork};
-use crate::broker::queue::copy::{Copied, CopyMessages};
-use crate::broker::staging::tombstones::PREDECESSORS_MAX;
-use crate::broker::state::journal::{DELTA_BYTES, Fit};
-use crate::broker::state::slack::Slack;
-use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, waiting};
-use crate::engine::machine::Machine;
-use crate::format::attribute::Owner;
-use crate::format::attribute::partitions::Predecessors;
-use crate::format::attribute::position::PositionMetadata;
-use crate::format::delta::{Delta, GroupDef, StartPolicy};
-use crate::format::trace::TraceDef;
-use crate::types::{LeaseId, Offset, TraceId, WallTime};
+use comb_storage::engine::Machine;
+use comb_storage::format::attribute::{Owner, PositionMetadata, Predecessors};
+use comb_storage::format::delta::{Delta, GroupDef, StartPolicy};
+use comb_storage::format::trace::TraceDef;
+use comb_storage::types::{LeaseId, Offset, TraceId, WallTime};
+
+use crate::protocol::pop::{Pop, PopTicket};
+use crate::protocol::{AckRefusal, AckStatus, Patch, PushVerdict};
+use crate::query::reads::fetch::{Fetch, FetchEntry, FetchWork};
+use crate::queue::copy::{Copied, CopyMessages};
+use crate::staging::tombstones::PREDECESSORS_MAX;
+use crate::state::journal::{DELTA_BYTES, Fit};
+use crate::state::slack::Slack;
+use crate::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, waiting};
 
 fn set_idle(bench: &mut Bench, seconds: Option<u32>) {
     bench.options("q", |change| change.options.partition_idle_seconds = Patch::Set(seconds));

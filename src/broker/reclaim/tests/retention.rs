@@ -1,17 +1,17 @@
 //! Retention: what goes when, what holds it, and what becomes of those who had not read it.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::delta::Delta;
+use comb_storage::meters::Event;
+use comb_storage::types::{FileNumber, PartitionId, QueueOptions};
 use proptest::prelude::*;
 
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::{AckRefusal, AckStatus, OptionsPatch, Patch};
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::ListWork;
-use crate::broker::state::State;
-use crate::broker::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, spans, waiting};
-use crate::engine::machine::Machine;
-use crate::format::delta::Delta;
-use crate::meters::Event;
-use crate::types::{FileNumber, PartitionId, QueueOptions};
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::protocol::{AckRefusal, AckStatus, OptionsPatch, Patch};
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::ListWork;
+use crate::state::State;
+use crate::tests::bench::{Bench, GROUP, SWEEP_US, named, pinned, pop, span, spans, waiting};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -228,7 +228,7 @@ fn changed_options_take_effect_with_the_next_sweep() {
 }
 
 /// A group that no bench registers.
-const PROBE: crate::types::GroupId = crate::types::GroupId(999);
+const PROBE: comb_storage::types::GroupId = comb_storage::types::GroupId(999);
 
 #[test]
 fn the_shorter_of_two_age_limits_counts() {
@@ -571,7 +571,7 @@ fn a_start_never_goes_down_and_applies_twice() {
     let mut bench = Bench::new();
     bench.push("q", "p", 5);
     let partition = bench.partition("q", "p");
-    let at = |start| Delta::PartitionStart { partition, start: crate::types::Offset(start) };
+    let at = |start| Delta::PartitionStart { partition, start: comb_storage::types::Offset(start) };
     bench.core.state.apply(&at(3)).unwrap();
     let once = snapshot(&bench.core.state);
     for offset in [3, 0] {
@@ -584,7 +584,7 @@ fn a_start_never_goes_down_and_applies_twice() {
     for _ in 0..2 {
         bench.core.state.apply(&Delta::PartitionDeleted(partition)).unwrap();
     }
-    let unknown = Delta::PartitionStart { partition, start: crate::types::Offset(6) };
+    let unknown = Delta::PartitionStart { partition, start: comb_storage::types::Offset(6) };
     assert!(bench.core.state.apply(&unknown).is_err());
     bench.core.state.verify().unwrap();
 }
@@ -594,7 +594,7 @@ fn a_start_behind_the_end_is_refused_when_recovery_is_through() {
     let mut bench = Bench::new();
     bench.push("q", "p", 1);
     let partition = bench.partition("q", "p");
-    let delta = Delta::PartitionStart { partition, start: crate::types::Offset(2) };
+    let delta = Delta::PartitionStart { partition, start: comb_storage::types::Offset(2) };
     bench.core.state.apply(&delta).unwrap();
     assert!(bench.core.state.verify().is_err());
 }

@@ -1,8 +1,8 @@
 //! A cursor forgets a settled batch when nobody can ask for it any more, and not before.
 
-use crate::broker::protocol::pop::PopReply;
-use crate::broker::protocol::{AckRefusal, AckStatus};
-use crate::broker::tests::bench::{Bench, GROUP, forget_group, named, pop};
+use crate::protocol::pop::PopReply;
+use crate::protocol::{AckRefusal, AckStatus};
+use crate::tests::bench::{Bench, GROUP, forget_group, named, pop};
 
 /// Beyond the default window of deduplication, for which ids are known.
 const FORGOTTEN_MS: u64 = 3_600_000 + 2 * 300_000;

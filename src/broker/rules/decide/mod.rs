@@ -11,12 +11,12 @@
 //!
 //! Must not: read the state, stage, know how ids are resolved.
 
+use comb_storage::format::delta::{Cause, CursorState};
+use comb_storage::types::{LeaseId, LogTime, Offset};
 use smallvec::{SmallVec, smallvec};
 
-use crate::broker::protocol::{AckRefusal, AckStatus, AckVerdict, Reference};
-use crate::broker::state::cursors::live_lease;
-use crate::format::delta::{Cause, CursorState};
-use crate::types::{LeaseId, LogTime, Offset};
+use crate::protocol::{AckRefusal, AckStatus, AckVerdict, Reference};
+use crate::state::cursors::live_lease;
 
 /// Where a transaction id was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,12 +3,12 @@
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
 use AckStatus::{Completed, DeadLetter, Failed, Retry};
+use comb_storage::format::delta::{Cause, CursorState, Lease};
+use comb_storage::types::{LeaseId, LogTime, Offset};
 use proptest::prelude::*;
 
 use super::{Decision, Fate, Found, Item, Rules, Span, decide};
-use crate::broker::protocol::{AckRefusal, AckStatus, AckVerdict, Reference};
-use crate::format::delta::{Cause, CursorState, Lease};
-use crate::types::{LeaseId, LogTime, Offset};
+use crate::protocol::{AckRefusal, AckStatus, AckVerdict, Reference};
 
 const NOW: LogTime = LogTime(5_000_000);
 

@@ -7,38 +7,38 @@
 //!
 //! Requests that need more than a call of `Handle::run`, such as pushes and acks, have methods of their own.
 
-pub mod polls;
-pub(crate) mod relay;
+pub(crate) mod polls;
+pub mod relay;
 mod spin;
+
+pub use self::polls::{Delivery, DeliveryGuard};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use comb_storage::io::{IdSource, Waker};
+use comb_storage::sync::Mutex;
+use comb_storage::types::LogId;
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
 
 use super::status::{Phase, Status};
 use super::task_queue::{QueuedTask, TaskReceivers, TaskSenders, enqueue, task_queues};
 use crate::auth::{Identity, QueueScope};
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::deliveries::Deliveries;
-use crate::broker::evidence::attempts::RepeatAttempts;
-use crate::broker::protocol::{
+use crate::delivery::ack::AckWork;
+use crate::delivery::deliveries::Deliveries;
+use crate::evidence::attempts::RepeatAttempts;
+use crate::protocol::{
     AckCall, AckVerdict, BrokerError, PushGroup, Pushed, RetryAfter, Transaction, TransactionReply,
 };
-use crate::broker::query::scoped_traces::{ScanTraces, count_names};
-use crate::broker::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
-use crate::broker::queue::dead_letters::removal::{Replay, Replayed};
-use crate::broker::queue::push::PushWork;
-use crate::broker::queue::push::combined::CombinedPush;
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::staging::task::{AnyOutput, AnyResult, Call, Prepared, Task, typed};
-use crate::broker::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
-use crate::io::{IdSource, Waker};
-use crate::sync::Mutex;
-use crate::types::LogId;
-
-pub use self::polls::{Delivery, DeliveryGuard};
+use crate::query::scoped_traces::{ScanTraces, count_names};
+use crate::queue::dead_letters::bulk::{ReplayLetters, ReplayScope};
+use crate::queue::dead_letters::removal::{Replay, Replayed};
+use crate::queue::push::PushWork;
+use crate::queue::push::combined::CombinedPush;
+use crate::queue::transaction::TransactionWork;
+use crate::staging::task::{AnyOutput, AnyResult, Call, Prepared, Task, typed};
+use crate::traces::{NamesPage, NamesWork, TracePage, TraceQuery, TracesOf};
 
 /// A future that resolves to the result of a task.
 pub trait TaskFuture<T>: Future<Output = Result<T, BrokerError>> {}
@@ -99,15 +99,15 @@ impl Handle {
 
     /// Returns a handle whose tasks see only the queues that `caller` may access; `None` sees all queues. Queue names
     /// that a task contains are checked separately, by `service::permissions`.
-    pub(crate) fn acting_as(&self, caller: Option<Arc<Identity>>) -> Handle {
+    pub fn acting_as(&self, caller: Option<Arc<Identity>>) -> Handle {
         Handle { inner: Arc::clone(&self.inner), caller }
     }
 
-    pub(crate) fn caller(&self) -> Option<&Arc<Identity>> {
+    pub fn caller(&self) -> Option<&Arc<Identity>> {
         self.caller.as_ref()
     }
 
-    pub(crate) fn scope(&self) -> Option<&QueueScope> {
+    pub fn scope(&self) -> Option<&QueueScope> {
         self.caller()?.scope()
     }
 
@@ -136,7 +136,7 @@ impl Handle {
     }
 
     /// Makes the storage thread return its free memory to the operating system.
-    pub(crate) fn release_memory(&self) {
+    pub fn release_memory(&self) {
         self.inner.status.release_memory.store(true, Ordering::Relaxed);
         self.inner.waker.wake();
     }
@@ -173,7 +173,7 @@ impl Handle {
     }
 
     /// Like `run`, for a task whose type is erased.
-    pub(crate) fn run_prepared(&self, prepared: Prepared) -> impl TaskFuture<AnyOutput> {
+    pub fn run_prepared(&self, prepared: Prepared) -> impl TaskFuture<AnyOutput> {
         self.run_prepared_as(self.caller.clone(), prepared)
     }
 
@@ -200,17 +200,17 @@ impl Handle {
     }
 
     /// Runs a push. The caller must have checked the client's permissions.
-    pub(crate) fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Pushed> {
+    pub fn store(&self, groups: Vec<PushGroup>) -> impl TaskFuture<Pushed> {
         self.run_as(None, PushWork::independent(groups))
     }
 
     /// Whether recent requests have overlapped, so that others are likely to be waiting.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub fn is_busy(&self) -> bool {
         self.relay().is_batching()
     }
 
     /// Queues the single pushes of several requests as one task, and wakes the storage thread at once.
-    pub(crate) fn push_combined(
+    pub fn push_combined(
         &self,
         task: CombinedPush,
     ) -> Result<impl TaskFuture<CombinedPush> + use<>, BrokerError> {
@@ -224,7 +224,7 @@ impl Handle {
 
     /// Runs acks, after adding the cached offsets of their messages. `delays` holds the redelivery delay of each ack,
     /// or is empty.
-    pub(crate) async fn acknowledge(
+    pub async fn acknowledge(
         &self,
         mut call: AckCall,
         delays: &[Option<RetryAfter>],
@@ -237,7 +237,7 @@ impl Handle {
         Ok(acked)
     }
 
-    pub(crate) fn transact(
+    pub fn transact(
         &self,
         mut transaction: Transaction,
         delays: &[Option<RetryAfter>],
@@ -249,7 +249,7 @@ impl Handle {
     }
 
     /// Runs a task that takes evidence steps, and then writes the attempts among them again.
-    pub(crate) fn run_with_attempts<T: Task>(
+    pub fn run_with_attempts<T: Task>(
         &self,
         task: T,
         attempts: Option<RepeatAttempts>,
@@ -277,7 +277,7 @@ impl Handle {
         }
     }
 
-    pub(crate) async fn list_trace_names(&self, page: NamesWork) -> Result<NamesPage, BrokerError> {
+    pub async fn list_trace_names(&self, page: NamesWork) -> Result<NamesPage, BrokerError> {
         if self.scope().is_some() {
             return Ok(count_names(&self.run(ScanTraces::default()).await?, &page));
         }

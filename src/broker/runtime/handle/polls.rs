@@ -10,24 +10,24 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use comb_storage::types::{LeaseId, PartitionId};
+
 use super::{Handle, TaskFuture};
 use crate::auth::Identity;
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::tasks::{CancelPoll, ReturnLease};
-use crate::broker::delivery::{Dispatcher, PollResult};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::perform::TakeSteps;
-use crate::broker::protocol::evidence::{StepRequest, StepVerdict};
-use crate::broker::protocol::pop::{Pop, PopReply, PopTicket, Presence};
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::protocol::{AckCall, AckOptions, AckVerdict, BrokerError, RetryAfter};
-use crate::broker::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::runtime::task_queue::QueuedTask;
-use crate::broker::staging::task::{Prepared, Release, Task, Wakeup, tasks, typed};
-use crate::types::{LeaseId, PartitionId};
-
-pub(crate) use crate::broker::delivery::lease::ReleaseLease;
+use crate::delivery::ack::AckWork;
+pub use crate::delivery::lease::ReleaseLease;
+use crate::delivery::tasks::{CancelPoll, ReturnLease};
+use crate::delivery::{Dispatcher, PollResult};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::perform::TakeSteps;
+use crate::protocol::evidence::{StepRequest, StepVerdict};
+use crate::protocol::pop::{Pop, PopReply, PopTicket, Presence};
+use crate::protocol::step::Interrupt;
+use crate::protocol::{AckCall, AckOptions, AckVerdict, BrokerError, RetryAfter};
+use crate::query::reads::fetch::{Fetch, FetchWork, Fetched, Waiting};
+use crate::reclaim::retention::Retention;
+use crate::runtime::task_queue::QueuedTask;
+use crate::staging::task::{Prepared, Release, Task, Wakeup, tasks, typed};
 
 /// The task of a pop. It runs without an identity, because its step also serves other clients' long polls. The queues
 /// that the client may access are in `Pop::scope` instead.
@@ -68,20 +68,20 @@ fn release_of(reply: &PopReply) -> Release {
 }
 
 /// What a worker reports about its previous batch, in the order in which it is applied.
-pub(crate) struct WorkerReport {
-    pub(crate) steps: Vec<StepRequest>,
-    pub(crate) acks: AckCall,
+pub struct WorkerReport {
+    pub steps: Vec<StepRequest>,
+    pub acks: AckCall,
     /// The redelivery delay of each ack, or empty.
-    pub(crate) delays: Vec<Option<RetryAfter>>,
-    pub(crate) release: Option<ReleaseLease>,
-    pub(crate) options: AckOptions,
+    pub delays: Vec<Option<RetryAfter>>,
+    pub release: Option<ReleaseLease>,
+    pub options: AckOptions,
 }
 
 /// The durable results of a [`WorkerReport`].
 #[derive(Default)]
-pub(crate) struct ReportResults {
-    pub(crate) steps: Vec<StepVerdict>,
-    pub(crate) acks: Vec<AckVerdict>,
+pub struct ReportResults {
+    pub steps: Vec<StepVerdict>,
+    pub acks: Vec<AckVerdict>,
 }
 
 /// Collects tasks that are then linked through `QueuedTask::next` and queued as one entry.
@@ -158,7 +158,7 @@ impl Handle {
     }
 
     /// Runs a fetch. Dropping the future cancels it.
-    pub(crate) fn read_by_offset(&self, fetch: Fetch, is_inspection: bool) -> impl TaskFuture<Vec<Fetched>> {
+    pub fn read_by_offset(&self, fetch: Fetch, is_inspection: bool) -> impl TaskFuture<Vec<Fetched>> {
         let guard = PollGuard { handle: self, ticket: fetch.ticket, presence: Some(Arc::default()) };
         let mut work = FetchWork::new(fetch);
         work.is_inspection = is_inspection;
@@ -178,7 +178,7 @@ impl Handle {
 
     /// Queues a report and an optional pop together; after an error, neither is queued. Their results arrive
     /// separately, so the pop can fail or be dropped without affecting the report.
-    pub(crate) fn report_and_pop(
+    pub fn report_and_pop(
         &self,
         report: WorkerReport,
         pop: Option<Pop>,

@@ -10,13 +10,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
+use comb_storage::io::{Clock, Waker};
+use comb_storage::sync::Mutex;
 use tokio::sync::Notify;
 
 use super::Handle;
 use super::spin::SpinPolicy;
-use crate::broker::staging::task::AnyTask;
-use crate::io::{Clock, Waker};
-use crate::sync::Mutex;
+use crate::staging::task::AnyTask;
 use crate::tasks;
 
 /// When this many messages are queued, the storage thread is woken at once, so that it commits them while the runtime
@@ -27,7 +27,7 @@ const BATCH: u32 = 32;
 const ALONE_AFTER: u8 = 8;
 
 #[derive(Default)]
-pub(in crate::broker::runtime) struct Relay {
+pub(in crate::runtime) struct Relay {
     is_running: AtomicBool,
     /// The number of queued messages for which the storage thread has not been woken yet.
     work: AtomicU32,
@@ -89,7 +89,7 @@ impl Relay {
     /// Called by the storage thread with released results; `has_others` says that more results wait for a commit.
     /// Returns `true` if the tasks were put into the outbox, and the caller must then wake `complete_tasks`. Otherwise
     /// their results have been sent directly.
-    pub(in crate::broker::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>, has_others: bool) -> bool {
+    pub(in crate::runtime) fn complete(&self, tasks: &mut Vec<AnyTask>, has_others: bool) -> bool {
         if let Some(Outbox { tasks: relayed, policy, waker }) = &mut *self.outbox.lock() {
             let responses = tasks.len() + self.combined.swap(0, Ordering::Relaxed) as usize;
             waker.set_spin_us(policy.spin_us(Clock::system().boot_us(), responses, waker.is_spinning()));
@@ -119,13 +119,13 @@ impl Drop for RelayGuard<'_> {
 
 /// Runs both directions of the relay until the storage thread ends. `spin_us` is how long that thread may poll for the
 /// next request of a single fast client; see `SpinPolicy`.
-pub(crate) async fn run(handle: Handle, spin_us: u32) {
+pub async fn run(handle: Handle, spin_us: u32) {
     let waking = tasks::spawn(wake_storage(handle.clone()));
     complete_tasks(handle, spin_us).await;
     waking.abort();
 }
 
-pub(in crate::broker::runtime) async fn complete_tasks(handle: Handle, spin_us: u32) {
+pub(in crate::runtime) async fn complete_tasks(handle: Handle, spin_us: u32) {
     let mut wakeups = handle.inner.relay_wakeups.lock().take().expect("a broker has one relay");
     let (relay, waker, mut tasks) = (handle.relay(), handle.inner.waker.clone(), Vec::new());
     *relay.outbox.lock() = Some(Outbox { tasks: Vec::new(), policy: SpinPolicy::new(spin_us), waker });
@@ -139,7 +139,7 @@ pub(in crate::broker::runtime) async fn complete_tasks(handle: Handle, spin_us: 
     }
 }
 
-pub(in crate::broker::runtime) async fn wake_storage(handle: Handle) {
+pub(in crate::runtime) async fn wake_storage(handle: Handle) {
     loop {
         handle.relay().has_work.notified().await;
         handle.relay().flush(&handle.inner.waker);

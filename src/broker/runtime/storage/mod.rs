@@ -18,6 +18,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use comb_storage::engine::{Engine, HeldChunks, Machine, Need};
+use comb_storage::index::Lookup;
+use comb_storage::io::{Ring, Unavailable};
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{LogTime, Offset, PartitionId, Seq};
 use hashbrown::HashMap;
 use tokio::sync::mpsc;
 
@@ -40,20 +45,13 @@ use super::task_queue::{QueuedTask, TaskReceivers};
 use super::timeline::TimelineRecorder;
 use super::turns::{BulkWork, RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns};
 use super::upkeep::{self, FREED_PER_STEP};
-use crate::broker::evidence::tasks::MoveToReview;
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::step::{Caller, Wait};
-use crate::broker::reclaim::space::Space;
-use crate::broker::staging::Signal;
-use crate::broker::staging::task::{AnyTask, Call, Progress, Release};
-use crate::engine::commit::Engine;
-use crate::engine::machine::Machine;
-use crate::engine::tier::{HeldChunks, Need};
-use crate::index::Lookup;
-use crate::io::{Ring, Unavailable};
+use crate::evidence::tasks::MoveToReview;
 use crate::memory::buffer_bytes;
-use crate::sorted::SortedMap;
-use crate::types::{LogTime, Offset, PartitionId, Seq};
+use crate::protocol::BrokerError;
+use crate::protocol::step::{Caller, Wait};
+use crate::reclaim::space::Space;
+use crate::staging::Signal;
+use crate::staging::task::{AnyTask, Call, Progress, Release};
 
 /// If the previous step took this long, durable results are sent at the start of a step instead of at its end.
 const LONG_STEP_US: u64 = 200;
@@ -168,7 +166,7 @@ impl<R: Ring> Storage<R> {
 
     /// Runs steps until the phase is `Stopping` and all tasks have finished, or until storage fails.
     pub fn run(mut self) -> Ended {
-        crate::io::schedule::prefer_short_slices();
+        comb_storage::io::prefer_short_slices();
         loop {
             if let Some(ended) = self.step() {
                 return ended;

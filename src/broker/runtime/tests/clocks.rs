@@ -1,12 +1,13 @@
 //! TTLs and ages under steps of the wall clock.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
-use crate::broker::kv::{self, Batch, Key, Op};
-use crate::broker::locks::{Action, LockCall, Outcome, Owner};
-use crate::broker::state::rows::Row;
-use crate::broker::tests::bench::Bench;
-use crate::io::sim::Chance;
-use crate::types::WallTime;
+use comb_storage::io::sim::Chance;
+use comb_storage::types::WallTime;
+
+use crate::kv::{self, Batch, Key, Op};
+use crate::locks::{Action, LockCall, Outcome, Owner};
+use crate::state::rows::Row;
+use crate::tests::bench::Bench;
 
 const SECOND: u64 = 1_000_000;
 const DAY: i64 = 86_400_000_000;

@@ -1,16 +1,15 @@
 //! How tasks borrow features, and when their results are released.
 
+use comb_storage::format::attribute::{Label, Owner};
+use comb_storage::types::Seq;
 use tokio::sync::oneshot;
 
-use crate::broker::delivery::Dispatcher;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::runtime::completions::{Completions, ReleaseBarrier};
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::{Call, Progress, Release, Task, typed};
-use crate::broker::tests::bench::{Bench, pop, waiting};
-use crate::format::attribute::Owner;
-use crate::format::attribute::tests::Label;
-use crate::types::Seq;
+use crate::delivery::Dispatcher;
+use crate::protocol::step::Interrupt;
+use crate::runtime::completions::{Completions, ReleaseBarrier};
+use crate::staging::Staging;
+use crate::staging::task::{Call, Progress, Release, Task, typed};
+use crate::tests::bench::{Bench, pop, waiting};
 
 fn after(commit: u64) -> ReleaseBarrier {
     ReleaseBarrier { commit: Seq(commit), confirmation: 0 }

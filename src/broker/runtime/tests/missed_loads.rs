@@ -1,13 +1,12 @@
 //! A task that forgets to load a partition must not take it for deleted.
 
+use comb_storage::format::attribute::{Label, Owner};
+use comb_storage::types::PartitionId;
 use tokio::sync::oneshot;
 
-use crate::broker::protocol::BrokerError;
-use crate::broker::staging::task::{Call, tasks, typed};
-use crate::broker::tests::bench::Bench;
-use crate::format::attribute::Owner;
-use crate::format::attribute::tests::Label;
-use crate::types::PartitionId;
+use crate::protocol::BrokerError;
+use crate::staging::task::{Call, tasks, typed};
+use crate::tests::bench::Bench;
 
 const ON_DISK: PartitionId = PartitionId(7);
 

@@ -5,18 +5,18 @@ use std::pin::pin;
 use std::sync::{Arc, mpsc as std_mpsc};
 use std::time::Duration;
 
+use comb_storage::io::sim::{Faults, SimDisk, SimFs, SimRing};
+use comb_storage::io::{Clock, IdSource, ManualClock, Waker};
+use comb_storage::types::{LogId, LogTime};
 use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 
-use crate::broker::rules::create::queue_on_use;
-use crate::broker::runtime::handle::Handle;
-use crate::broker::runtime::handle::relay::complete_tasks;
-use crate::broker::runtime::start::{Assembled, Seams, assemble};
-use crate::broker::runtime::status::{Phase, Status};
-use crate::broker::staging::task::{Call, tasks};
-use crate::io::sim::{Faults, SimDisk, SimFs, SimRing};
-use crate::io::{Clock, IdSource, ManualClock, Waker};
-use crate::types::{LogId, LogTime};
+use crate::rules::create::queue_on_use;
+use crate::runtime::handle::Handle;
+use crate::runtime::handle::relay::complete_tasks;
+use crate::runtime::start::{Assembled, Seams, assemble};
+use crate::runtime::status::{Phase, Status};
+use crate::staging::task::{Call, tasks};
 
 struct Run(Option<Box<dyn FnOnce(LogTime) + Send>>);
 
@@ -42,7 +42,7 @@ fn start() -> (Assembled<SimFs, SimRing>, Arc<Status>, ManualClock) {
     let (disk, status) = (SimDisk::new(1, Faults::none()), Arc::new(Status::default()));
     let ids = IdSource::seeded(clock.clone(), 1);
     let seams = Seams { fs: disk.fs(), ring: disk.ring(hands.clone()), clock, ids };
-    let settings = crate::wiring::broker_settings(&crate::config::Config::defaults());
+    let settings = crate::runtime::settings::broker_settings(&crate::config::Config::defaults());
 
     (assemble(seams, &settings, Arc::clone(&status)).unwrap(), status, hands)
 }

@@ -7,15 +7,15 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use comb_storage::index::Lookup;
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::PartitionId;
 use smallvec::SmallVec;
 
 use super::Size;
 use super::window::Window;
-use crate::broker::state::consumers::Consumer;
-use crate::broker::state::{Queue, State};
-use crate::index::Lookup;
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::PartitionId;
+use crate::state::consumers::Consumer;
+use crate::state::{Queue, State};
 
 /// Maximum sets of groups that a rejection adds up.
 const SETS_MAX: usize = 1024;

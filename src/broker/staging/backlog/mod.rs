@@ -9,18 +9,19 @@ mod window;
 use std::ops::{Add, Sub};
 use std::sync::{Arc, Weak};
 
+use comb_storage::format::delta::{Cause, Delta};
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::format::table::IdSet;
+use comb_storage::index::Lookup;
+use comb_storage::sorted::{SortedMap, SortedSet};
+use comb_storage::types::{LogTime, Offset, PartitionId, QueueId};
+
 use self::holders::Holders;
 use self::window::Window;
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::store::counts::Position;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::delta::{Cause, Delta};
-use crate::format::run::RUN_HEADER_BYTES;
-use crate::format::table::ids::IdSet;
-use crate::index::Lookup;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::types::{LogTime, Offset, PartitionId, QueueId};
+use crate::protocol::step::Wait;
+use crate::state::cursors::CursorKey;
+use crate::state::store::counts::Position;
+use crate::state::{Partition, Queue, State};
 
 /// Index lookups that one step requests.
 const STEP_LOOKUPS: usize = 64;
@@ -36,9 +37,9 @@ const RECOUNTED_MAX: u64 = 1 << 18;
 
 /// An amount of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::broker) struct Size {
-    pub(in crate::broker) messages: u64,
-    pub(in crate::broker) bytes: u64,
+pub(crate) struct Size {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
 }
 
 impl Size {
@@ -70,7 +71,7 @@ impl Sub for Size {
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
-pub(in crate::broker) type Reservation = Arc<SortedMap<String, Size>>;
+pub(crate) type Reservation = Arc<SortedMap<String, Size>>;
 
 /// The backlog of one queue.
 #[derive(Debug, Default)]
@@ -218,9 +219,9 @@ impl Backlog {
 
 /// The backlogs of queues that have a limit and were pushed to since the start.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Backlogs {
+pub(crate) struct Backlogs {
     /// Whether any queue has had a limit since the start.
-    pub(in crate::broker) has_limits: bool,
+    pub(crate) has_limits: bool,
     queues: SortedMap<QueueId, Backlog>,
     reservations: Vec<Weak<SortedMap<String, Size>>>,
     /// The size of the due timers that wait for capacity, by queue name.
@@ -229,7 +230,7 @@ pub(in crate::broker) struct Backlogs {
 
 impl Backlogs {
     /// The backlog of a queue, and the part of it that moving these cursors would free.
-    pub(in crate::broker) fn measure(
+    pub(crate) fn measure(
         &mut self,
         state: &mut State,
         queue: QueueId,
@@ -244,12 +245,7 @@ impl Backlogs {
     }
 
     /// The consumer group that holds most of a measured backlog, by `bytes` or by messages.
-    pub(in crate::broker) fn holder(
-        &self,
-        state: &mut State,
-        queue: QueueId,
-        bytes: bool,
-    ) -> Option<Arc<str>> {
+    pub(crate) fn holder(&self, state: &mut State, queue: QueueId, bytes: bool) -> Option<Arc<str>> {
         let backlog = self.queues.get(&queue)?;
         let paged = backlog.stored.and(state.queues().get(&queue));
         let consumers: Vec<_> = paged.into_iter().flat_map(|queue| state.consumers(queue)).collect();
@@ -260,7 +256,7 @@ impl Backlogs {
     }
 
     /// Counts admitted messages until the reservation is dropped.
-    pub(in crate::broker) fn reserve(&mut self, admitted: SortedMap<String, Size>) -> Option<Reservation> {
+    pub(crate) fn reserve(&mut self, admitted: SortedMap<String, Size>) -> Option<Reservation> {
         let reservation = (!admitted.is_empty()).then(|| Arc::new(admitted));
         self.reservations.extend(reservation.as_ref().map(Arc::downgrade));
         reservation
@@ -268,7 +264,7 @@ impl Backlogs {
 
     /// The next partitions to check for expired messages, in round-robin order, and the first stored ones that may have
     /// messages from before `cutoff`.
-    pub(in crate::broker) fn expiry_candidates(
+    pub(crate) fn expiry_candidates(
         &mut self,
         state: &State,
         queue: QueueId,
@@ -286,16 +282,16 @@ impl Backlogs {
     }
 
     /// Whether a partition has changed since the queue was measured.
-    pub(in crate::broker) fn is_stale(&self, queue: QueueId) -> bool {
+    pub(crate) fn is_stale(&self, queue: QueueId) -> bool {
         self.queues.get(&queue).is_some_and(|backlog| !backlog.stale.is_empty())
     }
 
     /// The capacity that pushes must leave to the due timers of a queue.
-    pub(in crate::broker) fn due_timers(&self, queue: &str) -> Option<Size> {
+    pub(crate) fn due_timers(&self, queue: &str) -> Option<Size> {
         self.due_timers.get(queue).copied()
     }
 
-    pub(in crate::broker) fn set_due_timers(&mut self, queue: &str, size: Option<Size>) {
+    pub(crate) fn set_due_timers(&mut self, queue: &str, size: Option<Size>) {
         match size {
             Some(size) => self.due_timers.insert(queue.into(), size),
             None => self.due_timers.remove(queue),
@@ -303,16 +299,16 @@ impl Backlogs {
     }
 
     /// By how much the due timers of a measured queue may exceed its limit.
-    pub(in crate::broker) fn timer_share(&mut self, queue: QueueId) -> &mut Size {
+    pub(crate) fn timer_share(&mut self, queue: QueueId) -> &mut Size {
         &mut self.queues.entry(queue).or_default().timer_share
     }
 
-    pub(in crate::broker) fn forget(&mut self, queue: QueueId) {
+    pub(crate) fn forget(&mut self, queue: QueueId) {
         self.queues.remove(&queue);
     }
 
     /// Notes that subscriptions end, which can shrink any backlog.
-    pub(in crate::broker) fn measure_again(&mut self) {
+    pub(crate) fn measure_again(&mut self) {
         self.queues.values_mut().for_each(|backlog| backlog.is_scanned = false);
     }
 
@@ -345,7 +341,7 @@ impl Backlogs {
         }
     }
 
-    pub(in crate::broker) fn reserved(&mut self, queue: &str) -> Size {
+    pub(crate) fn reserved(&mut self, queue: &str) -> Size {
         self.reservations.retain(|reservation| reservation.strong_count() > 0);
         let sizes =
             self.reservations.iter().filter_map(|reservation| reservation.upgrade()?.get(queue).copied());

@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 
+use comb_storage::types::Offset;
+
 use super::Size;
 use super::holders::Slowest;
-use crate::broker::state::consumers::Consumer;
-use crate::types::Offset;
+use crate::state::consumers::Consumer;
 
 #[derive(Debug, Default)]
 pub(super) struct Window {
@@ -22,16 +23,16 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(in crate::broker) fn size(&self) -> Size {
+    pub(crate) fn size(&self) -> Size {
         self.size
     }
 
-    pub(in crate::broker) fn end(&self) -> Offset {
+    pub(crate) fn end(&self) -> Offset {
         Offset(self.start.0 + self.size.messages)
     }
 
     /// Appends messages. They join the last chunk if it stays within `chunk_bytes`, which bounds memory.
-    pub(in crate::broker) fn extend(&mut self, more: Size, chunk_bytes: u64) {
+    pub(crate) fn extend(&mut self, more: Size, chunk_bytes: u64) {
         self.size = self.size + more;
         match self.chunks.back_mut() {
             Some(last) if last.bytes + more.bytes <= chunk_bytes => *last = *last + more,
@@ -40,7 +41,7 @@ impl Window {
     }
 
     /// The size of the messages before `offset`.
-    pub(in crate::broker::staging) fn size_before(&self, offset: Offset) -> Size {
+    pub(in crate::staging) fn size_before(&self, offset: Offset) -> Size {
         let (mut size, wanted) = (Size::default(), offset.0.saturating_sub(self.start.0));
         for chunk in &self.chunks {
             size = size + chunk.part(wanted - size.messages);
@@ -52,7 +53,7 @@ impl Window {
     }
 
     /// Moves the start. Moving it outside the window empties the window.
-    pub(in crate::broker::staging) fn start_at(&mut self, start: Offset) {
+    pub(in crate::staging) fn start_at(&mut self, start: Offset) {
         if !(self.start..self.end()).contains(&start) {
             *self = Window { start, ..Window::default() };
         }

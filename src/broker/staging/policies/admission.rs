@@ -3,30 +3,30 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use comb_storage::format::attribute::{ByQuota, Quota};
+use comb_storage::format::row::Space;
+use comb_storage::sorted::SortedMap;
 use smallvec::SmallVec;
 
 use super::{ActivePolicy, PolicyId, PolicyIds, owner_of};
-use crate::broker::protocol::BrokerError;
-use crate::broker::protocol::error::QuotaExceeded;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::format::attribute::policy_definition::{ByQuota, Quota};
-use crate::format::row::Space;
-use crate::sorted::SortedMap;
+use crate::protocol::BrokerError;
+use crate::protocol::error::QuotaExceeded;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
 
 /// A request that finishes a team's own messages may exceed its quotas by this fraction, so that pipelines can drain.
 const DRAIN_ALLOWANCE_DIVISOR: u64 = 10;
 
 /// What a request adds to each team.
 #[derive(Default)]
-pub(in crate::broker) struct Demand {
+pub(crate) struct Demand {
     growth: SmallVec<[(PolicyId, ByQuota<u64>); 2]>,
     /// The teams whose messages it finishes.
-    pub(in crate::broker) drained: PolicyIds,
+    pub(crate) drained: PolicyIds,
 }
 
 impl Demand {
-    pub(in crate::broker) fn add(&mut self, policies: &[PolicyId], quota: Quota, amount: u64) {
+    pub(crate) fn add(&mut self, policies: &[PolicyId], quota: Quota, amount: u64) {
         for team in policies {
             if !self.growth.iter().any(|(id, _)| id == team) {
                 self.growth.push((*team, ByQuota::default()));
@@ -41,7 +41,7 @@ impl Demand {
 
 /// Keeps admitted growth from other requests until it is dropped.
 #[derive(Debug)]
-pub(in crate::broker) struct QuotaHold(Arc<ByQuota<AtomicU64>>, ByQuota<u64>);
+pub(crate) struct QuotaHold(Arc<ByQuota<AtomicU64>>, ByQuota<u64>);
 
 impl Drop for QuotaHold {
     fn drop(&mut self) {
@@ -79,16 +79,16 @@ impl Staging<'_> {
         })
     }
 
-    pub(in crate::broker) fn fits_quotas(&self, demand: &Demand) -> bool {
+    pub(crate) fn fits_quotas(&self, demand: &Demand) -> bool {
         self.first_exceeded(demand).is_none()
     }
 
     /// Whether the request should yield until the usage of one of its teams is known.
-    pub(in crate::broker) fn awaits_measurement(&self, demand: &Demand) -> bool {
+    pub(crate) fn awaits_measurement(&self, demand: &Demand) -> bool {
         self.demanded(demand).any(|(_, team, _)| self.now < team.waits_until && team.is_measuring())
     }
 
-    pub(in crate::broker) fn admit_demand(&self, demand: &Demand) -> Result<(), BrokerError> {
+    pub(crate) fn admit_demand(&self, demand: &Demand) -> Result<(), BrokerError> {
         let Some((team, exceeded)) = self.first_exceeded(demand) else { return Ok(()) };
         team.rejections.set(team.rejections.get() + 1);
         team.last_rejection[exceeded.quota].set(Some(self.now));
@@ -96,7 +96,7 @@ impl Staging<'_> {
         Err(BrokerError::QuotaExceeded(Box::new(exceeded)))
     }
 
-    pub(in crate::broker) fn hold_quotas(&self, demand: &Demand) -> Vec<QuotaHold> {
+    pub(crate) fn hold_quotas(&self, demand: &Demand) -> Vec<QuotaHold> {
         let hold = |(_, team, growth): (_, &ActivePolicy, &ByQuota<u64>)| {
             for quota in Quota::ALL.into_iter().filter(|quota| growth[*quota] > 0) {
                 team.reserved[quota].fetch_add(growth[quota], Ordering::Relaxed);
@@ -107,14 +107,14 @@ impl Staging<'_> {
     }
 
     /// Admits a new queue of this name, or a new contract in it.
-    pub(in crate::broker) fn admit_one(&self, quota: Quota, queue: &str) -> Result<(), BrokerError> {
+    pub(crate) fn admit_one(&self, quota: Quota, queue: &str) -> Result<(), BrokerError> {
         let mut demand = Demand::default();
         demand.add(&self.policies.matching(queue), quota, 1);
         self.admit_demand(&demand)
     }
 
     /// Admits writes to distinct rows, each given as its key and its new memory size, which is 0 for a removal.
-    pub(in crate::broker) fn check_row_quotas<'k>(
+    pub(crate) fn check_row_quotas<'k>(
         &self,
         space: Space,
         writes: impl Iterator<Item = (&'k [u8], u64)>,

@@ -6,29 +6,26 @@
 //! Stored bytes are measured once, then raised by each run and lowered by retention. If the size of removed data is not
 //! in memory, the count stays too high until the queue is measured again.
 
-pub(in crate::broker) mod admission;
+pub(crate) mod admission;
 
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use comb_storage::format::attribute::{ByQuota, Field, Forced, OwnOptions, Owner, PolicyDefinition, Quota};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::row::Space;
+use comb_storage::format::timer;
+use comb_storage::meters::PolicyReport;
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{BacklogLimit, LogTime, Offset, PartitionId, QueueId, QueueOptions};
 use smallvec::SmallVec;
 
 use super::Staging;
 use crate::auth::QueueScope;
-use crate::broker::state::rows::namespace_of;
-use crate::broker::state::{Queue, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy_definition::{
-    ByQuota, Field, Forced, OwnOptions, PolicyDefinition, Quota,
-};
-use crate::format::delta::Delta;
-use crate::format::row::Space;
-use crate::format::timer;
-use crate::meters::quotas::PolicyReport;
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{BacklogLimit, LogTime, Offset, PartitionId, QueueId, QueueOptions};
+use crate::state::rows::namespace_of;
+use crate::state::{Queue, State};
 
 /// How long pushes wait for the first measurement of their team's stored bytes.
 const MEASUREMENT_WAIT_SECONDS: u64 = 2;
@@ -38,30 +35,30 @@ const ROWS_PER_STEP: usize = 4096;
 /// Compaction changes sizes without a record, so a measurement of this age counts as stale.
 const MEASUREMENT_LIFE_SECONDS: u64 = 600;
 
-pub(in crate::broker) type PolicyId = u64;
-pub(in crate::broker) type PolicyIds = SmallVec<[PolicyId; 2]>;
+pub(crate) type PolicyId = u64;
+pub(crate) type PolicyIds = SmallVec<[PolicyId; 2]>;
 
 /// A policy, ready for matching.
 #[derive(Clone)]
-pub(in crate::broker) struct Rule {
-    pub(in crate::broker) policy: Arc<PolicyDefinition>,
-    pub(in crate::broker) scope: QueueScope,
+pub(crate) struct Rule {
+    pub(crate) policy: Arc<PolicyDefinition>,
+    pub(crate) scope: QueueScope,
     /// Includes the implied options.
     forced: Forced,
 }
 
 impl Rule {
-    pub(in crate::broker) fn new(policy: PolicyDefinition) -> Rule {
+    pub(crate) fn new(policy: PolicyDefinition) -> Rule {
         let scope = QueueScope::new(&policy.patterns.iter().map(String::as_str).collect::<Vec<_>>());
         Rule { scope, forced: policy.forced.with_implied(), policy: Arc::new(policy) }
     }
 }
 
 /// The forced options of one queue, each with the rule that decides it.
-pub(in crate::broker) struct Forcing<'a>(SortedMap<&'static str, (&'static Field, &'a Rule)>);
+pub(crate) struct Forcing<'a>(SortedMap<&'static str, (&'static Field, &'a Rule)>);
 
 impl<'a> Forcing<'a> {
-    pub(in crate::broker) fn new(rules: impl Iterator<Item = &'a Rule>, queue: &str) -> Forcing<'a> {
+    pub(crate) fn new(rules: impl Iterator<Item = &'a Rule>, queue: &str) -> Forcing<'a> {
         let mut rules: Vec<_> = rules.filter(|rule| rule.scope.contains(queue)).collect();
         rules.shared_sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
         let mut fields = SortedMap::new();
@@ -74,19 +71,19 @@ impl<'a> Forcing<'a> {
     }
 
     /// Each forced option, and the name of its policy.
-    pub(in crate::broker) fn fields(&self) -> impl Iterator<Item = (&'static Field, &str)> {
+    pub(crate) fn fields(&self) -> impl Iterator<Item = (&'static Field, &str)> {
         self.0.values().map(|(field, rule)| (*field, rule.policy.name.as_str()))
     }
 
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(in crate::broker) fn contains(&self, option: &str) -> bool {
+    pub(crate) fn contains(&self, option: &str) -> bool {
         self.0.contains_key(option)
     }
 
-    pub(in crate::broker) fn over(&self, mut options: QueueOptions) -> QueueOptions {
+    pub(crate) fn over(&self, mut options: QueueOptions) -> QueueOptions {
         let enables =
             self.0.get("retentionEnabled").is_some_and(|(_, rule)| rule.forced.values.retention_enabled);
         if enables && !options.retention_enabled {
@@ -166,35 +163,35 @@ struct Member {
 }
 
 #[derive(Default)]
-pub(in crate::broker) struct Policies {
+pub(crate) struct Policies {
     policies: SortedMap<PolicyId, ActivePolicy>,
     members: SortedMap<QueueId, Member>,
     /// Queues whose stored options may differ from the forced ones.
-    pub(in crate::broker) unenforced: SortedSet<QueueId>,
+    pub(crate) unenforced: SortedSet<QueueId>,
     to_measure: SortedSet<QueueId>,
     measurement: Option<Measurement>,
 }
 
 impl Policies {
     #[inline]
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.policies.is_empty()
     }
 
-    pub(in crate::broker) fn rules(&self) -> impl Iterator<Item = &Rule> {
+    pub(crate) fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.policies.values().map(|team| &team.rule)
     }
 
-    pub(in crate::broker) fn forcing(&self, queue: &str) -> Forcing<'_> {
+    pub(crate) fn forcing(&self, queue: &str) -> Forcing<'_> {
         Forcing::new(self.rules(), queue)
     }
 
-    pub(in crate::broker) fn of_queue(&self, queue: QueueId) -> &[PolicyId] {
+    pub(crate) fn of_queue(&self, queue: QueueId) -> &[PolicyId] {
         self.members.get(&queue).map_or(&[], |member| &member.policies)
     }
 
     /// The teams of a queue that need not exist.
-    pub(in crate::broker) fn matching(&self, name: &str) -> PolicyIds {
+    pub(crate) fn matching(&self, name: &str) -> PolicyIds {
         self.policies.iter().filter(|(_, team)| team.rule.scope.contains(name)).map(|(id, _)| *id).collect()
     }
 
@@ -259,7 +256,7 @@ impl Policies {
     }
 
     /// The usage of every team, by name.
-    pub(in crate::broker) fn reports(&self, state: &State, now: LogTime) -> Vec<PolicyReport> {
+    pub(crate) fn reports(&self, state: &State, now: LogTime) -> Vec<PolicyReport> {
         let contracts = self.contracts(state);
         let report = |(id, team): (&PolicyId, &ActivePolicy)| {
             let (mut used, mut is_rejecting) = (team.used, ByQuota::default());
@@ -277,7 +274,7 @@ impl Policies {
     }
 
     /// Whether a new team's first measurement is still worth waiting for.
-    pub(in crate::broker) fn is_starting(&self, now: LogTime) -> bool {
+    pub(crate) fn is_starting(&self, now: LogTime) -> bool {
         self.policies.values().any(|team| team.is_measuring() && now < team.waits_until)
     }
 
@@ -305,7 +302,7 @@ impl Policies {
     }
 
     #[inline]
-    pub(in crate::broker::staging) fn count_run(&mut self, queue: QueueId, bytes: u64) {
+    pub(in crate::staging) fn count_run(&mut self, queue: QueueId, bytes: u64) {
         if !self.is_empty() {
             self.resize(queue, bytes, Some(0));
         }
@@ -313,7 +310,7 @@ impl Policies {
 
     /// `None` if the record changes no usage.
     #[inline]
-    pub(in crate::broker::staging) fn before(&self, state: &State, delta: &Delta<'_>) -> Option<Before> {
+    pub(in crate::staging) fn before(&self, state: &State, delta: &Delta<'_>) -> Option<Before> {
         if self.is_empty() {
             return None;
         }
@@ -339,7 +336,7 @@ impl Policies {
         Some(Before { queue, head_bytes: None })
     }
 
-    pub(in crate::broker::staging) fn after(
+    pub(in crate::staging) fn after(
         &mut self,
         state: &State,
         now: LogTime,
@@ -367,13 +364,7 @@ impl Policies {
     }
 
     /// Call before a row is replaced by one that takes `bytes`, or is removed.
-    pub(in crate::broker::staging) fn count_row(
-        &mut self,
-        state: &State,
-        space: Space,
-        key: &[u8],
-        bytes: u64,
-    ) {
+    pub(in crate::staging) fn count_row(&mut self, state: &State, space: Space, key: &[u8], bytes: u64) {
         if self.is_empty() {
             return;
         }
@@ -388,7 +379,7 @@ impl Policies {
     }
 
     /// Counts some rows of a new team. Returns whether there were any to count.
-    pub(in crate::broker) fn scan_rows(&mut self, state: &State) -> bool {
+    pub(crate) fn scan_rows(&mut self, state: &State) -> bool {
         self.policies
             .values_mut()
             .find(|team| !team.scans.is_empty())
@@ -397,12 +388,12 @@ impl Policies {
     }
 
     /// Asks for current numbers of every team.
-    pub(in crate::broker) fn watch(&self) {
+    pub(crate) fn watch(&self) {
         self.policies.values().for_each(|team| team.is_watched.set(true));
     }
 
     /// Schedules the measurement of queues whose count may be too high, if that matters.
-    pub(in crate::broker) fn schedule_stale(&mut self, now: LogTime) {
+    pub(crate) fn schedule_stale(&mut self, now: LogTime) {
         let wanting = self.policies.iter().filter_map(|(id, team)| {
             let is_watched = team.is_watched.take();
             (team.used[Quota::StoredBytes] > team.limit(Quota::StoredBytes)? / 4 * 3 || is_watched)
@@ -421,18 +412,18 @@ impl Policies {
         }
     }
 
-    pub(in crate::broker) fn needs_measurement(&self) -> bool {
+    pub(crate) fn needs_measurement(&self) -> bool {
         !self.to_measure.is_empty()
     }
 
     /// The next queue to measure.
-    pub(in crate::broker) fn begin_measurement(&mut self) -> Option<QueueId> {
+    pub(crate) fn begin_measurement(&mut self) -> Option<QueueId> {
         let queue = self.to_measure.pop_first()?;
         self.measurement = Some(Measurement { queue, appended: 0, has_changed: false });
         Some(queue)
     }
 
-    pub(in crate::broker) fn finish_measurement(&mut self, bytes: u64, now: LogTime, rest_us: u64) {
+    pub(crate) fn finish_measurement(&mut self, bytes: u64, now: LogTime, rest_us: u64) {
         let Some(Measurement { queue, appended, has_changed }) = self.measurement.take() else { return };
         self.update(queue, |member| {
             // The survey saw an unknown part of what was appended while it ran.
@@ -448,7 +439,7 @@ impl Policies {
 
 impl Staging<'_> {
     /// Loads the recovered policies. It runs after `open_encryption`, before the first request.
-    pub(in crate::broker) fn open_policies(&mut self) {
+    pub(crate) fn open_policies(&mut self) {
         for (_, policy) in self.state.attributes().of::<PolicyDefinition>(Owner::Log) {
             self.policies.add(self.state, self.now, Rule::new(policy.clone()));
         }
@@ -462,7 +453,7 @@ impl Staging<'_> {
     }
 
     /// Stages a policy or its removal. The caller has checked `Journal::fits`.
-    pub(in crate::broker) fn set_policy_definition(&mut self, name: &str, rule: Option<Rule>) {
+    pub(crate) fn set_policy_definition(&mut self, name: &str, rule: Option<Rule>) {
         let old =
             self.policies.policies.iter().find(|(_, team)| team.rule.policy.name == name).map(|(id, _)| *id);
         match rule {
@@ -530,7 +521,7 @@ struct Measurement {
 }
 
 /// What must be known of a record's queue before the record is applied.
-pub(in crate::broker::staging) struct Before {
+pub(in crate::staging) struct Before {
     queue: QueueId,
     head_bytes: Option<u64>,
 }

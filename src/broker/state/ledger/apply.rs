@@ -5,21 +5,20 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::alike::Batch;
+use comb_storage::format::attribute::{AttributeRecord, ContractOptions, ContractVersion, Key};
+use comb_storage::format::ledger::{ContractDef, LedgerDelta, Operation, Place, Settlement};
+use comb_storage::types::{GroupId, Offset, PartitionId, WallTime};
+
 use super::rows::Row;
 use super::tables::Marks;
 use super::{Ledger, acknowledge};
-use crate::broker::state::{State, Touched, impossible};
-use crate::engine::machine::Impossible;
-use crate::format::alike::Batch;
-use crate::format::attribute::catalog::ContractVersion;
-use crate::format::attribute::contract_options::ContractOptions;
-use crate::format::attribute::{AttributeRecord, Key};
-use crate::format::ledger::{ContractDef, LedgerDelta, Operation, Place, Settlement};
-use crate::types::{GroupId, Offset, PartitionId, WallTime};
+use crate::state::{State, Touched, impossible};
 
 impl State {
     /// Applies a record of the ledger. Operations may outlive their groups and queues, so nothing is asked of those.
-    pub(in crate::broker::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
+    pub(in crate::state) fn apply_ledger(&mut self, delta: &LedgerDelta) -> Result<(), Impossible> {
         match delta {
             LedgerDelta::Operation(_) | LedgerDelta::Alike(_) => {
                 self.apply_operations(delta.operations());
@@ -73,7 +72,7 @@ impl State {
     /// A contract is stored in up to three records, which a checkpoint and the log deliver in different orders. Whichever
     /// comes last, the ledger and every `ContractVersion` end up with the whole contract.
     #[inline]
-    pub(in crate::broker::state) fn complete_contract(&mut self, record: &AttributeRecord) {
+    pub(in crate::state) fn complete_contract(&mut self, record: &AttributeRecord) {
         if let Some(version) = record.value::<ContractVersion>() {
             self.complete_version(record.key(), version.clone());
         } else if record.value::<ContractOptions>().is_some() {
@@ -106,7 +105,7 @@ impl State {
     }
 
     /// Applies the record of a batch.
-    pub(in crate::broker) fn apply_batch(&mut self, batch: Batch) {
+    pub(crate) fn apply_batch(&mut self, batch: Batch) {
         // The members have the same times, and their messages the same cursor.
         self.note_change(&batch.first);
         self.ledger.apply_batch(batch);
@@ -128,12 +127,7 @@ fn is_plain(operation: &Operation) -> bool {
 
 impl Ledger {
     /// The complete batch whose first member is this message.
-    pub(in crate::broker) fn batch_at(
-        &self,
-        group: GroupId,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Option<&Batch> {
+    pub(crate) fn batch_at(&self, group: GroupId, partition: PartitionId, offset: Offset) -> Option<&Batch> {
         Some(self.operations.batch_from(self.tables.places.row(&(group, partition, offset))?)?.0)
     }
 

@@ -2,29 +2,30 @@
 
 use std::collections::BTreeMap;
 
+use comb_storage::format::ledger::{Delivery, Operation};
+use comb_storage::types::{GroupId, OperationId};
+
 use super::Ledger;
-use crate::broker::state::State;
-use crate::format::ledger::{Delivery, Operation};
-use crate::types::{GroupId, OperationId};
+use crate::state::State;
 
 /// Messages of one operation that are handled in one step.
-pub(in crate::broker) const MESSAGES_PER_SLICE: usize = 128;
+pub(crate) const MESSAGES_PER_SLICE: usize = 128;
 
 /// Whether an operation has too many messages to handle in one step.
-pub(in crate::broker) fn is_wide(operation: &Operation) -> bool {
+pub(crate) fn is_wide(operation: &Operation) -> bool {
     operation.deliveries.len() > MESSAGES_PER_SLICE
 }
 
 /// Wide operations whose last change has not reached all partitions, each with its next list position.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Fanout(BTreeMap<OperationId, usize>);
+pub(crate) struct Fanout(BTreeMap<OperationId, usize>);
 
 impl Fanout {
-    pub(in crate::broker) fn first(&self) -> Option<OperationId> {
+    pub(crate) fn first(&self) -> Option<OperationId> {
         self.0.keys().next().copied()
     }
 
-    pub(in crate::broker) fn contains(&self, id: OperationId) -> bool {
+    pub(crate) fn contains(&self, id: OperationId) -> bool {
         self.0.contains_key(&id)
     }
 
@@ -36,14 +37,14 @@ impl Fanout {
         self.0.insert(id, 0);
     }
 
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
 impl State {
     /// Advances the fan-out of an operation by one delivery, and ends it after the last.
-    pub(in crate::broker) fn next_in_fanout(&mut self, id: OperationId) -> Option<(GroupId, Delivery)> {
+    pub(crate) fn next_in_fanout(&mut self, id: OperationId) -> Option<(GroupId, Delivery)> {
         let Ledger { fanout, operations, .. } = &mut self.ledger;
         let position = fanout.0.get_mut(&id)?;
         let next =

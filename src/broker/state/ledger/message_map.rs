@@ -6,8 +6,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
+use comb_storage::types::Offset;
+
 use super::places::MessageKey;
-use crate::types::Offset;
 
 /// Offsets per block. It bounds the cost of an insertion out of order.
 const BLOCK_OFFSETS: u64 = 256;
@@ -89,9 +90,10 @@ impl<V: Copy> MessageMap<V> {
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::io::sim::Chance;
+    use comb_storage::types::{GroupId, PartitionId};
+
     use super::*;
-    use crate::io::sim::Chance;
-    use crate::types::{GroupId, PartitionId};
 
     fn key(random: &mut Chance) -> MessageKey {
         // Both sides of a block boundary, and both ends of the offsets.

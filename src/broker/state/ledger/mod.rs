@@ -8,9 +8,9 @@
 //! Must not: decide anything.
 
 mod apply;
-pub(in crate::broker) mod fanout;
+pub(crate) mod fanout;
 mod message_map;
-pub(in crate::broker) mod places;
+pub(crate) mod places;
 pub(crate) mod report;
 pub(crate) mod rows;
 mod settled;
@@ -21,24 +21,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use comb_storage::format::contract::Contract;
+use comb_storage::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::{
+    GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
+};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use self::fanout::{Fanout, is_wide};
 use self::places::Places;
 use self::rows::{Row, Rows};
-pub(in crate::broker) use self::tables::unresolved_since;
+pub(crate) use self::tables::unresolved_since;
 use self::tables::{Marks, OpenRows, Tables};
 use self::unresolved::Originals;
 use super::{Partition, Table, Touched};
-use crate::broker::operation::steps::{self, Standing};
-use crate::broker::operation::{budget, failure_step};
-use crate::format::contract::Contract;
-use crate::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
-use crate::sorted::SharedSort as _;
-use crate::types::{
-    GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
-};
+use crate::operation::steps::{self, Standing};
+use crate::operation::{budget, failure_step};
 
 /// Versions of one contract that are remembered. A reopened operation of an older one is judged by the oldest of them.
 const VERSIONS_MAX: usize = 64;
@@ -51,7 +51,7 @@ pub struct Bound {
 }
 
 /// The options of the nameless queue that keeps settled operations for so long.
-pub(in crate::broker) fn archive_options(horizon_seconds: u32) -> QueueOptions {
+pub(crate) fn archive_options(horizon_seconds: u32) -> QueueOptions {
     QueueOptions {
         retention_enabled: true,
         retention_seconds: horizon_seconds,
@@ -76,7 +76,7 @@ pub struct Ledger {
     /// Operations in memory.
     pub operations: Rows,
     tables: Tables,
-    pub(in crate::broker) fanout: Fanout,
+    pub(crate) fanout: Fanout,
     pub(super) originals: Originals,
     /// How leases were extended, for as long as they live.
     pub uses: BTreeMap<LeaseId, LeaseUse>,
@@ -133,7 +133,7 @@ fn touch<'a>(group: GroupId, deliveries: impl Iterator<Item = &'a Delivery>, tou
 
 /// From when on memory need not have a settled operation. One that was given up keeps its message in the lane from being
 /// delivered, for as long as somebody may open it again.
-pub(in crate::broker) fn rests_from(operation: &Operation) -> WallTime {
+pub(crate) fn rests_from(operation: &Operation) -> WallTime {
     let settled = operation.times.settled;
     match operation.settlement == Settlement::Terminal && operation.lane.is_some() {
         true => WallTime(settled.0 + u64::from(operation.horizon_seconds) * 1_000_000),
@@ -158,12 +158,12 @@ impl Ledger {
 
     /// The contract that an operation runs under.
     #[must_use]
-    pub fn contract_of(&self, operation: &Operation) -> Option<&Arc<Contract>> {
+    pub(crate) fn contract_of(&self, operation: &Operation) -> Option<&Arc<Contract>> {
         self.version_of(operation).map(|def| &def.contract)
     }
 
     /// The version of its group's contract that an operation runs under.
-    pub(in crate::broker) fn version_of(&self, operation: &Operation) -> Option<&ContractDef> {
+    pub(crate) fn version_of(&self, operation: &Operation) -> Option<&ContractDef> {
         let versions = &self.contracts.get(&operation.group)?.versions;
         // Versions begin anew with a contract that was deleted, and with a group.
         let known = versions.range(operation.version..).next().or_else(|| versions.last_key_value());
@@ -171,7 +171,7 @@ impl Ledger {
     }
 
     /// The version that another one would displace from a group's contract, if an open operation runs under it.
-    pub(in crate::broker) fn displaced_version(&self, group: GroupId) -> Option<u32> {
+    pub(crate) fn displaced_version(&self, group: GroupId) -> Option<u32> {
         let versions = &self.contract(group)?.versions;
         let oldest = *versions.keys().next().filter(|_| versions.len() >= VERSIONS_MAX)?;
         self.all_open(group).any(|operation| operation.version == oldest).then_some(oldest)
@@ -184,14 +184,14 @@ impl Ledger {
     }
 
     /// Like `open`, with the terminated operations that await their failure step.
-    pub(in crate::broker) fn unfinished(&self, group: GroupId) -> u64 {
+    pub(crate) fn unfinished(&self, group: GroupId) -> u64 {
         let is_failed = |known: &Operation| known.group == group && known.settlement == Settlement::Terminal;
         self.open(group)
             + self.uncommitted_after(Default::default()).filter(|(_, known)| is_failed(known)).count() as u64
     }
 
     /// The operations that `open` counts.
-    pub fn all_open(&self, group: GroupId) -> impl Iterator<Item = &Arc<Operation>> {
+    pub(crate) fn all_open(&self, group: GroupId) -> impl Iterator<Item = &Arc<Operation>> {
         self.tables.open.of(group).iter().filter_map(|row| self.operations.at(*row))
     }
 
@@ -207,7 +207,7 @@ impl Ledger {
     }
 
     /// Continues `unknown` after one of its entries.
-    pub(in crate::broker) fn unknown_after(
+    pub(crate) fn unknown_after(
         &self,
         last: (WallTime, OperationId),
     ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
@@ -215,7 +215,7 @@ impl Ledger {
     }
 
     /// Like `unknown_after`, for the operations that await their local commit or failure step.
-    pub(in crate::broker) fn uncommitted_after(
+    pub(crate) fn uncommitted_after(
         &self,
         last: (WallTime, OperationId),
     ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
@@ -237,12 +237,12 @@ impl Ledger {
         self.operations.at(self.tables.places.row(&(group, partition, offset))?)
     }
 
-    pub(in crate::broker) fn places(&self) -> &Places {
+    pub(crate) fn places(&self) -> &Places {
         &self.tables.places
     }
 
     /// The list entry of a message, found through the index.
-    pub(in crate::broker) fn delivery<'a>(
+    pub(crate) fn delivery<'a>(
         &self,
         operation: &'a Operation,
         partition: PartitionId,
@@ -252,12 +252,7 @@ impl Ledger {
     }
 
     /// What became of a message of this operation.
-    pub(in crate::broker) fn place_of(
-        &self,
-        operation: &Operation,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Place {
+    pub(crate) fn place_of(&self, operation: &Operation, partition: PartitionId, offset: Offset) -> Place {
         self.delivery(operation, partition, offset).map_or(Place::Waiting, |delivery| delivery.place)
     }
 
@@ -276,20 +271,20 @@ impl Ledger {
 
     /// The last message of a partition whose acknowledgement waits for one below it.
     #[must_use]
-    pub fn last_intended(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
+    pub(crate) fn last_intended(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
         let all = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
         self.tables.places.intended().range(all).next_back().map(|(.., offset)| *offset)
     }
 
     /// The lanes of a group's operations.
-    pub fn lanes_of(&self, group: GroupId) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn lanes_of(&self, group: GroupId) -> impl Iterator<Item = PartitionId> {
         let all = (group, SmolStr::default(), PartitionId(0))
             ..(GroupId(group.0 + 1), SmolStr::default(), PartitionId(0));
         self.lanes.range(all).map(|(.., lane)| *lane)
     }
 
     /// Those that hold messages of partitions of this name.
-    pub fn lanes_named(&self, group: GroupId, name: &str) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn lanes_named(&self, group: GroupId, name: &str) -> impl Iterator<Item = PartitionId> {
         let name = SmolStr::new(name);
         let all = (group, name.clone(), PartitionId(0))..=(group, name, PartitionId(u64::MAX));
         self.lanes.range(all).map(|(.., lane)| *lane)
@@ -298,7 +293,7 @@ impl Ledger {
     /// Whether the message that a group wants next waits for a person's word, or for whoever works on its operation without
     /// it. In a lane also where it was given up, or needs nobody any more.
     #[must_use]
-    pub fn holds_up(&self, group: GroupId, partition: &Partition, next: Offset) -> bool {
+    pub(crate) fn holds_up(&self, group: GroupId, partition: &Partition, next: Offset) -> bool {
         self.at(group, partition.id, next).is_some_and(|operation| {
             let standing = Standing::of(operation);
             (matches!(standing, Standing::AttemptOpen | Standing::Indeterminate)
@@ -311,7 +306,7 @@ impl Ledger {
     }
 
     /// Whether the broker has yet to send this message along the terminal route.
-    pub(in crate::broker) fn awaits_routing(
+    pub(crate) fn awaits_routing(
         &self,
         operation: &Operation,
         partition: PartitionId,
@@ -323,7 +318,7 @@ impl Ledger {
 
     /// The first message of a partition whose operation is not settled, or awaits its failure step.
     #[must_use]
-    pub fn first_open(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
+    pub(crate) fn first_open(&self, group: GroupId, partition: PartitionId) -> Option<Offset> {
         let mut all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
         all.find(|(_, known)| !Standing::of(known).is_settled() || failure_step::is_awaited(known))
             .map(|(offset, _)| offset)
@@ -331,12 +326,12 @@ impl Ledger {
 
     /// The unfinished claim that ends first.
     #[must_use]
-    pub fn next_claim(&self) -> Option<(LogTime, OperationId)> {
+    pub(crate) fn next_claim(&self) -> Option<(LogTime, OperationId)> {
         self.tables.claimed.first().copied()
     }
 
     /// Settled operations behind this one, the one that was settled first in front.
-    pub fn settled_after(
+    pub(crate) fn settled_after(
         &self,
         key: (WallTime, OperationId),
     ) -> impl Iterator<Item = (WallTime, &Arc<Operation>)> {
@@ -344,7 +339,7 @@ impl Ledger {
     }
 
     /// Like `settled_after`, with the key and the row of each.
-    pub(in crate::broker) fn settled_rows_after(
+    pub(crate) fn settled_rows_after(
         &self,
         key: (WallTime, OperationId),
     ) -> impl Iterator<Item = ((WallTime, OperationId), Row)> {
@@ -352,7 +347,7 @@ impl Ledger {
     }
 
     /// The operations in memory that conflict with this one.
-    pub(in crate::broker) fn conflicts(&self, first: OperationId) -> impl Iterator<Item = OperationId> {
+    pub(crate) fn conflicts(&self, first: OperationId) -> impl Iterator<Item = OperationId> {
         self.tables
             .conflicts
             .range((first, OperationId(0))..=(first, OperationId(u128::MAX)))
@@ -361,7 +356,7 @@ impl Ledger {
 
     /// How many settled operations are in memory.
     #[must_use]
-    pub fn settled_len(&self) -> usize {
+    pub(crate) fn settled_len(&self) -> usize {
         self.tables.settled.len()
     }
 
@@ -397,7 +392,7 @@ impl Ledger {
     }
 
     /// The operations that the end of a lease over a partition changes.
-    pub(in crate::broker) fn ending_with(
+    pub(crate) fn ending_with(
         &self,
         (partition, group): (PartitionId, GroupId),
         lease: LeaseId,

@@ -5,12 +5,12 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
+use comb_storage::format::ledger::{Delivery, Operation, Place, Settlement};
+use comb_storage::types::{GroupId, LeaseId, Offset, PartitionId};
 use hashbrown::HashMap;
 
 use super::message_map::MessageMap;
 use super::rows::Row;
-use crate::format::ledger::{Delivery, Operation, Place, Settlement};
-use crate::types::{GroupId, LeaseId, Offset, PartitionId};
 
 /// Lists up to this length are searched directly.
 const SHORT_LIST: usize = 32;
@@ -19,12 +19,12 @@ const SHORT_LIST: usize = 32;
 const PASSED_MAX: usize = 16;
 
 /// A message as one consumer group sees it.
-pub(in crate::broker) type MessageKey = (GroupId, PartitionId, Offset);
+pub(crate) type MessageKey = (GroupId, PartitionId, Offset);
 
 #[cfg(test)]
 thread_local! {
     /// List entries searched or reindexed on this thread, for tests that bound work.
-    pub(in crate::broker) static VISITED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub(crate) static VISITED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 fn visit(_entries: usize) {
@@ -33,11 +33,7 @@ fn visit(_entries: usize) {
 }
 
 /// Finds a message in the list by linear search.
-pub(in crate::broker) fn search(
-    operation: &Operation,
-    partition: PartitionId,
-    offset: Offset,
-) -> Option<usize> {
+pub(crate) fn search(operation: &Operation, partition: PartitionId, offset: Offset) -> Option<usize> {
     visit(operation.deliveries.len());
     operation.deliveries.iter().position(|known| (known.partition, known.offset) == (partition, offset))
 }
@@ -55,7 +51,7 @@ pub(super) fn differing<'a>(
 
 /// Messages that a cursor has yet to pass.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Places {
+pub(crate) struct Places {
     /// The operation's row and the position in its list.
     entries: MessageMap<(Row, u32)>,
     /// Messages whose acknowledgement waits for an earlier message.
@@ -63,12 +59,12 @@ pub(in crate::broker) struct Places {
 }
 
 impl Places {
-    pub(in crate::broker) fn row(&self, key: &MessageKey) -> Option<Row> {
+    pub(crate) fn row(&self, key: &MessageKey) -> Option<Row> {
         self.entries.get(key).map(|(row, _)| row)
     }
 
     /// Each message of a range with its row and list position.
-    pub(in crate::broker) fn range(
+    pub(crate) fn range(
         &self,
         keys: RangeInclusive<MessageKey>,
     ) -> impl Iterator<Item = (MessageKey, Row, usize)> {
@@ -91,12 +87,12 @@ impl Places {
         removed
     }
 
-    pub(in crate::broker) fn intended(&self) -> &BTreeSet<MessageKey> {
+    pub(crate) fn intended(&self) -> &BTreeSet<MessageKey> {
         &self.intended
     }
 
     /// The position of a message in the list of `operation`, which may be a modified copy of the indexed one.
-    pub(in crate::broker) fn position(
+    pub(crate) fn position(
         &self,
         operation: &Operation,
         partition: PartitionId,
@@ -115,12 +111,7 @@ impl Places {
 
     /// Reindexes the entries that differ between two versions of an operation.
     #[inline(always)]
-    pub(in crate::broker) fn update(
-        &mut self,
-        row: Row,
-        before: Option<&Operation>,
-        after: Option<&Operation>,
-    ) {
+    pub(crate) fn update(&mut self, row: Row, before: Option<&Operation>, after: Option<&Operation>) {
         let is_intended = |operation: &Operation| operation.settlement == Settlement::Intended;
         let shared = |operation: &Operation| (operation.group, is_intended(operation));
         let comparable = before.map(shared) == after.map(shared);
@@ -150,14 +141,14 @@ impl Places {
         self.entries.insert(key, (row, 0));
     }
 
-    pub(in crate::broker) fn remove(&mut self, key: &MessageKey) {
+    pub(crate) fn remove(&mut self, key: &MessageKey) {
         visit(1);
         self.entries.remove(key);
         self.intended.remove(key);
     }
 
     /// The operation's acknowledgement no longer waits.
-    pub(in crate::broker::state) fn clear_intended(&mut self, operation: &Operation) {
+    pub(in crate::state) fn clear_intended(&mut self, operation: &Operation) {
         visit(operation.deliveries.len());
         for delivery in operation.deliveries.iter().filter(|known| known.place != Place::Passed) {
             self.intended.remove(&(operation.group, delivery.partition, delivery.offset));
@@ -167,14 +158,14 @@ impl Places {
 
 /// The passed messages of one operation, which `Places` does not index. Built once per admission.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct PassedMessages {
+pub(crate) struct PassedMessages {
     positions: HashMap<(PartitionId, Offset), usize>,
     /// Positions that a new message may take. The first entry is kept: it names the original message.
     reusable: VecDeque<usize>,
 }
 
 impl PassedMessages {
-    pub(in crate::broker) fn of(operation: &Operation) -> PassedMessages {
+    pub(crate) fn of(operation: &Operation) -> PassedMessages {
         let mut passed = PassedMessages::default();
         for (at, known) in operation.deliveries.iter().enumerate() {
             if known.place == Place::Passed {
@@ -186,7 +177,7 @@ impl PassedMessages {
     }
 
     /// The position of a message, whether it was passed or not.
-    pub(in crate::broker) fn position(
+    pub(crate) fn position(
         &self,
         places: &Places,
         operation: &Operation,
@@ -200,12 +191,12 @@ impl PassedMessages {
     }
 
     /// Whether a new message takes the position of a passed one, so that the list does not grow.
-    pub(in crate::broker) fn has_spare(&self) -> bool {
+    pub(crate) fn has_spare(&self) -> bool {
         self.positions.len() >= PASSED_MAX
     }
 
     /// Records a delivery. `at` is the message's position if it was delivered before.
-    pub(in crate::broker) fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         operation: &mut Operation,
         at: Option<usize>,

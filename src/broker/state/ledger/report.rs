@@ -4,14 +4,13 @@
 
 use std::sync::Arc;
 
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::OperationView;
-use crate::broker::state::{DeadLetter, State};
-use crate::format::attribute::Owner;
-use crate::format::attribute::catalog::{ContractVersion, HistorySince};
-use crate::format::attribute::contract_options::IdOrigin;
-use crate::format::ledger::{ContractDef, Delivery, Effect, Operation};
-use crate::types::{GroupId, QueueId, WallTime};
+use comb_storage::format::attribute::{ContractVersion, HistorySince, IdOrigin, Owner};
+use comb_storage::format::ledger::{ContractDef, Delivery, Effect, Operation};
+use comb_storage::types::{GroupId, QueueId, WallTime};
+
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::OperationView;
+use crate::state::{DeadLetter, State};
 
 /// Maximum number of messages, and of dead letters, that an operation links to.
 const LINKS_MAX: usize = 16;
@@ -22,26 +21,26 @@ pub struct OperationReport {
     /// The operation.
     pub view: OperationView,
     /// `None` if that version is not retained.
-    pub(crate) cited: Option<RetainedVersion>,
+    pub cited: Option<RetainedVersion>,
     /// Earlier events were handled by a version of Comb that recorded less.
-    pub(crate) history_since: WallTime,
-    pub(crate) letters: Vec<DeadLetter>,
+    pub history_since: WallTime,
+    pub letters: Vec<DeadLetter>,
 }
 
 /// The first message of an operation and its last ones.
-pub(in crate::broker) fn linked_deliveries(operation: &Operation) -> impl Iterator<Item = &Delivery> {
+pub(crate) fn linked_deliveries(operation: &Operation) -> impl Iterator<Item = &Delivery> {
     let all = &operation.deliveries;
     all.iter().take(1).chain(all.iter().skip(1 + all.len().saturating_sub(LINKS_MAX)))
 }
 
 /// Everything that is stored about one version of a contract.
 #[derive(Clone, Debug)]
-pub(crate) struct RetainedVersion {
-    pub(crate) queue_id: QueueId,
-    pub(crate) queue: Arc<str>,
-    pub(crate) group: Arc<str>,
-    pub(crate) def: ContractDef,
-    pub(crate) origin: IdOrigin,
+pub struct RetainedVersion {
+    pub queue_id: QueueId,
+    pub queue: Arc<str>,
+    pub group: Arc<str>,
+    pub def: ContractDef,
+    pub origin: IdOrigin,
 }
 
 impl State {
@@ -76,7 +75,7 @@ impl State {
     }
 
     /// The contract versions of a queue that took effect between two times, oldest first.
-    pub(in crate::broker) fn versions(
+    pub(crate) fn versions(
         &self,
         queue: QueueId,
         from: WallTime,
@@ -87,11 +86,7 @@ impl State {
     }
 
     /// The version that was created at this time.
-    pub(in crate::broker) fn contract_version(
-        &self,
-        queue: QueueId,
-        changed: WallTime,
-    ) -> Option<&ContractVersion> {
+    pub(crate) fn contract_version(&self, queue: QueueId, changed: WallTime) -> Option<&ContractVersion> {
         self.versions(queue, changed, WallTime(u64::MAX)).find(|version| version.def.changed == changed)
     }
 
@@ -102,7 +97,7 @@ impl State {
     }
 
     /// The version under which an operation was received. Its number alone is ambiguous, because a new contract starts at 1.
-    pub(in crate::broker) fn cited_version(&self, operation: &Operation) -> Option<&ContractVersion> {
+    pub(crate) fn cited_version(&self, operation: &Operation) -> Option<&ContractVersion> {
         if let Some(cited) = operation.origin.cited_version {
             return self.contract_version(cited.queue, cited.changed);
         }
@@ -146,7 +141,7 @@ impl State {
         }
     }
 
-    pub(in crate::broker) fn id_origin(&self, version: &ContractVersion) -> IdOrigin {
+    pub(crate) fn id_origin(&self, version: &ContractVersion) -> IdOrigin {
         let stored = self.attributes.get(version.first_key());
         stored
             .cloned()
@@ -154,13 +149,12 @@ impl State {
     }
 
     /// The name of the group in its provider keys.
-    #[cfg(feature = "unstable")]
     pub fn provider_group(&self, group: GroupId) -> Option<Arc<str>> {
         Some(self.id_origin(self.current_version(group)?).group)
     }
 
     /// Adds what is stored beside a version.
-    pub(in crate::broker) fn retained(&self, version: &ContractVersion) -> RetainedVersion {
+    pub(crate) fn retained(&self, version: &ContractVersion) -> RetainedVersion {
         RetainedVersion {
             queue_id: version.queue_id,
             queue: Arc::clone(&version.queue),
@@ -171,16 +165,13 @@ impl State {
     }
 
     /// The retained versions of all queues that have had this name, oldest first.
-    pub(in crate::broker) fn versions_in(
-        &self,
-        queue: &str,
-    ) -> impl DoubleEndedIterator<Item = &ContractVersion> {
+    pub(crate) fn versions_in(&self, queue: &str) -> impl DoubleEndedIterator<Item = &ContractVersion> {
         let all = self.attributes.of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
         all.filter(move |version| *version.queue == *queue)
     }
 
     /// The current version of a group's contract.
-    pub(in crate::broker) fn current_version(&self, group: GroupId) -> Option<&ContractVersion> {
+    pub(crate) fn current_version(&self, group: GroupId) -> Option<&ContractVersion> {
         let changed = self.ledger.current(group)?.changed;
         self.contract_version(self.groups.get(&group)?.queue, changed)
     }

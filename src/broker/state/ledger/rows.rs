@@ -8,15 +8,14 @@
 
 use std::sync::{Arc, OnceLock};
 
+use comb_storage::format::alike::{AlikeMember, Batch, OperationRef};
+use comb_storage::format::ledger::{Operation, Place};
+use comb_storage::types::OperationId;
 use hashbrown::HashMap;
-
-use crate::format::alike::{AlikeMember, Batch, OperationRef};
-use crate::format::ledger::{Operation, Place};
-use crate::types::OperationId;
 
 /// Where an operation is for as long as it is in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::broker) struct Row(u32);
+pub(crate) struct Row(u32);
 
 impl Row {
     pub(super) fn index(self) -> usize {
@@ -82,7 +81,7 @@ impl Rows {
 
     /// The number of members that each batch still has.
     #[cfg(test)]
-    pub(in crate::broker) fn members_by_batch(&self) -> Vec<usize> {
+    pub(crate) fn members_by_batch(&self) -> Vec<usize> {
         self.batches.iter().flatten().map(|kept| kept.remaining).collect()
     }
 
@@ -93,17 +92,17 @@ impl Rows {
         (row + 1..).zip(rows).filter_map(|(next, slot)| Some((next, self.expand(slot)?)))
     }
 
-    pub(in crate::broker) fn row(&self, id: OperationId) -> Option<Row> {
+    pub(crate) fn row(&self, id: OperationId) -> Option<Row> {
         self.ids.get(&id).copied()
     }
 
     /// Loads the table entries of these ids into the processor's cache. In a loop this short, the cache misses overlap.
-    pub(in crate::broker) fn prefetch_ids(&self, ids: impl Iterator<Item = OperationId>) {
+    pub(crate) fn prefetch_ids(&self, ids: impl Iterator<Item = OperationId>) {
         std::hint::black_box(ids.filter(|id| self.ids.contains_key(id)).count());
     }
 
     #[inline]
-    pub(in crate::broker) fn at(&self, row: Row) -> Option<&Arc<Operation>> {
+    pub(crate) fn at(&self, row: Row) -> Option<&Arc<Operation>> {
         self.expand(self.rows.get(row.index())?)
     }
 
@@ -116,7 +115,7 @@ impl Rows {
     }
 
     /// The operation, or the first of its batch, which has the same fence, owner and effect. It expands nothing.
-    pub(in crate::broker) fn shared_fields(&self, id: OperationId) -> Option<&Operation> {
+    pub(crate) fn shared_fields(&self, id: OperationId) -> Option<&Operation> {
         let slot = self.rows.get(self.row(id)?.index())?;
         self.member(slot).map(|(batch, _)| &batch.first).or_else(|| slot.operation.get().map(Arc::as_ref))
     }
@@ -129,7 +128,7 @@ impl Rows {
 
     /// Like `at`, but a member whose message was passed is not expanded: no index and no rule depends on its offset any more.
     #[inline]
-    pub(in crate::broker) fn peek(&self, row: Row) -> Option<OperationRef<'_>> {
+    pub(crate) fn peek(&self, row: Row) -> Option<OperationRef<'_>> {
         let slot = self.rows.get(row.index())?;
         match self.member(slot) {
             Some((batch, member))
@@ -142,11 +141,11 @@ impl Rows {
     }
 
     /// `peek` for many rows, whose cache misses overlap.
-    pub(in crate::broker) fn peek_all(&self, rows: &[Row]) -> Vec<OperationRef<'_>> {
+    pub(crate) fn peek_all(&self, rows: &[Row]) -> Vec<OperationRef<'_>> {
         rows.iter().map(|row| self.peek(*row).expect("the row is in use")).collect()
     }
 
-    pub(in crate::broker::state) fn at_mut(&mut self, row: Row) -> Option<&mut Arc<Operation>> {
+    pub(in crate::state) fn at_mut(&mut self, row: Row) -> Option<&mut Arc<Operation>> {
         self.at(row)?;
         self.leave_batch(row);
         self.rows.get_mut(row.index())?.operation.get_mut()
@@ -184,7 +183,7 @@ impl Rows {
     }
 
     /// Takes one in that is not there.
-    pub(in crate::broker) fn insert(&mut self, operation: Arc<Operation>) -> Row {
+    pub(crate) fn insert(&mut self, operation: Arc<Operation>) -> Row {
         self.occupy(operation.id, Slot { operation: operation.into(), member: None })
     }
 
@@ -213,7 +212,7 @@ impl Rows {
         row
     }
 
-    pub(in crate::broker) fn remove(&mut self, id: OperationId) {
+    pub(crate) fn remove(&mut self, id: OperationId) {
         let Some(row) = self.ids.remove(&id) else { return };
         self.leave_batch(row);
         self.rows.get_mut(row.index()).map(std::mem::take);

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
+use comb_storage::types::{OperationId, WallTime};
 use smallvec::SmallVec;
 
 use super::rows::Row;
-use crate::types::{OperationId, WallTime};
 
 pub(super) type Key = (WallTime, OperationId);
 
@@ -98,9 +98,10 @@ impl Settled {
 
 #[cfg(test)]
 mod tests {
+    use comb_storage::io::sim::Chance;
+
     use super::super::rows::Rows;
     use super::*;
-    use crate::io::sim::Chance;
 
     fn key(time: u64, id: u64) -> Key {
         (WallTime(time), OperationId(id.into()))

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 
+use comb_storage::format::ledger::{Effect, Operation, Settlement};
+use comb_storage::types::{GroupId, LogTime, OperationId, WallTime};
 use hashbrown::HashMap;
 
 use super::places::Places;
 use super::rests_from;
 use super::rows::Row;
 use super::settled::Settled;
-use crate::broker::operation::steps::Standing;
-use crate::broker::operation::{failure_step, local_commit};
-use crate::format::ledger::{Effect, Operation, Settlement};
-use crate::types::{GroupId, LogTime, OperationId, WallTime};
+use crate::operation::steps::Standing;
+use crate::operation::{failure_step, local_commit};
 
 /// What follows from the operations.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ pub(super) struct Marks {
 }
 
 /// Since when an operation has been indeterminate, or has awaited its local commit or failure step.
-pub(in crate::broker) fn unresolved_since(operation: &Operation) -> Option<WallTime> {
+pub(crate) fn unresolved_since(operation: &Operation) -> Option<WallTime> {
     let marks = Marks::of(operation);
     marks.unknown.or(marks.uncommitted)
 }

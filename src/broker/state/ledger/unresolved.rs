@@ -4,16 +4,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use comb_storage::format::ledger::{Operation, Place, Settlement};
+use comb_storage::types::{GroupId, Offset, OperationId, PartitionId, WallTime};
+
 use super::places::{MessageKey, differing};
 use super::rows::Row;
-use crate::broker::operation::failure_step;
-use crate::broker::operation::steps::Standing;
-use crate::broker::state::State;
-use crate::format::ledger::{Operation, Place, Settlement};
-use crate::types::{GroupId, Offset, OperationId, PartitionId, WallTime};
+use crate::operation::failure_step;
+use crate::operation::steps::Standing;
+use crate::state::State;
 
 /// Whether an operation is in the lane and neither completed nor terminated by an operator, or awaits its failure step there.
-pub(in crate::broker) fn is_parked(operation: &Operation) -> bool {
+pub(crate) fn is_parked(operation: &Operation) -> bool {
     let Some(lane) = operation.lane else { return false };
     match operation.settlement {
         Settlement::Open | Settlement::Intended => true,
@@ -31,17 +32,12 @@ pub(in crate::broker) fn is_parked(operation: &Operation) -> bool {
 
 /// The original messages of operations that have a lane.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Originals(BTreeMap<MessageKey, Row>);
+pub(crate) struct Originals(BTreeMap<MessageKey, Row>);
 
 impl Originals {
     /// Reindexes the entries that differ between two versions of an operation.
     #[inline(always)]
-    pub(in crate::broker) fn update(
-        &mut self,
-        row: Row,
-        before: Option<&Operation>,
-        after: Option<&Operation>,
-    ) {
+    pub(crate) fn update(&mut self, row: Row, before: Option<&Operation>, after: Option<&Operation>) {
         let [before, after] = [before, after].map(|version| version.filter(|known| known.lane.is_some()));
         if let Some(before) = before {
             for (_, known) in differing(before, after) {
@@ -59,18 +55,18 @@ impl Originals {
 
 /// A passed message whose operation is unresolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Unresolved {
+pub struct Unresolved {
     pub(crate) offset: Offset,
-    pub(crate) group: Arc<str>,
-    pub(crate) operation: OperationId,
-    pub(crate) state: Standing,
+    pub group: Arc<str>,
+    pub operation: OperationId,
+    pub state: Standing,
     /// When the operation was first delivered.
     pub(crate) since: WallTime,
 }
 
 impl State {
     /// The unresolved messages below a group's cursor, by offset.
-    pub(in crate::broker) fn unresolved(
+    pub(crate) fn unresolved(
         &self,
         partition: PartitionId,
         group: GroupId,
@@ -94,7 +90,7 @@ impl State {
 
 impl super::Ledger {
     /// Whether an operation in memory, or a floor, refers to this cursor.
-    pub(in crate::broker::state) fn refers_to(&self, partition: PartitionId, group: GroupId) -> bool {
+    pub(in crate::state) fn refers_to(&self, partition: PartitionId, group: GroupId) -> bool {
         let keys = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));
         self.floors.contains_key(&(partition, group))
             || self.originals.0.range(keys.clone()).next().is_some()

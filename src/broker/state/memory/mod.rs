@@ -4,14 +4,15 @@
 //! the estimate with the memory of a real daemon.
 
 mod census;
-pub(in crate::broker) mod sizer;
+pub(crate) mod sizer;
+
+use comb_storage::format::ledger::Operation;
+use comb_storage::format::row::Space;
+use comb_storage::index::Span;
 
 use self::census::{Census, Tally};
 use super::cursors::Cursors;
 use super::{Partition, Queue, Queues, State};
-use crate::format::ledger::Operation;
-use crate::format::row::Space;
-use crate::index::spans::Span;
 use crate::memory::{Part, Reserve, Sizes};
 
 /// A partition's entry in the table: its hash, id and value.
@@ -27,23 +28,23 @@ const QUEUE_BYTES: u64 = size_of::<Queue>() as u64 + 1500;
 const GROUP_BYTES: u64 = 900;
 
 /// A partition in the ready list of one group.
-pub(in crate::broker) const READY_BYTES: u64 = 68;
+pub(crate) const READY_BYTES: u64 = 68;
 
 /// Everything that a partition takes for one group that consumes it.
-pub(in crate::broker) const PAIR_BYTES: u64 = READY_BYTES + Cursors::FULL_BYTES;
+pub(crate) const PAIR_BYTES: u64 = READY_BYTES + Cursors::FULL_BYTES;
 
 /// A partition with a short name, one span and one group.
-pub(in crate::broker) const PLAIN_BYTES: u64 = PARTITION_BYTES + PAIR_BYTES;
+pub(crate) const PLAIN_BYTES: u64 = PARTITION_BYTES + PAIR_BYTES;
 /// A lease's entry, and its entry among the remembered deliveries.
 const LEASE_BYTES: u64 = 250;
 
 const ATTRIBUTE_BYTES: u64 = 150;
 const SUBSCRIPTION_BYTES: u64 = 60;
 const OPERATION_BYTES: u64 = size_of::<Operation>() as u64 + 200;
-pub(in crate::broker) const CONTRACT_BYTES: u64 = 2048;
+pub(crate) const CONTRACT_BYTES: u64 = 2048;
 
 /// A dead letter, as far as admission is concerned.
-pub(in crate::broker) const LETTER_BYTES: u64 = 1000;
+pub(crate) const LETTER_BYTES: u64 = 1000;
 
 /// The longest name that needs no allocation.
 const INLINE_NAME_BYTES: usize = 23;
@@ -58,23 +59,23 @@ fn name_bytes(name: &str) -> u64 {
 }
 
 /// A new partition with this name.
-pub(in crate::broker) fn partition_bytes(name: &str) -> u64 {
+pub(crate) fn partition_bytes(name: &str) -> u64 {
     PARTITION_BYTES + name_bytes(name)
 }
 
 /// A new queue whose name, namespace and task are this long together.
-pub(in crate::broker) fn queue_bytes(text_bytes: usize) -> u64 {
+pub(crate) fn queue_bytes(text_bytes: usize) -> u64 {
     QUEUE_BYTES + 2 * text_bytes as u64
 }
 
 /// A new consumer group with this name, without its cursors.
-pub(in crate::broker) fn group_bytes(name: &str) -> u64 {
+pub(crate) fn group_bytes(name: &str) -> u64 {
     GROUP_BYTES + 2 * name.len() as u64
 }
 
 /// A run of so many messages: its span, and its index rows until its segment has an index file.
-pub(in crate::broker) fn run_bytes(messages: u64) -> u64 {
-    size_of::<Span>() as u64 + crate::index::memory::unindexed_bytes(1, messages)
+pub(crate) fn run_bytes(messages: u64) -> u64 {
+    size_of::<Span>() as u64 + comb_storage::index::unindexed_bytes(1, messages)
 }
 
 /// What the census of the queues finds.
@@ -118,22 +119,22 @@ impl QueueTally {
 
 /// The memory of the state at one moment.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::broker) struct Footprint {
-    pub(in crate::broker) sizes: Sizes,
-    pub(in crate::broker) reserve: Reserve,
+pub(crate) struct Footprint {
+    pub(crate) sizes: Sizes,
+    pub(crate) reserve: Reserve,
     /// The mean memory of a resident partition, including what its groups will need.
-    pub(in crate::broker) partition_bytes: u64,
+    pub(crate) partition_bytes: u64,
     /// Partitions, once for each group of their queue.
-    pub(in crate::broker) pairs: u64,
+    pub(crate) pairs: u64,
     /// An upper bound of `pairs`, which can be out of date if there are many queues.
-    pub(in crate::broker) pairs_max: u64,
+    pub(crate) pairs_max: u64,
     /// The largest number of consumer groups in one queue.
-    pub(in crate::broker) groups_max: u64,
+    pub(crate) groups_max: u64,
 }
 
 /// Measures the state. Its cost is bounded by the entries that were added since the last measurement.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Meter {
+pub(crate) struct Meter {
     partitions: Census<u64>,
     queues: Census<QueueTally>,
     groups: Census<u64>,
@@ -141,7 +142,7 @@ pub(in crate::broker) struct Meter {
 
 impl Meter {
     /// `has_changed`: records were applied since the last call.
-    pub(in crate::broker) fn measure(&mut self, state: &State, has_changed: bool) -> Footprint {
+    pub(crate) fn measure(&mut self, state: &State, has_changed: bool) -> Footprint {
         let partitions = self.partitions.update(state.resident_count(), has_changed, |position| {
             let Some(partition) = state.partitions.at(position) else { return 0 };
             partition_bytes(&partition.name) + block(partition.spans.heap_bytes())
@@ -209,7 +210,7 @@ impl Meter {
     }
 
     /// Whether the last measurement included every change.
-    pub(in crate::broker) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.partitions.is_current() && self.queues.is_current() && self.groups.is_current()
     }
 }

@@ -2,6 +2,16 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
+use comb_storage::engine::{Impossible, Machine, MemoryGuard, SnapshotCursor};
+use comb_storage::format::attribute::AttributeRecord;
+use comb_storage::format::delta::{CursorDelta, Delta};
+use comb_storage::format::index::{IndexInfo, SpanRow};
+use comb_storage::format::ledger::LedgerDelta;
+use comb_storage::format::row::RowRecord;
+use comb_storage::format::run::RunHeader;
+use comb_storage::format::table::{Manifest, SpanList};
+use comb_storage::index::{Place, Span, unindexed_bytes};
+use comb_storage::types::{FileNumber, IdHash, MessageId, Offset, QueueId};
 use hashbrown::{HashMap, HashSet};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -9,21 +19,8 @@ use super::{
     ATTRIBUTE_BYTES, LETTER_BYTES, OPERATION_BYTES, PAIR_BYTES, PARTITION_BYTES, PARTITION_ENTRY_BYTES,
     group_bytes, partition_bytes, queue_bytes,
 };
-use crate::broker::state::store::QUEUE_PARTITIONS_MIN;
-use crate::broker::state::{letters, rows};
-use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
-use crate::engine::recovery::bounded::MemoryGuard;
-use crate::format::attribute::AttributeRecord;
-use crate::format::delta::{CursorDelta, Delta};
-use crate::format::index::{IndexInfo, SpanRow};
-use crate::format::ledger::LedgerDelta;
-use crate::format::row::RowRecord;
-use crate::format::run::RunHeader;
-use crate::format::table::manifest::{Manifest, SpanList};
-use crate::index::memory::unindexed_bytes;
-use crate::index::runs::Place;
-use crate::index::spans::Span;
-use crate::types::{FileNumber, IdHash, MessageId, Offset, QueueId};
+use crate::state::store::QUEUE_PARTITIONS_MIN;
+use crate::state::{letters, rows};
 
 /// Keys that are remembered, so that an entry that is written repeatedly counts once.
 const KEYS_MAX: usize = 400_000;
@@ -32,7 +29,7 @@ const KEYS_MAX: usize = 400_000;
 const STORED_BYTES: u64 = 1;
 
 /// Lets a `Sizer` count the partitions in tables without reading them.
-pub(in crate::broker) struct CountTables;
+pub(crate) struct CountTables;
 
 impl MemoryGuard<Sizer> for CountTables {
     fn prepare(&mut self, _: &mut Sizer) -> bool {
@@ -47,7 +44,7 @@ impl MemoryGuard<Sizer> for CountTables {
 
 /// A machine that only counts. Where a record does not show what it replaces, the estimate is too high.
 #[derive(Default)]
-pub(in crate::broker) struct Sizer {
+pub(crate) struct Sizer {
     bytes: u64,
     peak: u64,
     /// The same for partitions, which can stay on disk.
@@ -73,7 +70,7 @@ pub(in crate::broker) struct Sizer {
 
 impl Sizer {
     /// The peak of the state, and the reserve for draining it.
-    pub(in crate::broker) fn needed_bytes(&self) -> u64 {
+    pub(crate) fn needed_bytes(&self) -> u64 {
         let spans = self.spans.saturating_sub(self.partitions) * 2 * size_of::<Span>() as u64;
         let listed = self.pageable_peak + spans + self.partitions * PARTITION_ENTRY_BYTES;
         let fixed = self.peak + self.rows_max;

@@ -6,21 +6,21 @@
 //! This module also reads what retention needs to know from the rows of streams.
 
 mod row;
-pub(in crate::broker) mod timer_ids;
+pub(crate) mod timer_ids;
+
+pub use self::row::Row;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::format::stream::{QUERIES, Query};
+use comb_storage::types::{PartitionId, WallTime};
+
 use self::row::ByDeadline;
+pub(crate) use self::row::{ByKey, Sorted, memory_bytes, record_bytes};
 use self::timer_ids::TimerIds;
 use super::State;
-use crate::format::row::{RowRecord, Space};
-use crate::format::stream::{QUERIES, Query};
-use crate::types::{PartitionId, WallTime};
-
-pub use self::row::Row;
-pub(in crate::broker) use self::row::{ByKey, Sorted};
-pub(crate) use self::row::{memory_bytes, record_bytes};
 
 /// The memory limit of each table, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +51,9 @@ impl RowLimits {
 
 /// The size of a key-value namespace, including expired rows that have not been removed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Usage {
-    pub(crate) rows: u64,
-    pub(crate) memory_bytes: u64,
+pub struct Usage {
+    pub rows: u64,
+    pub memory_bytes: u64,
 }
 
 /// The part of a key-value row's key before the first NUL.
@@ -94,13 +94,13 @@ impl RowTable {
     }
 
     /// The rows that have a deadline, ordered by deadline, version and key.
-    pub fn by_deadline(&self) -> impl Iterator<Item = &Row> {
+    pub(crate) fn by_deadline(&self) -> impl Iterator<Item = &Row> {
         self.by_deadline.iter().map(|entry| &entry.0)
     }
 
     /// The earliest deadline.
     #[must_use]
-    pub fn next_deadline(&self) -> Option<WallTime> {
+    pub(crate) fn next_deadline(&self) -> Option<WallTime> {
         self.by_deadline.first()?.0.deadline()
     }
 
@@ -233,12 +233,12 @@ impl RowTable {
 
 /// All row tables.
 #[derive(Debug)]
-pub(in crate::broker) struct RowTables {
+pub(crate) struct RowTables {
     kv: RowTable,
     timers: RowTable,
     streams: RowTable,
     /// Configuration. Recovery ignores the limits, so lowering one loses no data.
-    pub(in crate::broker) limits: RowLimits,
+    pub(crate) limits: RowLimits,
 }
 
 impl Default for RowTables {
@@ -269,7 +269,7 @@ impl RowTables {
 
 impl State {
     #[inline]
-    pub(in crate::broker) fn timer_ids(&self) -> &TimerIds {
+    pub(crate) fn timer_ids(&self) -> &TimerIds {
         self.row_tables.timers.timer_ids.as_ref().expect("the timers table is created with its index")
     }
 
@@ -284,7 +284,7 @@ impl State {
     }
 
     /// Has the effect of applying the row's record, without copying the row.
-    pub(in crate::broker) fn store_row(&mut self, space: Space, row: Row) {
+    pub(crate) fn store_row(&mut self, space: Space, row: Row) {
         self.before_row(&row.record(space));
         self.note_stamp(WallTime(row.version()));
         self.row_tables.table(space).put(row);
@@ -296,7 +296,7 @@ impl State {
     }
 
     /// Whether any query has state for a partition. It charges one unit of work per query.
-    pub(in crate::broker) fn has_stream_state(&self, partition: PartitionId, units: &mut usize) -> bool {
+    pub(crate) fn has_stream_state(&self, partition: PartitionId, units: &mut usize) -> bool {
         let table = self.rows(Space::Streams);
         table.scan(QUERIES, None).filter_map(|row| Query::decode(row.value()).ok()).any(|query| {
             *units = units.saturating_sub(1);

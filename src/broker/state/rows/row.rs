@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::format::row::{KEY_BYTES_MAX, RowRecord, Space, VALUE_BYTES_MAX};
-use crate::types::WallTime;
+use comb_storage::format::row::{KEY_BYTES_MAX, RowRecord, Space, VALUE_BYTES_MAX};
+use comb_storage::types::WallTime;
 
 /// The header, the allocation and the entries in both trees, whose nodes may be half empty.
 const OVERHEAD_BYTES: u64 = 128;
@@ -81,7 +81,7 @@ impl Row {
         self.deadline().is_some_and(|deadline| deadline <= now)
     }
 
-    pub(crate) fn memory_bytes(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         memory_bytes(self.key().len(), self.value().len())
     }
 
@@ -104,9 +104,9 @@ impl fmt::Debug for Row {
 
 /// A row that sorts by key, or first by deadline and version.
 #[derive(Debug)]
-pub(in crate::broker) struct Sorted<const BY_DEADLINE: bool>(pub(in crate::broker) Row);
+pub(crate) struct Sorted<const BY_DEADLINE: bool>(pub(crate) Row);
 
-pub(in crate::broker) type ByKey = Sorted<false>;
+pub(crate) type ByKey = Sorted<false>;
 pub(super) type ByDeadline = Sorted<true>;
 
 impl<const BY_DEADLINE: bool> Ord for Sorted<BY_DEADLINE> {

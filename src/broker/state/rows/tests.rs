@@ -1,15 +1,15 @@
 //! Row tables against a plain map, and their checkpoints.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+use comb_storage::engine::{Machine, Snapshot};
+use comb_storage::format::DecodeError;
+use comb_storage::format::checkpoint::{CHUNK_TARGET_BYTES, CheckpointInfo, Decoder, Encoder};
+use comb_storage::format::record::{Record, Records};
+use comb_storage::format::row::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use comb_storage::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 use testkit::chance::Chance;
 
 use super::*;
-use crate::engine::machine::{Machine, Snapshot};
-use crate::format::DecodeError;
-use crate::format::checkpoint::{CHUNK_TARGET_BYTES, CheckpointInfo, Decoder, Encoder};
-use crate::format::record::{Record, Records};
-use crate::format::row::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
 type Model = BTreeMap<(Space, Vec<u8>), Row>;
 

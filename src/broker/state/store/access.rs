@@ -13,75 +13,72 @@
 
 use std::panic::Location;
 
-use crate::broker::protocol::error::MissedLoad;
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::cursors::CursorKey;
-use crate::broker::state::{Partition, Queue, State};
-use crate::format::delta::CursorState;
-use crate::types::{LeaseId, PartitionId};
+use comb_storage::format::delta::CursorState;
+use comb_storage::types::{LeaseId, PartitionId};
+
+use crate::protocol::error::MissedLoad;
+use crate::protocol::step::Wait;
+use crate::state::cursors::CursorKey;
+use crate::state::{Partition, Queue, State};
 
 impl State {
-    pub(in crate::broker) fn partition(&self, id: PartitionId) -> Result<Option<&Partition>, Wait> {
+    pub(crate) fn partition(&self, id: PartitionId) -> Result<Option<&Partition>, Wait> {
         self.need([id]).map(|()| self.resident(id))
     }
 
-    pub(in crate::broker) fn partition_named(
-        &self,
-        queue: &Queue,
-        name: &str,
-    ) -> Result<Option<&Partition>, Wait> {
+    pub(crate) fn partition_named(&self, queue: &Queue, name: &str) -> Result<Option<&Partition>, Wait> {
         self.need_named([(&*queue.name, name)])?;
         Ok(self.resident_named(queue, name).and_then(|id| self.resident(id)))
     }
 
     #[inline]
     #[track_caller]
-    pub(in crate::broker) fn loaded(&self, id: PartitionId) -> Option<&Partition> {
+    pub(crate) fn loaded(&self, id: PartitionId) -> Option<&Partition> {
         self.checked(self.resident(id), || self.is_cold(id))
     }
 
     #[inline]
     #[track_caller]
-    pub(in crate::broker) fn loaded_named(&self, queue: &Queue, name: &str) -> Option<PartitionId> {
+    pub(crate) fn loaded_named(&self, queue: &Queue, name: &str) -> Option<PartitionId> {
         self.checked(self.resident_named(queue, name), || !self.knows_name(queue, name))
     }
 
     #[inline]
     #[track_caller]
-    pub(in crate::broker) fn cursor(&self, key: CursorKey) -> Option<CursorState> {
+    pub(crate) fn cursor(&self, key: CursorKey) -> Option<CursorState> {
         self.checked(self.resident_cursor(key), || self.is_cold(key.0))
     }
 
     #[inline]
-    pub(in crate::broker) fn resident(&self, id: PartitionId) -> Option<&Partition> {
+    pub(crate) fn resident(&self, id: PartitionId) -> Option<&Partition> {
         self.partitions.get(&id)
     }
 
-    pub(in crate::broker) fn residents(&self) -> impl Iterator<Item = &Partition> {
+    pub(crate) fn residents(&self) -> impl Iterator<Item = &Partition> {
         self.partitions.values()
     }
 
-    pub(in crate::broker) fn resident_count(&self) -> usize {
+    pub(crate) fn resident_count(&self) -> usize {
         self.partitions.len()
     }
 
     #[inline]
-    pub(in crate::broker) fn resident_named(&self, queue: &Queue, name: &str) -> Option<PartitionId> {
+    pub(crate) fn resident_named(&self, queue: &Queue, name: &str) -> Option<PartitionId> {
         queue.partitions.find(name, |id| self.resident(id))
     }
 
     #[inline]
-    pub(in crate::broker) fn resident_cursor(&self, key: CursorKey) -> Option<CursorState> {
+    pub(crate) fn resident_cursor(&self, key: CursorKey) -> Option<CursorState> {
         self.cursors.get(&key)
     }
 
     /// The cursors of a lease, which can have expired. `None` if no cursor has it.
     #[inline]
-    pub(in crate::broker) fn leased_cursors(&self, lease: LeaseId) -> Option<&[CursorKey]> {
+    pub(crate) fn leased_cursors(&self, lease: LeaseId) -> Option<&[CursorKey]> {
         self.leases.get(&lease)
     }
 
-    pub(in crate::broker) fn all_leased_cursors(&self) -> impl Iterator<Item = &CursorKey> {
+    pub(crate) fn all_leased_cursors(&self) -> impl Iterator<Item = &CursorKey> {
         self.leases.iter().flat_map(|(_, cursors)| cursors)
     }
 
@@ -96,7 +93,7 @@ impl State {
 
     /// Panics if this step has missed a load. `Staging::writer` calls it before anything is staged.
     #[inline]
-    pub(in crate::broker) fn assert_loads(&self) {
+    pub(crate) fn assert_loads(&self) {
         if let Some(missed) = self.store.missed_load.get() {
             unreachable!("invariant violated: {missed}");
         }
@@ -106,18 +103,19 @@ impl State {
 #[cfg(test)]
 impl State {
     /// Lists a partition as stored in a table, whose files do not exist.
-    pub(in crate::broker) fn pretend_stored(&mut self, id: PartitionId) {
-        use crate::engine::tables::{Directory, read::Table};
+    pub(crate) fn pretend_stored(&mut self, id: PartitionId) {
+        use comb_storage::engine::Table;
+        use comb_storage::engine::tables::Directory;
 
-        let directory =
-            Directory::new(&crate::io::OsFs::buffered(), &crate::engine::Layout::new("".as_ref()));
-        let table = Table::new(
-            &directory,
-            crate::format::table::manifest::TableFile { number: 1, bytes: 0, rows: 1 },
+        let directory = Directory::new(
+            &comb_storage::io::OsFs::buffered(),
+            &comb_storage::engine::Layout::new("".as_ref()),
         );
+        let table =
+            Table::new(&directory, comb_storage::format::table::TableFile { number: 1, bytes: 0, rows: 1 });
         let mut open = super::OpenTable { table, live: Default::default(), filter: None };
         open.live.insert(id);
         self.store.tables.push(open);
-        self.store.queues.insert(crate::types::QueueId(u64::MAX), Default::default());
+        self.store.queues.insert(comb_storage::types::QueueId(u64::MAX), Default::default());
     }
 }

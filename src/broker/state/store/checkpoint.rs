@@ -3,18 +3,17 @@
 //! The manifest is taken in one step when the checkpoint begins, so its sums are exact for that seq. A partition that
 //! changes later is left to the replay, which loads its row and subtracts it as the first run did.
 
+use comb_storage::engine::{Impossible, Machine, Table};
+use comb_storage::format::attribute::{Attribute, AttributeRecord, Key, Owner};
+use comb_storage::format::table::{
+    EncodedManifest, IdSet, Manifest, PartitionRow, SpanList, StoredSpan, is_letter,
+};
+use comb_storage::index::Index;
+use comb_storage::types::{FileNumber, GroupId, Offset, PartitionId, QueueId};
+
 use super::summary::Stored;
 use super::{OpenTable, Store};
-use crate::broker::state::State;
-use crate::engine::machine::{Impossible, Machine};
-use crate::engine::tables::read::Table;
-use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner};
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::is_letter;
-use crate::format::table::manifest::{EncodedManifest, Manifest, SpanList};
-use crate::format::table::row::{PartitionRow, StoredSpan};
-use crate::index::Index;
-use crate::types::{FileNumber, GroupId, Offset, PartitionId, QueueId};
+use crate::state::State;
 
 /// Partitions and spans that one `SpanList` covers.
 const LIST_UNITS: usize = 16;
@@ -56,28 +55,28 @@ impl Store {
     }
 
     /// All records of the checkpoint are taken.
-    pub(in crate::broker) fn thaw(&mut self) {
+    pub(crate) fn thaw(&mut self) {
         self.frozen = None;
     }
 
-    pub(in crate::broker::state) fn stored_in(&self, queue: QueueId) -> IdSet {
+    pub(in crate::state) fn stored_in(&self, queue: QueueId) -> IdSet {
         self.queues.get(&queue).map(|stored| stored.summary.stored.clone()).unwrap_or_default()
     }
 }
 
 impl State {
     /// Returns the manifest of a checkpoint that begins now.
-    pub(in crate::broker) fn freeze_tables(&mut self, active_segment: FileNumber) -> EncodedManifest {
+    pub(crate) fn freeze_tables(&mut self, active_segment: FileNumber) -> EncodedManifest {
         self.store.freeze(&self.index, active_segment)
     }
 
     /// Whether the tables wait for a checkpoint.
-    pub(crate) fn owes_checkpoint(&self) -> bool {
+    pub fn owes_checkpoint(&self) -> bool {
         self.store.checkpoints_owed > 0
     }
 
     /// Takes the manifest of a checkpoint, before its other records. `segment` was active at its start.
-    pub(in crate::broker) fn open_tables(&mut self, manifest: Manifest, segment: FileNumber) {
+    pub(crate) fn open_tables(&mut self, manifest: Manifest, segment: FileNumber) {
         let directory = self.store.directory.as_ref().expect("the state is attached to its directory");
         let tables = manifest.tables.into_iter().map(|(file, live)| OpenTable {
             table: Table::new(directory, file),
@@ -97,7 +96,7 @@ impl State {
     }
 
     /// The spans of all partitions. It scans the tables, so only recovery may use it. Unreadable rows are skipped.
-    pub(in crate::broker) fn all_spans(&self) -> impl Iterator<Item = (PartitionId, StoredSpan)> {
+    pub(crate) fn all_spans(&self) -> impl Iterator<Item = (PartitionId, StoredSpan)> {
         let rows = self.store.tables.iter().flat_map(|open| {
             let rows = open.table.rows().flatten().map(|(id, bytes)| (PartitionId(id), bytes));
             rows.filter(|(id, _)| open.live.contains(*id) && !is_letter(*id))
@@ -110,7 +109,7 @@ impl State {
     }
 
     /// Checks what recovery can know of the stored partitions without reading them.
-    pub(in crate::broker::state) fn verify_stored(&self) -> Result<(), Impossible> {
+    pub(in crate::state) fn verify_stored(&self) -> Result<(), Impossible> {
         if let Some((failure, _)) =
             self.store.failure.as_ref().filter(|_| !self.store.loads.unreadable.is_empty())
         {
@@ -140,7 +139,7 @@ impl State {
     }
 
     /// The next attribute of a checkpoint that has a manifest: those that are not in a table, and then the spans.
-    pub(in crate::broker::state) fn unstored_attribute_after(
+    pub(in crate::state) fn unstored_attribute_after(
         &self,
         previous: Option<&AttributeRecord>,
     ) -> Option<AttributeRecord> {

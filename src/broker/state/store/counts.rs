@@ -2,17 +2,17 @@
 
 use std::cmp::Reverse;
 
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::format::envelope::KeyId;
+use comb_storage::format::table::{Ages, IdSet, Summary, Unread, Zone};
+use comb_storage::sorted::SortedSet;
+use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
+
 use super::BATCH;
 use super::flush::FAILING_SAMPLE;
 use super::summary::{Stored, lower_ages};
-use crate::broker::state::State;
-use crate::broker::state::consumers::Consumer;
-use crate::format::delta::StartPolicy;
-use crate::format::envelope::KeyId;
-use crate::format::table::ids::IdSet;
-use crate::format::table::summary::{Ages, Summary, Unread, Zone};
-use crate::sorted::SortedSet;
-use crate::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
+use crate::state::State;
+use crate::state::consumers::Consumer;
 
 /// About how many partitions one count visits only to find the exact age of the oldest unread message. These are eight
 /// zones, or more if little memory makes the zones small.
@@ -20,7 +20,7 @@ const REFINED_MAX: u64 = 8 * 4 * BATCH as u64;
 
 /// A position in every partition of a queue.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) enum Position {
+pub(crate) enum Position {
     /// The first retained message.
     Start,
     /// That of the slowest consumer.
@@ -46,17 +46,17 @@ fn selector(summary: &Summary, position: Position) -> impl Fn(&Zone) -> Unread +
 
 /// Which partitions a count must see individually.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Detail {
+pub(crate) struct Detail {
     /// Those that may have messages from before this time.
-    pub(in crate::broker) expired: Option<LogTime>,
+    pub(crate) expired: Option<LogTime>,
     /// Those with the oldest unread message of these consumers.
-    pub(in crate::broker) oldest: Vec<Consumer>,
+    pub(crate) oldest: Vec<Consumer>,
     /// This many with the most messages after a position.
-    pub(in crate::broker) largest: Option<(Position, usize)>,
+    pub(crate) largest: Option<(Position, usize)>,
     /// For each consumer, this many with the highest lag among those where it has lag or a cursor.
-    pub(in crate::broker) lagging: Vec<(Consumer, usize)>,
+    pub(crate) lagging: Vec<(Consumer, usize)>,
     /// Limits `lagging` to partitions with an unread message from this time or earlier.
-    pub(in crate::broker) unread_since: Option<WallTime>,
+    pub(crate) unread_since: Option<WallTime>,
 }
 
 /// The zones that hold the first `wanted` rows, by descending count and then by id. `rank` gives a zone's highest count
@@ -117,7 +117,7 @@ fn detailed_zones(summary: &Summary, detail: &Detail) -> SortedSet<PartitionId> 
 
 impl State {
     /// Starts a count of a queue. Returns the partitions to visit; `stored_sum` has the others until the state changes.
-    pub(in crate::broker) fn begin_count(&mut self, queue: QueueId, detail: &Detail) -> IdSet {
+    pub(crate) fn begin_count(&mut self, queue: QueueId, detail: &Detail) -> IdSet {
         self.update_summary(queue);
         if let Some(stored) = self.store.queues.get_mut(&queue) {
             stored.reset(detailed_zones(&stored.summary, detail));
@@ -127,7 +127,7 @@ impl State {
     }
 
     /// The changed partitions of a queue.
-    pub(in crate::broker) fn changed_in(&self, queue: QueueId) -> IdSet {
+    pub(crate) fn changed_in(&self, queue: QueueId) -> IdSet {
         let Some(all) = self.queues.get(&queue).map(|queue| queue.partitions.ids()) else {
             return IdSet::default();
         };
@@ -139,14 +139,14 @@ impl State {
     }
 
     /// The partitions of a queue that are not in `stored_sum`.
-    pub(in crate::broker) fn uncounted(&self, queue: QueueId) -> IdSet {
+    pub(crate) fn uncounted(&self, queue: QueueId) -> IdSet {
         let mut ids = self.changed_in(queue);
         self.store.queues.get(&queue).inspect(|stored| ids.add_all(&stored.summary.uncounted));
         ids
     }
 
     /// Includes every partition of a queue in which a consumer has unread messages.
-    pub(in crate::broker) fn maybe_unfinished(&mut self, queue: QueueId) -> IdSet {
+    pub(crate) fn maybe_unfinished(&mut self, queue: QueueId) -> IdSet {
         self.update_summary(queue);
         let mut ids = self.uncounted(queue);
         let readers = self.store.queues.get(&queue).into_iter().flat_map(|stored| &stored.summary.readers);
@@ -154,7 +154,7 @@ impl State {
         ids
     }
 
-    pub(in crate::broker) fn is_counted(&self, queue: QueueId, id: PartitionId) -> bool {
+    pub(crate) fn is_counted(&self, queue: QueueId, id: PartitionId) -> bool {
         self.store
             .queues
             .get(&queue)
@@ -162,19 +162,19 @@ impl State {
     }
 
     /// The messages after a position in the counted partitions of a queue.
-    pub(in crate::broker) fn stored_sum(&mut self, queue: QueueId, position: Position) -> Unread {
+    pub(crate) fn stored_sum(&mut self, queue: QueueId, position: Position) -> Unread {
         self.update_summary(queue);
         let Some(stored) = self.store.queues.get_mut(&queue) else { return Unread::default() };
         selector(&stored.summary, position)(stored.total())
     }
 
     /// The spans of those partitions.
-    pub(in crate::broker) fn stored_spans(&mut self, queue: QueueId) -> u64 {
+    pub(crate) fn stored_spans(&mut self, queue: QueueId) -> u64 {
         self.store.queues.get_mut(&queue).map_or(0, |stored| stored.total().spans)
     }
 
     /// Whether a group is known to have a cursor in a stored partition.
-    pub(in crate::broker) fn has_stored_cursor(&self, queue: QueueId, group: GroupId) -> bool {
+    pub(crate) fn has_stored_cursor(&self, queue: QueueId, group: GroupId) -> bool {
         self.store.queues.get(&queue).is_some_and(|stored| {
             let of = selector(&stored.summary, Position::Of(Consumer::Registered(group)));
             stored.summary.zones.values().any(|zone| of(zone).cursors > 0)
@@ -182,13 +182,13 @@ impl State {
     }
 
     /// The partitions that entered or left `stored_sum` since the last call. `None` if the queue has no summary.
-    pub(in crate::broker) fn take_recounted(&mut self, queue: QueueId) -> Option<Option<IdSet>> {
+    pub(crate) fn take_recounted(&mut self, queue: QueueId) -> Option<Option<IdSet>> {
         self.update_summary(queue);
         Some(self.store.queues.get_mut(&queue)?.recounted.replace(IdSet::default()))
     }
 
     /// Includes every stored partition in which a group has unread messages.
-    pub(in crate::broker) fn stored_work(&mut self, queue: QueueId, group: GroupId) -> Option<&IdSet> {
+    pub(crate) fn stored_work(&mut self, queue: QueueId, group: GroupId) -> Option<&IdSet> {
         self.update_summary(queue);
         let readers = &self.store.queues.get(&queue)?.summary.readers;
         readers
@@ -199,14 +199,14 @@ impl State {
     }
 
     /// If a partition is cold and counted, a time after which it was not pushed to.
-    pub(in crate::broker) fn cold_since(&self, queue: QueueId, id: PartitionId) -> Option<WallTime> {
+    pub(crate) fn cold_since(&self, queue: QueueId, id: PartitionId) -> Option<WallTime> {
         let zones = &self.store.queues.get(&queue)?.summary.zones;
         let is_known = self.resident(id).is_none() && self.is_counted(queue, id);
         is_known.then(|| Some(zones.range(..=id).next_back()?.1.newest))?
     }
 
     /// The encrypted messages of stored partitions.
-    pub(in crate::broker) fn stored_keys(&self) -> impl Iterator<Item = (QueueId, KeyId, u64)> {
+    pub(crate) fn stored_keys(&self) -> impl Iterator<Item = (QueueId, KeyId, u64)> {
         let queues = self.store.queues.iter();
         queues.flat_map(|(queue, stored)| {
             stored.summary.keys.iter().map(|(key, messages)| (*queue, *key, *messages))
@@ -214,7 +214,7 @@ impl State {
     }
 
     /// The zone after this one, by queue and first id, with its ages.
-    pub(in crate::broker) fn zone_after(
+    pub(crate) fn zone_after(
         &mut self,
         (mut queue, mut first): (QueueId, PartitionId),
     ) -> Option<((QueueId, PartitionId), Ages)> {
@@ -233,17 +233,13 @@ impl State {
     }
 
     /// A sample of each queue's stored partitions that have failures.
-    pub(in crate::broker) fn stored_failing(&self) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn stored_failing(&self) -> impl Iterator<Item = PartitionId> {
         let sample = self.store.queues.values().flat_map(|stored| stored.failing.iter().take(FAILING_SAMPLE));
         sample.filter(|id| !self.store.is_unreadable(*id)).take(BATCH)
     }
 
     /// The stored partitions of a queue that may have messages from before this time.
-    pub(in crate::broker) fn stored_older(
-        &self,
-        queue: QueueId,
-        cutoff: LogTime,
-    ) -> impl Iterator<Item = PartitionId> {
+    pub(crate) fn stored_older(&self, queue: QueueId, cutoff: LogTime) -> impl Iterator<Item = PartitionId> {
         self.store.queues.get(&queue).into_iter().flat_map(move |Stored { summary, .. }| {
             let zones = summary
                 .zones
@@ -254,7 +250,7 @@ impl State {
     }
 
     /// The members of a zone. Its ages become exact again if each is passed to `note_swept` before `end_zone_sweep`.
-    pub(in crate::broker) fn begin_zone_sweep(&mut self, (queue, first): (QueueId, PartitionId)) -> IdSet {
+    pub(crate) fn begin_zone_sweep(&mut self, (queue, first): (QueueId, PartitionId)) -> IdSet {
         let Some(stored) = self.store.queues.get_mut(&queue) else { return IdSet::default() };
         stored.sweep = Some((first, Ages::default()));
         let mut range = IdSet::default();
@@ -263,7 +259,7 @@ impl State {
     }
 
     /// Returns whether the partition is still stored.
-    pub(in crate::broker) fn note_swept(&mut self, queue: QueueId, id: PartitionId) -> bool {
+    pub(crate) fn note_swept(&mut self, queue: QueueId, id: PartitionId) -> bool {
         self.update_summary(queue);
         let ages = self
             .resident(id)
@@ -281,7 +277,7 @@ impl State {
         true
     }
 
-    pub(in crate::broker) fn end_zone_sweep(&mut self, queue: QueueId) {
+    pub(crate) fn end_zone_sweep(&mut self, queue: QueueId) {
         if let Some(stored) = self.store.queues.get_mut(&queue)
             && let Some((first, ages)) = stored.sweep.take()
             && let Some(zone) = stored.summary.zones.get_mut(&first)

@@ -14,15 +14,16 @@
 //! treat them like partitions that have been deleted. Their messages are still counted, which keeps the checks of
 //! segments valid.
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::ledger::LedgerDelta;
+use comb_storage::format::record::Record;
+use comb_storage::format::table::IdSet;
+use comb_storage::types::PartitionId;
+
 use super::Store;
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::State;
-use crate::engine::machine::Impossible;
-use crate::format::delta::Delta;
-use crate::format::ledger::LedgerDelta;
-use crate::format::record::Record;
-use crate::format::table::ids::IdSet;
-use crate::types::PartitionId;
+use crate::protocol::step::Wait;
+use crate::state::State;
 
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
@@ -34,19 +35,19 @@ pub(super) struct Deferred {
 }
 
 impl Store {
-    pub(in crate::broker) fn allow_deferral(&mut self, is_allowed: bool) {
+    pub(crate) fn allow_deferral(&mut self, is_allowed: bool) {
         self.deferred.is_allowed = is_allowed;
     }
 
     /// Whether the state lacks records, so that a checkpoint of it would lose them.
     #[inline]
-    pub(in crate::broker) fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         !self.deferred.partitions.is_empty()
     }
 }
 
 #[derive(Debug)]
-pub(in crate::broker) struct Focus {
+pub(crate) struct Focus {
     queue: String,
     partition: String,
     /// The tables have been searched for the partition.
@@ -54,7 +55,7 @@ pub(in crate::broker) struct Focus {
 }
 
 impl Focus {
-    pub(in crate::broker) fn new((queue, partition): (&str, &str)) -> Box<Focus> {
+    pub(crate) fn new((queue, partition): (&str, &str)) -> Box<Focus> {
         Box::new(Focus { queue: queue.to_owned(), partition: partition.to_owned(), is_loaded: false })
     }
 }
@@ -63,11 +64,7 @@ impl State {
     /// Defers the records of a partition that could not be loaded, or returns the error. A read error that may be
     /// temporary is always returned.
     #[cold]
-    pub(in crate::broker::state) fn defer(
-        &mut self,
-        id: PartitionId,
-        error: Impossible,
-    ) -> Result<(), Impossible> {
+    pub(in crate::state) fn defer(&mut self, id: PartitionId, error: Impossible) -> Result<(), Impossible> {
         let table = self.store.table_of(id).and_then(|at| self.store.tables.get(at));
         if !self.store.deferred.is_allowed || !table.is_some_and(|open| open.table.is_lost()) {
             return Err(error);
@@ -80,7 +77,7 @@ impl State {
 
     /// Handles a record that names a partition which could not be loaded. Returns whether to apply it all the same.
     #[cold]
-    pub(in crate::broker::state) fn defer_delta(
+    pub(in crate::state) fn defer_delta(
         &mut self,
         delta: &Delta<'_>,
         error: Impossible,
@@ -117,7 +114,7 @@ impl State {
     }
 
     /// Whether a state with a focus does without a record.
-    pub(in crate::broker::state) fn skips(&mut self, delta: &Delta<'_>) -> bool {
+    pub(in crate::state) fn skips(&mut self, delta: &Delta<'_>) -> bool {
         match delta {
             Delta::Partition(def) => {
                 self.next_partition = self.next_partition.max(PartitionId(def.partition.0 + 1));

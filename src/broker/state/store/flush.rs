@@ -2,22 +2,18 @@
 
 use std::io;
 
+use comb_storage::engine::{Rows, TableJob, TableWriter, Written};
+use comb_storage::format::attribute::{Attribute, Audience, FailureHistory};
+use comb_storage::format::delta::{Cause, CursorDelta, Delta};
+use comb_storage::format::table::{IdSet, PartitionRow};
+use comb_storage::index::Span;
+use comb_storage::meters::Debt;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
+
 use super::{BATCH, OpenTable, RETRY_US, Store};
-use crate::broker::state::{Partition, State};
-use crate::engine::tables::rows::Rows;
-use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{TableWriter, Written};
-use crate::format::attribute::Attribute;
-use crate::format::attribute::controls::FailureHistory;
-use crate::format::attribute::policy::Audience;
-use crate::format::delta::{Cause, CursorDelta, Delta};
-use crate::format::table::ids::IdSet;
-use crate::format::table::row::PartitionRow;
-use crate::index::spans::Span;
 use crate::memory::buffer_bytes;
-use crate::meters::debts::Debt;
-use crate::sorted::SortedMap;
-use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
+use crate::state::{Partition, State};
 
 /// Maximum bytes of rows for one new table.
 const TABLE_BYTES: u64 = 32 << 20;
@@ -26,7 +22,7 @@ const STEP_BYTES: usize = 128 * BATCH;
 /// A partition with more attributes is not stored, because they could not be freed in one step.
 const ATTRIBUTES_MAX: usize = 32;
 /// The sums of a queue take about as much memory as half this many partitions, so smaller queues are not stored.
-pub(in crate::broker::state) const QUEUE_PARTITIONS_MIN: usize = 48;
+pub(in crate::state) const QUEUE_PARTITIONS_MIN: usize = 48;
 /// The failing partitions of each queue that the list of problems can see even if memory is short.
 pub(super) const FAILING_SAMPLE: usize = QUEUE_PARTITIONS_MIN / 2;
 /// With enough memory, the first table is written at this multiple of `Limits::changed`. Below it a start takes about
@@ -97,19 +93,19 @@ impl Flush {
 
 impl Store {
     /// Whether some stored partitions are not in a durable table yet. No checkpoint may begin then.
-    pub(in crate::broker) fn is_flushing(&self) -> bool {
+    pub(crate) fn is_flushing(&self) -> bool {
         self.flush.writing.is_some() || !self.flush.rows.is_empty() || !self.flush.live.is_empty()
     }
 
     /// Whether changed partitions grow faster than they are stored.
-    pub(in crate::broker) fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.limits.is_tight
             && !self.flush.has_failed
             && self.changed.len().saturating_sub(self.flush.held) + self.flush.live.len()
                 > self.limits.resident as u64 * 3 / 2
     }
 
-    pub(in crate::broker::state) fn note_push_to_stored(&mut self) {
+    pub(in crate::state) fn note_push_to_stored(&mut self) {
         self.flush.repushed += 1;
     }
 
@@ -147,13 +143,13 @@ impl Store {
 
 impl State {
     /// Whether partitions can leave memory.
-    pub(in crate::broker) fn can_page(&self) -> bool {
+    pub(crate) fn can_page(&self) -> bool {
         self.store.directory.is_some()
     }
 
     /// The partitions that a start would load although they could be on disk. Each needs an index file, then a table, and
     /// then a checkpoint; `is_engine_busy` says whether the first or the last is in progress.
-    pub(in crate::broker) fn table_debt(
+    pub(crate) fn table_debt(
         &self,
         active: FileNumber,
         is_checkpointing: bool,
@@ -175,7 +171,7 @@ impl State {
     }
 
     /// Stores a bounded number of partitions if that is due. Returns whether the next step can continue.
-    pub(in crate::broker) fn flush_partitions(&mut self, now: LogTime) -> bool {
+    pub(crate) fn flush_partitions(&mut self, now: LogTime) -> bool {
         if self.store.flush.writing.is_some() {
             return false;
         }
@@ -384,7 +380,7 @@ impl State {
     }
 
     /// Stores and evicts all that it can, on this thread. Recovery does this when memory is short.
-    pub(in crate::broker) fn spill_partitions(&mut self) {
+    pub(crate) fn spill_partitions(&mut self) {
         let limits = self.store.limits;
         (self.store.limits.resident, self.store.limits.is_urgent) = (16 * BATCH, true);
         self.store.limits.keeps_histories = false;

@@ -10,28 +10,26 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::{Impossible, TableHits, TableQuery};
+use comb_storage::format::table::{IdSet, is_letter};
+use comb_storage::types::{LogTime, PartitionId};
 use hashbrown::{HashMap, HashSet};
 
 use super::{BATCH, RETRY_US, Store};
-use crate::broker::protocol::step::{Wait, Wanted};
-use crate::broker::state::names::NAMES_TOGETHER;
-use crate::broker::state::{Partition, Queue, State};
-use crate::engine::machine::Impossible;
-use crate::engine::tables::fetch::{TableHits, TableQuery};
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::is_letter;
-use crate::types::{LogTime, PartitionId};
+use crate::protocol::step::{Wait, Wanted};
+use crate::state::names::NAMES_TOGETHER;
+use crate::state::{Partition, Queue, State};
 
 /// What a batch could not read.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Failures {
+pub(crate) struct Failures {
     ids: HashMap<PartitionId, String>,
     names: HashMap<u64, String>,
 }
 
 impl Failures {
     /// Why a part of the batch failed, if it did.
-    pub(in crate::broker) fn of(&self, wanted: &Wanted) -> Option<&String> {
+    pub(crate) fn of(&self, wanted: &Wanted) -> Option<&String> {
         let mut needed = wanted.ids.iter().chain(wanted.walked.first()).filter(|_| !wanted.is_optional);
         needed
             .find_map(|id| self.ids.get(id))
@@ -58,7 +56,7 @@ pub(super) struct Loads {
 
 impl Store {
     /// Has the rows of a wait loaded without pinning them. It is ignored while many are queued.
-    pub(in crate::broker) fn prefetch(&mut self, wait: Wait) {
+    pub(crate) fn prefetch(&mut self, wait: Wait) {
         if let Wait::Tables(wanted) = wait
             && self.loads.prefetched.len() < 8 * super::BATCH
         {
@@ -67,37 +65,37 @@ impl Store {
         }
     }
 
-    pub(in crate::broker) fn prefetched(&mut self) -> &mut Wanted {
+    pub(crate) fn prefetched(&mut self) -> &mut Wanted {
         &mut self.loads.prefetched
     }
 
-    pub(in crate::broker) fn set_loading(&mut self, is_busy: bool, is_congested: bool) {
+    pub(crate) fn set_loading(&mut self, is_busy: bool, is_congested: bool) {
         (self.loads.is_busy, self.loads.is_congested) = (is_busy, is_congested);
     }
 
     /// Makes every request that would create a partition wait, as if too many partitions were in memory.
     #[cfg(test)]
-    pub(in crate::broker) fn congest(&mut self) {
-        self.queues.entry(crate::types::QueueId(0)).or_default();
+    pub(crate) fn congest(&mut self) {
+        self.queues.entry(comb_storage::types::QueueId(0)).or_default();
         self.set_loading(false, true);
     }
 
     /// Whether the end of a load will cause another step. Background work that waits for a partition is not due until then.
-    pub(in crate::broker) fn is_loading(&self) -> bool {
+    pub(crate) fn is_loading(&self) -> bool {
         self.loads.is_busy
     }
 
     /// Whether a load of the partition has just failed.
-    pub(in crate::broker) fn is_unreadable(&self, id: PartitionId) -> bool {
+    pub(crate) fn is_unreadable(&self, id: PartitionId) -> bool {
         self.loads.unreadable.contains(id)
     }
 
-    pub(in crate::broker) fn pin(&mut self, wanted: &Wanted) {
+    pub(crate) fn pin(&mut self, wanted: &Wanted) {
         wanted.all_ids().for_each(|id| *self.loads.pinned_ids.entry(id).or_default() += 1);
         wanted.names.iter().for_each(|hash| self.loads.pinned_names.entry(*hash).or_default().0 += 1);
     }
 
-    pub(in crate::broker) fn unpin(&mut self, wanted: &Wanted) {
+    pub(crate) fn unpin(&mut self, wanted: &Wanted) {
         for id in wanted.all_ids() {
             self.loads.pinned_ids.entry(id).and_replace_entry_with(|_, pins| (pins > 1).then(|| pins - 1));
         }
@@ -119,7 +117,7 @@ impl Store {
     }
 
     /// Recovery is over, and its loads do not count.
-    pub(in crate::broker) fn reset_counters(&mut self) {
+    pub(crate) fn reset_counters(&mut self) {
         (self.loads.loaded, self.loads.blocking, self.letters.loaded) = (0, 0, 0);
     }
 }
@@ -133,13 +131,13 @@ impl State {
 
     /// Whether a partition exists but is not in memory.
     #[inline]
-    pub(in crate::broker) fn is_cold(&self, id: PartitionId) -> bool {
+    pub(crate) fn is_cold(&self, id: PartitionId) -> bool {
         self.store.is_used() && !self.is_resident(id) && self.store.table_of(id).is_some()
     }
 
     /// Suspends the task until these partitions are in memory. Call it in every step, before anything is staged.
     #[inline]
-    pub(in crate::broker) fn need(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
+    pub(crate) fn need(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
         if !self.store.is_used() {
             return Ok(());
         }
@@ -148,21 +146,18 @@ impl State {
     }
 
     /// Has those of the partitions that are cold loaded, without waiting for them.
-    pub(in crate::broker) fn prefetch(&mut self, ids: impl IntoIterator<Item = PartitionId>) {
+    pub(crate) fn prefetch(&mut self, ids: impl IntoIterator<Item = PartitionId>) {
         self.need(ids).unwrap_or_else(|wait| self.store.prefetch(wait));
     }
 
     /// Like `need`, for a follower, which also waits while changed partitions pile up.
-    pub(in crate::broker) fn need_all(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
+    pub(crate) fn need_all(&self, ids: impl IntoIterator<Item = PartitionId>) -> Result<(), Wait> {
         self.need(ids)?;
         if self.store.loads.is_congested { Err(Wait::Tables(Box::default())) } else { Ok(()) }
     }
 
     /// Like `need` for the first partition of a walk. Some of the following ones are loaded with it.
-    pub(in crate::broker) fn need_next(
-        &self,
-        mut ids: impl Iterator<Item = PartitionId>,
-    ) -> Result<(), Wait> {
+    pub(crate) fn need_next(&self, mut ids: impl Iterator<Item = PartitionId>) -> Result<(), Wait> {
         let Some(first) = ids.next().filter(|id| self.is_cold(*id)) else { return Ok(()) };
         let following = ids.take(self.store.batch() - 1).filter(|id| !self.is_resident(*id));
         Err(Wait::Tables(Box::new(Wanted {
@@ -186,13 +181,13 @@ impl State {
     }
 
     /// Whether memory alone tells which partition has a name.
-    pub(in crate::broker) fn knows_name(&self, queue: &Queue, name: &str) -> bool {
+    pub(crate) fn knows_name(&self, queue: &Queue, name: &str) -> bool {
         self.undecided(queue, name).is_none() || self.resident_named(queue, name).is_some()
     }
 
     /// Like `need`, by the names of queues and partitions. Afterwards, a name that is not in memory does not exist.
     #[inline]
-    pub(in crate::broker) fn need_named<'a>(
+    pub(crate) fn need_named<'a>(
         &self,
         names: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<(), Wait> {
@@ -221,7 +216,7 @@ impl State {
     }
 
     /// The reads for a batch without duplicates, whose names are pinned.
-    pub(in crate::broker) fn queries(&self, wanted: &Wanted) -> Vec<TableQuery> {
+    pub(crate) fn queries(&self, wanted: &Wanted) -> Vec<TableQuery> {
         let queries = self.store.tables.iter().map(|open| {
             let names = wanted
                 .names
@@ -247,12 +242,7 @@ impl State {
     }
 
     /// Takes in the current rows of a batch. What was read from a table that has been merged since is asked for again.
-    pub(in crate::broker) fn finish_load(
-        &mut self,
-        wanted: &Wanted,
-        hits: Vec<TableHits>,
-        now: LogTime,
-    ) -> Failures {
+    pub(crate) fn finish_load(&mut self, wanted: &Wanted, hits: Vec<TableHits>, now: LogTime) -> Failures {
         let (mut failures, mut undecided) = (Failures::default(), HashSet::new());
         for TableHits { table, names, rows } in hits {
             let Some(at) = self.store.tables.iter().position(|open| open.number() == table) else {
@@ -317,7 +307,7 @@ impl State {
 
 /// The partitions that remain. Some may have been deleted since the walk began.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct PartitionWalk {
+pub(crate) struct PartitionWalk {
     rest: IdSet,
     /// The next one is last.
     upcoming: Vec<PartitionId>,
@@ -325,25 +315,25 @@ pub(in crate::broker) struct PartitionWalk {
 }
 
 impl PartitionWalk {
-    pub(in crate::broker) fn ascending(rest: IdSet) -> PartitionWalk {
+    pub(crate) fn ascending(rest: IdSet) -> PartitionWalk {
         PartitionWalk { rest, upcoming: Vec::new(), is_ascending: true }
     }
 
-    pub(in crate::broker) fn descending(rest: IdSet) -> PartitionWalk {
+    pub(crate) fn descending(rest: IdSet) -> PartitionWalk {
         PartitionWalk { rest, upcoming: Vec::new(), is_ascending: false }
     }
 
-    pub(in crate::broker) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.rest.len() + self.upcoming.len() as u64
     }
 
     /// Some of the next partitions; the very next is last.
-    pub(in crate::broker) fn upcoming(&self) -> &[PartitionId] {
+    pub(crate) fn upcoming(&self) -> &[PartitionId] {
         &self.upcoming
     }
 
     /// The next partition, which may be cold.
-    pub(in crate::broker) fn peek(&mut self) -> Option<PartitionId> {
+    pub(crate) fn peek(&mut self) -> Option<PartitionId> {
         if self.upcoming.is_empty() {
             match self.is_ascending {
                 true => self.upcoming.extend(self.rest.iter().take(BATCH)),
@@ -357,14 +347,14 @@ impl PartitionWalk {
     }
 
     /// The next partition, once it is in memory or deleted.
-    pub(in crate::broker) fn load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
+    pub(crate) fn load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
         let next = self.peek();
         state.need_next(self.upcoming.iter().rev().copied()).map(|()| next)
     }
 
     /// Like `load`, for background work: a partition that cannot be read is returned although it is cold, so
     /// read it with `State::resident`.
-    pub(in crate::broker) fn try_load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
+    pub(crate) fn try_load(&mut self, state: &State) -> Result<Option<PartitionId>, Wait> {
         match self.peek() {
             Some(id) if state.store.is_unreadable(id) => Ok(Some(id)),
             _ => self.load(state),
@@ -372,7 +362,7 @@ impl PartitionWalk {
     }
 
     /// Moves past the next partition and returns it.
-    pub(in crate::broker) fn advance(&mut self) -> Option<PartitionId> {
+    pub(crate) fn advance(&mut self) -> Option<PartitionId> {
         self.peek().and_then(|_| self.upcoming.pop())
     }
 }

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use comb_storage::engine::{TableJob, TableNews, TableWriter};
+use comb_storage::format::table::IdSet;
+use comb_storage::meters::Debt;
+use comb_storage::sorted::SharedSort as _;
+use comb_storage::types::LogTime;
+
 use super::{OpenTable, RETRY_US, Store};
-use crate::engine::tables::work::{TableJob, TableNews};
-use crate::engine::tables::write::TableWriter;
-use crate::format::table::ids::IdSet;
-use crate::meters::debts::Debt;
-use crate::sorted::SharedSort as _;
-use crate::types::LogTime;
 
 /// Tables of a similar size are merged when there are this many.
 const FAN_IN: usize = 4;
@@ -36,7 +36,7 @@ pub(super) struct Merge {
 }
 
 impl Store {
-    pub(in crate::broker) fn take_news(&mut self, news: TableNews, now: LogTime) {
+    pub(crate) fn take_news(&mut self, news: TableNews, now: LogTime) {
         let (failed, error) = match news {
             TableNews::Filter(number, filter) => {
                 self.merge.is_loading_filter = false;
@@ -71,7 +71,7 @@ impl Store {
     }
 
     /// Removes at once the empty tables that recovery has written, which are those not `listed` by its checkpoint.
-    pub(in crate::broker) fn remove_spilled_tables(&mut self, listed: &[u64]) {
+    pub(crate) fn remove_spilled_tables(&mut self, listed: &[u64]) {
         for open in
             self.tables.extract_if(.., |open| open.live.is_empty() && !listed.contains(&open.number()))
         {
@@ -96,7 +96,7 @@ impl Store {
     }
 
     /// Starts the background work that the tables need.
-    pub(in crate::broker) fn tend_tables(&mut self) {
+    pub(crate) fn tend_tables(&mut self) {
         if self.merge.retry.is_none() {
             self.merge.failed.clear();
         }
@@ -122,7 +122,7 @@ impl Store {
     }
 
     /// Has the tables with outdated rows rewritten for a round of erasure. Returns whether that is complete.
-    pub(in crate::broker) fn rewrite_outdated(&mut self, round: u64) -> bool {
+    pub(crate) fn rewrite_outdated(&mut self, round: u64) -> bool {
         let merged = self.merge.running.as_ref().map(|(number, _)| *number);
         if self.merge.outdated.0 != round {
             // A table that is being written can have rows that were deleted since it was begun.
@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// The tables that are small enough to be merged.
-    pub(in crate::broker) fn merge_debt(&self) -> Debt {
+    pub(crate) fn merge_debt(&self) -> Debt {
         let (rows, bytes) = (self.merged_rows_max() / FAN_IN as u64, BYTES_MAX / FAN_IN as u64);
         let small =
             self.tables.iter().filter(|open| open.live.len() <= rows && open.table.file.bytes <= bytes);

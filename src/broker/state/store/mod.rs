@@ -10,71 +10,68 @@
 
 mod access;
 mod checkpoint;
-pub(in crate::broker) mod counts;
-pub(in crate::broker) mod deferred;
+pub(crate) mod counts;
+pub(crate) mod deferred;
 mod flush;
 mod letters;
-pub(in crate::broker) mod loads;
+pub(crate) mod loads;
 mod merge;
-#[cfg(feature = "unstable")]
 pub(crate) mod offline;
 mod residence;
-#[cfg(feature = "unstable")]
 pub(crate) mod salvage;
 mod summary;
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use comb_storage::chunked::ChunkedQueue;
+use comb_storage::engine::tables::Directory;
+use comb_storage::engine::{Table, TableJob};
+use comb_storage::format::index::Filter;
+use comb_storage::format::table::IdSet;
+use comb_storage::sorted::SortedMap;
+use comb_storage::types::{FileNumber, LogTime, PartitionId, QueueId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(super) use self::flush::QUEUE_PARTITIONS_MIN;
 use self::summary::Stored;
 use super::memory::PLAIN_BYTES;
-use crate::broker::protocol::error::MissedLoad;
-use crate::chunked::ChunkedQueue;
-use crate::engine::tables::Directory;
-use crate::engine::tables::read::Table;
-use crate::engine::tables::work::TableJob;
-use crate::format::index::Filter;
-use crate::format::table::ids::IdSet;
 use crate::memory::Shares;
-use crate::sorted::SortedMap;
-use crate::types::{FileNumber, LogTime, PartitionId, QueueId};
+use crate::protocol::error::MissedLoad;
 
 /// Maximum partitions that a walk loads at a time, and that one step stores or evicts.
 const BATCH: usize = 1024;
 /// The pause after a table could not be read or written.
-pub(in crate::broker) const RETRY_US: u64 = 5_000_000;
+pub(crate) const RETRY_US: u64 = 5_000_000;
 
 /// What the memory budget allows.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::broker) struct Limits {
+pub(crate) struct Limits {
     /// The partitions that stay in memory when it `is_tight`.
-    pub(in crate::broker) resident: usize,
+    pub(crate) resident: usize,
     /// The partitions that fit their share of `memory.limit`. `resident` can be lower.
-    pub(in crate::broker) affordable: usize,
+    pub(crate) affordable: usize,
     /// Memory is low, so only a quarter of them stay until it has recovered.
     is_reduced: bool,
-    pub(in crate::broker) is_tight: bool,
+    pub(crate) is_tight: bool,
     /// Partitions with failures are stored too.
-    pub(in crate::broker) is_urgent: bool,
+    pub(crate) is_urgent: bool,
     /// Those with a `FailureHistory` stay all the same, because only `memory.partitions` is exceeded.
-    pub(in crate::broker) keeps_histories: bool,
+    pub(crate) keeps_histories: bool,
     /// So many changed partitions are worth a table.
-    pub(in crate::broker) changed: u64,
+    pub(crate) changed: u64,
     /// For the Bloom filters of names.
-    pub(in crate::broker) filter_bytes: u64,
+    pub(crate) filter_bytes: u64,
     /// `memory.partitions`.
     fixed: Option<usize>,
 }
 
 impl Limits {
-    pub(in crate::broker) fn fix(&mut self, resident: usize) {
+    pub(crate) fn fix(&mut self, resident: usize) {
         *self = Limits { resident, is_tight: true, is_urgent: true, fixed: Some(resident), ..*self };
     }
 
     /// Follows the budget, given the mean memory of a resident partition.
-    pub(in crate::broker) fn follow(&mut self, shares: &Shares, partition_bytes: u64, in_memory: usize) {
+    pub(crate) fn follow(&mut self, shares: &Shares, partition_bytes: u64, in_memory: usize) {
         let share = shares.limit.bytes / 8;
         let affordable = (share / partition_bytes).max(1) as usize;
         // Eviction continues below the threshold of `memory_low`, so that the problem does not return at once.
@@ -129,10 +126,10 @@ impl OpenTable {
 
 /// Everything that the state knows about partition tables.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Store {
+pub(crate) struct Store {
     /// `None` in a state that keeps everything in memory.
     directory: Option<Directory>,
-    pub(in crate::broker) limits: Limits,
+    pub(crate) limits: Limits,
     /// The source of table numbers.
     salt: u64,
     /// The seed of the hashes of names.
@@ -140,7 +137,7 @@ pub(in crate::broker) struct Store {
     tables: Vec<OpenTable>,
     queues: SortedMap<QueueId, Stored>,
     /// Includes internal partitions.
-    pub(in crate::broker) changed: IdSet,
+    pub(crate) changed: IdSet,
     /// Rises when the consumer groups of any queue may have changed.
     pub(super) groups_version: u64,
     /// Candidates for eviction, oldest first. Those that a walk loaded do not displace the others.
@@ -148,7 +145,7 @@ pub(in crate::broker) struct Store {
     walked: ChunkedQueue<PartitionId>,
     /// The partitions in memory after the last step of eviction.
     left_resident: usize,
-    pub(in crate::broker) letters: letters::Letters,
+    pub(crate) letters: letters::Letters,
     loads: loads::Loads,
     deferred: deferred::Deferred,
     flush: flush::Flush,
@@ -162,62 +159,62 @@ pub(in crate::broker) struct Store {
     /// Partitions that recovery stored before it had found all their messages.
     incomplete: IdSet,
     /// For the maintenance thread.
-    pub(in crate::broker) jobs: Vec<TableJob>,
+    pub(crate) jobs: Vec<TableJob>,
     /// The bytes of the tables that were written or released since the last checkpoint began.
-    pub(in crate::broker) unlisted_bytes: u64,
+    pub(crate) unlisted_bytes: u64,
     /// Checkpoints that are needed before no kept one refers to a corrupt table.
-    pub(in crate::broker) checkpoints_owed: u8,
+    pub(crate) checkpoints_owed: u8,
     /// The last error of reading or writing, and when it happened.
     failure: Option<(String, LogTime)>,
     /// An offline command only reads the state, so a measured size is no reason to keep a partition in memory.
     pub(super) is_read_only: bool,
     /// An offline command also stores partitions whose segments have no index file, and builds that file when it needs it.
-    pub(in crate::broker) stores_unindexed: bool,
+    pub(crate) stores_unindexed: bool,
     /// An offline command needs only the messages of one partition.
-    pub(in crate::broker) focus: Option<Box<deferred::Focus>>,
+    pub(crate) focus: Option<Box<deferred::Focus>>,
     /// The first missed load that `Core` has not reported yet.
-    pub(in crate::broker) missed_load: OnceLock<MissedLoad>,
-    pub(in crate::broker) logged_miss: Option<MissedLoad>,
+    pub(crate) missed_load: OnceLock<MissedLoad>,
+    pub(crate) logged_miss: Option<MissedLoad>,
 }
 
 /// Numbers for operators.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TableReport {
-    pub(crate) stored: u64,
-    pub(crate) stored_letters: u64,
-    pub(crate) loaded_letters: u64,
-    pub(crate) tables: Vec<Weak<Table>>,
+pub struct TableReport {
+    pub stored: u64,
+    pub stored_letters: u64,
+    pub loaded_letters: u64,
+    pub tables: Vec<Weak<Table>>,
     /// Of both copies.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The numbers of the tables with a corrupt copy, and of those with a block that is corrupt in both.
-    pub(crate) degraded: Vec<u64>,
-    pub(crate) lost: Vec<u64>,
+    pub degraded: Vec<u64>,
+    pub lost: Vec<u64>,
     /// The lost partitions whose records the start had to leave out.
-    pub(crate) deferred: u64,
+    pub deferred: u64,
     /// Degraded tables that were replaced.
-    pub(crate) repaired: u64,
-    pub(crate) loaded: u64,
+    pub repaired: u64,
+    pub loaded: u64,
     /// Loads that the storage thread had to wait for.
-    pub(crate) blocking_loads: u64,
+    pub blocking_loads: u64,
     /// An error of the last minute.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
 }
 
 impl Store {
     /// Lets the state use the tables of a directory.
-    pub(in crate::broker) fn attach(&mut self, directory: &Directory, salt: u64) {
+    pub(crate) fn attach(&mut self, directory: &Directory, salt: u64) {
         (self.directory, self.salt, self.seed) = (Some(directory.clone()), salt, salt);
     }
 
     /// Whether any partition or dead letter is stored.
     #[inline]
-    pub(in crate::broker) fn is_used(&self) -> bool {
+    pub(crate) fn is_used(&self) -> bool {
         !self.queues.is_empty() || !self.letters.is_empty()
     }
 
     /// Whether the runtime has anything to do for it.
     #[inline]
-    pub(in crate::broker) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.is_used()
             || !self.tables.is_empty()
             || !self.jobs.is_empty()
@@ -234,24 +231,24 @@ impl Store {
     }
 
     /// How many partitions to load ahead.
-    pub(in crate::broker) fn batch(&self) -> usize {
+    pub(crate) fn batch(&self) -> usize {
         (self.limits.resident / 4).clamp(1, BATCH)
     }
 
     /// The bytes that writing all stored partitions once more would take in one copy.
-    pub(in crate::broker) fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.tables
             .iter()
             .map(|open| open.table.file.bytes / open.table.file.rows.max(1) * open.live.len())
             .sum()
     }
 
-    pub(in crate::broker) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &Arc<Table>> {
         self.tables.iter().map(|open| &open.table)
     }
 
     /// The queue of a stored partition.
-    pub(in crate::broker) fn queue_of(&self, id: PartitionId) -> Option<QueueId> {
+    pub(crate) fn queue_of(&self, id: PartitionId) -> Option<QueueId> {
         self.queues.iter().find(|(_, stored)| stored.summary.stored.contains(id)).map(|(queue, _)| *queue)
     }
 
@@ -278,7 +275,7 @@ impl Store {
     }
 
     /// When timed work is next due.
-    pub(in crate::broker) fn due(&self) -> Option<LogTime> {
+    pub(crate) fn due(&self) -> Option<LogTime> {
         let forgets = self.failure.as_ref().map(|(_, time)| time.plus_seconds(60));
         [self.flush.retry, self.merge.retry, self.loads.retry, self.letters.retry, forgets]
             .into_iter()
@@ -287,7 +284,7 @@ impl Store {
     }
 
     /// Ends the pauses that are over.
-    pub(in crate::broker) fn pass_time(&mut self, now: LogTime) {
+    pub(crate) fn pass_time(&mut self, now: LogTime) {
         self.failure.take_if(|(_, time)| time.plus_seconds(60) <= now);
         self.flush.is_retry_due |= self.flush.retry.take_if(|time| *time <= now).is_some();
         self.merge.retry.take_if(|time| *time <= now);
@@ -309,7 +306,7 @@ impl Store {
         self.queues.get(&queue).map_or(0, Stored::memory_bytes)
     }
 
-    pub(in crate::broker) fn report(&self) -> TableReport {
+    pub(crate) fn report(&self) -> TableReport {
         TableReport {
             stored: self.tables.iter().map(|open| open.live.len()).sum::<u64>() - self.letters.len(),
             stored_letters: self.letters.len(),

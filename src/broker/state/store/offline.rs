@@ -11,23 +11,20 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::broker::protocol::step::{Wait, Wanted};
-use crate::broker::state::State;
-use crate::broker::state::ledger::report::linked_deliveries;
-use crate::engine::Layout;
-use crate::engine::tables::read::{Table, check_copy};
-use crate::engine::tables::{Directory, copies, manifest_of};
-use crate::format::delta::Delta;
-use crate::format::file_header::FileKind;
-use crate::format::ledger::Operation;
-use crate::format::record::Record;
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::{LetterRow, is_letter};
-use crate::format::table::manifest::TableFile;
-use crate::format::table::row::PartitionRow;
-use crate::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::{FileNumber, LogId, Offset, PartitionId, QueueId, Seq};
+use comb_storage::engine::tables::{Directory, copies, manifest_of};
+use comb_storage::engine::{Layout, Table, check_copy};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::ledger::Operation;
+use comb_storage::format::record::Record;
+use comb_storage::format::table::{IdSet, LetterRow, PartitionRow, TableFile, is_letter};
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::{FileNumber, LogId, Offset, PartitionId, QueueId, Seq};
+
+use crate::protocol::step::{Wait, Wanted};
+use crate::state::State;
+use crate::state::ledger::report::linked_deliveries;
 
 const CHUNK_BYTES: usize = 1 << 20;
 

@@ -2,20 +2,19 @@
 
 use std::io;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::ledger::{LedgerDelta, Operation, Place};
+use comb_storage::format::record::Record;
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::format::stream::StateId;
+use comb_storage::format::table::{PartitionRow, is_letter};
+use comb_storage::index::Spans;
+use comb_storage::types::{GroupId, PartitionId, QueueId};
 use smallvec::SmallVec;
 
 use super::BATCH;
-use crate::broker::state::{Partition, State};
-use crate::engine::machine::Impossible;
-use crate::format::delta::Delta;
-use crate::format::ledger::{LedgerDelta, Operation, Place};
-use crate::format::record::Record;
-use crate::format::row::{RowRecord, Space};
-use crate::format::stream::StateId;
-use crate::format::table::letters::is_letter;
-use crate::format::table::row::PartitionRow;
-use crate::index::spans::Spans;
-use crate::types::{GroupId, PartitionId, QueueId};
+use crate::state::{Partition, State};
 
 /// The partitions in which an operation still has a message to account for.
 fn open_partitions(operation: &Operation) -> impl Iterator<Item = PartitionId> {
@@ -49,7 +48,7 @@ fn named_by_row(row: &RowRecord<'_>) -> Option<PartitionId> {
 
 impl State {
     /// The partitions that must be in memory before a record is applied.
-    pub(in crate::broker) fn partitions_of(record: &Record<'_>) -> SmallVec<[PartitionId; 2]> {
+    pub(crate) fn partitions_of(record: &Record<'_>) -> SmallVec<[PartitionId; 2]> {
         match record {
             Record::Delta(delta) => named_by(delta),
             Record::Attribute(attribute) => attribute.key.owner.partition().into_iter().collect(),
@@ -58,7 +57,7 @@ impl State {
     }
 
     #[inline]
-    pub(in crate::broker::state) fn before_delta(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
+    pub(in crate::state) fn before_delta(&mut self, delta: &Delta<'_>) -> Result<(), Impossible> {
         if !self.store.is_used() {
             return Ok(());
         }
@@ -77,13 +76,13 @@ impl State {
     }
 
     /// A failure leaves the partition unreadable, which `verify` reports.
-    pub(in crate::broker::state) fn before_row(&mut self, row: &RowRecord<'_>) {
+    pub(in crate::state) fn before_row(&mut self, row: &RowRecord<'_>) {
         named_by_row(row).inspect(|id| drop(self.will_change(*id)));
     }
 
     /// Must precede every change of a partition, its spans, cursors or attributes.
     #[inline]
-    pub(in crate::broker::state) fn will_change(&mut self, id: PartitionId) -> Result<(), Impossible> {
+    pub(in crate::state) fn will_change(&mut self, id: PartitionId) -> Result<(), Impossible> {
         if !self.store.is_used() || self.resident(id).is_some_and(|partition| !partition.is_stored) {
             return Ok(());
         }
@@ -95,7 +94,7 @@ impl State {
     }
 
     /// Takes a resident partition out of its table and its summary.
-    pub(in crate::broker::state) fn mark_changed(&mut self, id: PartitionId) {
+    pub(in crate::state) fn mark_changed(&mut self, id: PartitionId) {
         let Some(queue) = self.resident(id).filter(|it| it.is_stored).map(|it| it.queue) else {
             return;
         };
@@ -118,14 +117,14 @@ impl State {
     }
 
     /// Removes a partition from the table in memory for good.
-    pub(in crate::broker::state) fn take_partition(&mut self, id: PartitionId) -> Option<Partition> {
+    pub(in crate::state) fn take_partition(&mut self, id: PartitionId) -> Option<Partition> {
         self.store.changed.remove(id);
         self.store.letters.take_origin(id);
         self.partitions.remove(id)
     }
 
     /// Forgets the stored partitions of a deleted queue, without reading them.
-    pub(in crate::broker::state) fn drop_stored(&mut self, queue: QueueId) {
+    pub(in crate::state) fn drop_stored(&mut self, queue: QueueId) {
         self.store.drop_letters(queue);
         let Some(summary) = self.store.queues.remove(&queue).map(|stored| stored.summary) else { return };
         summary.segments.iter().for_each(|(segment, messages)| self.index.died(*segment, *messages));
@@ -173,16 +172,13 @@ impl State {
     }
 
     /// Whether memory is short and holds more partitions than it should.
-    pub(in crate::broker) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_crowded(&self) -> bool {
         self.store.limits.is_tight && self.resident_count() > self.store.limits.resident
     }
 
     /// Evicts a bounded number of stored partitions, and returns whether it made progress. `release` can keep one in
     /// memory; if it agrees, it must stop relying on the partition.
-    pub(in crate::broker) fn evict_partitions(
-        &mut self,
-        mut release: impl FnMut(&State, &Partition) -> bool,
-    ) -> bool {
+    pub(crate) fn evict_partitions(&mut self, mut release: impl FnMut(&State, &Partition) -> bool) -> bool {
         let mut has_progressed = false;
         // Eviction has to keep up with the loads and pushes of a step.
         let growth = self.resident_count().saturating_sub(self.store.left_resident);
@@ -247,7 +243,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::tests::bench::Bench;
+    use crate::tests::bench::Bench;
 
     #[test]
     fn deleted_candidates_for_eviction_are_forgotten_a_batch_at_a_time() {

@@ -11,20 +11,19 @@ use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use crate::broker::state::State;
-use crate::engine::machine::{Impossible, Machine, SnapshotCursor};
-use crate::engine::overlay::{View, ViewFile};
-use crate::engine::recovery::bounded::{MemoryGuard, read_only};
-use crate::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
-use crate::engine::tables::expand::{Remnant, Remnants};
-use crate::engine::{EngineSettings, Layout};
-use crate::format::FORMAT_VERSION;
-use crate::format::delta::Delta;
-use crate::format::index::{IndexInfo, SpanRow};
-use crate::format::run::{RunForm, RunHeader};
-use crate::index::runs::Place;
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
+use comb_storage::engine::recovery::{Progress, Recovered, RecoveryError, recover_within};
+use comb_storage::engine::{
+    EngineSettings, Impossible, Layout, Machine, Remnant, Remnants, SnapshotCursor, View, ViewFile, read_only,
+};
+use comb_storage::format::FORMAT_VERSION;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::index::{IndexInfo, SpanRow};
+use comb_storage::format::run::{RunForm, RunHeader};
+use comb_storage::index::Place;
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
+
+use crate::state::State;
 
 /// Like `recover`, and replaces the partitions whose rows are lost.
 ///
@@ -41,12 +40,6 @@ pub fn recover_salvaging(
     let mut remnants: Remnants =
         Arc::new(survey.lost.iter().map(|(id, clues)| (*id, survey.remnant(clues))).collect());
     recover_within(view, layout, settings, log, progress, &mut remnants, (FORMAT_VERSION, Default::default()))
-}
-
-impl<M> MemoryGuard<M> for Remnants {
-    fn remnants(&self) -> Option<Remnants> {
-        Some(Arc::clone(self))
-    }
 }
 
 /// What the log says about one lost partition.

@@ -4,15 +4,14 @@
 //! When a change of the groups makes the sums of a zone unknown, its members become *uncounted*. Walks then visit them
 //! one by one, and each is counted again when it is evicted.
 
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::format::envelope::KeyId;
+use comb_storage::format::table::{Ages, GroupWork, IdSet, Summary, Unread, Zone};
+use comb_storage::sorted::{SharedSort as _, SortedMap};
+use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use smallvec::SmallVec;
 
-use crate::broker::state::{Partition, State};
-use crate::format::delta::StartPolicy;
-use crate::format::envelope::KeyId;
-use crate::format::table::ids::IdSet;
-use crate::format::table::summary::{Ages, GroupWork, Summary, Unread, Zone};
-use crate::sorted::{SharedSort as _, SortedMap};
-use crate::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
+use crate::state::{Partition, State};
 
 /// A summary and what is derived from it.
 #[derive(Debug, Default)]
@@ -179,7 +178,7 @@ impl State {
     }
 
     /// Makes the readers of a queue's summary those of the queue.
-    pub(in crate::broker) fn update_summary(&mut self, id: QueueId) {
+    pub(crate) fn update_summary(&mut self, id: QueueId) {
         let version = Some(self.store.groups_version);
         let is_current = self.store.queues.get(&id).is_none_or(|stored| stored.groups_version == version);
         let Some(queue) = (!is_current).then(|| self.queues.get(&id)).flatten() else { return };

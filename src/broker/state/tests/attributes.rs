@@ -1,11 +1,11 @@
 //! Attributes in checkpoints that are taken while their owners come and go.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::attribute::{AttributeRecord, Key, Label, Owner};
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::types::{GroupId, PartitionId, QueueId};
+
 use super::Bench;
-use crate::engine::machine::Machine;
-use crate::format::attribute::tests::Label;
-use crate::format::attribute::{AttributeRecord, Key, Owner};
-use crate::format::delta::{Delta, StartPolicy};
-use crate::types::{GroupId, PartitionId, QueueId};
 
 impl Bench {
     pub(super) fn attribute(&mut self, record: &AttributeRecord) {

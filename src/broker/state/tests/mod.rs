@@ -9,21 +9,22 @@ mod attributes;
 mod random;
 mod seeds;
 
-use super::State;
-use crate::engine::machine::{Impossible, Machine, Snapshot};
-use crate::format::delta::{
+use comb_storage::engine::{Impossible, Machine, Snapshot};
+use comb_storage::format::delta::{
     Cause, CursorDelta, CursorState, DeadLetterDef, Delta, GroupDef, Lease, PartitionDef, QueueDef,
     StartPolicy,
 };
-use crate::format::record::Record;
-use crate::format::run::{Packing, RunForm, RunHeader};
-use crate::format::subscription::{Subscription, Wanted, group_hash};
-use crate::format::trace::TraceDef;
-use crate::index::runs::Place;
-use crate::types::{
+use comb_storage::format::record::Record;
+use comb_storage::format::run::{Packing, RunForm, RunHeader};
+use comb_storage::format::subscription::{Subscription, Wanted, group_hash};
+use comb_storage::format::trace::TraceDef;
+use comb_storage::index::Place;
+use comb_storage::types::{
     DeadLetterId, FileNumber, GroupId, IdHash, LeaseId, LogTime, MessageId, Offset, PartitionId, QueueId,
     QueueOptions, TraceId, WallTime,
 };
+
+use super::State;
 
 /// What a group holds: records by their bytes, and runs.
 #[derive(Clone, Default)]
@@ -282,7 +283,7 @@ fn picture(state: &State) -> Vec<String> {
 }
 
 /// The same without where messages are.
-pub(in crate::broker) fn tables(state: &State) -> Vec<String> {
+pub(crate) fn tables(state: &State) -> Vec<String> {
     let mut lines = state.ledger.picture();
     Snapshot::default().slice(state, usize::MAX, &mut |record| lines.push(format!("{record:?}")));
     for (name, id) in state.queues.names() {

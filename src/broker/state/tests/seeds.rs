@@ -1,12 +1,12 @@
 //! The start of a group in a partition whose earlier messages are in a sealed segment.
 
+use comb_storage::engine::Machine;
+use comb_storage::format::delta::{Delta, StartPolicy};
+use comb_storage::format::run::RunHeader;
+use comb_storage::index::{Lookup, Place};
+use comb_storage::types::{FileNumber, GroupId, Offset, PartitionId, WallTime};
+
 use super::{Bench, apply_run};
-use crate::engine::machine::Machine;
-use crate::format::delta::{Delta, StartPolicy};
-use crate::format::run::RunHeader;
-use crate::index::Lookup;
-use crate::index::runs::Place;
-use crate::types::{FileNumber, GroupId, Offset, PartitionId, WallTime};
 
 const PARTITION: PartitionId = PartitionId(1);
 

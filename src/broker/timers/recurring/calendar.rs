@@ -2,17 +2,18 @@
 
 use std::iter::successors;
 
+use comb_storage::format::recurrence::Rule;
+use comb_storage::types::WallTime;
+
 use super::cron::{Cron, Direction};
 use super::warnings::{ambiguities, clock_changes, misleading_zone, uneven_steps};
-use crate::format::recurrence::Rule;
-use crate::types::WallTime;
 
 /// Maximum missed occurrences that `catchUp: "all"` stores.
 pub(super) const CATCH_UP_MAX: usize = 100;
 
 const SECOND_US: u64 = 1_000_000;
 
-pub(crate) enum Calendar {
+pub enum Calendar {
     Cron(Box<Cron>),
     /// The multiples of this many microseconds since 1970, so that the times do not depend on when it was declared.
     Every(u64),
@@ -20,7 +21,7 @@ pub(crate) enum Calendar {
 
 impl Calendar {
     /// The error names the invalid field and the remedy.
-    pub(crate) fn of(rule: &Rule<'_>) -> Result<Calendar, String> {
+    pub fn of(rule: &Rule<'_>) -> Result<Calendar, String> {
         let Rule { cron, timezone, every_seconds, .. } = *rule;
         if every_seconds > 0 {
             return Ok(Calendar::Every(u64::from(every_seconds) * SECOND_US));
@@ -29,7 +30,7 @@ impl Calendar {
     }
 
     /// When it occurs, in words.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let seconds = match self {
             Calendar::Cron(cron) => return cron.describe(),
             Calendar::Every(us) => us / SECOND_US,
@@ -50,7 +51,7 @@ impl Calendar {
     }
 
     /// What may surprise the author of this calendar's rule.
-    pub(crate) fn warnings(&self, rule: &Rule<'_>, now: WallTime) -> Vec<String> {
+    pub fn warnings(&self, rule: &Rule<'_>, now: WallTime) -> Vec<String> {
         let Calendar::Cron(cron) = self else { return Vec::new() };
         let mut warnings = ambiguities(rule.cron);
         warnings.append(&mut uneven_steps(rule.cron));
@@ -72,12 +73,12 @@ impl Calendar {
     }
 
     /// The last occurrence up to and including a time.
-    pub(crate) fn last_until(&self, time: WallTime) -> Option<WallTime> {
+    pub fn last_until(&self, time: WallTime) -> Option<WallTime> {
         self.search(time, Direction::Backward)
     }
 
     /// The occurrences after a time.
-    pub(crate) fn after(&self, time: WallTime) -> impl Iterator<Item = WallTime> {
+    pub fn after(&self, time: WallTime) -> impl Iterator<Item = WallTime> {
         let mut last = time;
         std::iter::from_fn(move || self.search(last, Direction::Forward).inspect(|next| last = *next))
     }

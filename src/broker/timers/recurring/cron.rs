@@ -29,7 +29,7 @@ pub(super) enum Direction {
     Backward,
 }
 
-pub(crate) struct Cron {
+pub struct Cron {
     pattern: CronPattern,
     zone: TimeZone,
     /// For hour, minute and second: a bit for each matching value, and the length of the unit.
@@ -62,7 +62,7 @@ fn zone_named(name: &str) -> Option<TimeZone> {
 }
 
 /// Separates an expression from a time zone that follows it, or that precedes it as `CRON_TZ=NAME` or `TZ=NAME`.
-pub(crate) fn split_zone(text: &str) -> (&str, Option<&str>) {
+pub fn split_zone(text: &str) -> (&str, Option<&str>) {
     let assigned = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ="));
     if let Some((zone, expression)) = assigned.and_then(|rest| rest.split_once(char::is_whitespace)) {
         return (expression.trim(), Some(zone));

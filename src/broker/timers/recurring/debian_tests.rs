@@ -6,13 +6,13 @@
 //! or hour begins with `*`.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
 
+use comb_storage::format::recurrence::Rule;
+use comb_storage::types::WallTime;
 use testkit::chance::Chance;
 
 use super::calendar::Calendar;
 use super::cron::split_zone;
 use super::tests::{Offsets, ZONES};
-use crate::format::recurrence::Rule;
-use crate::types::WallTime;
 
 /// 2027-01-01T00:00:00Z, in minutes.
 const NEW_YEAR: i64 = 29_979_360;

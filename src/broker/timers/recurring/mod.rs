@@ -15,27 +15,28 @@ pub(super) mod problems;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
-pub(crate) mod warnings;
+pub mod warnings;
+
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::format::recurrence::{CatchUp, LastRun, Recurrence};
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, schedule_key};
+use comb_storage::types::{MessageId, Offset, WallTime};
 
 use self::calendar::{CATCH_UP_MAX, Calendar};
 use super::fire::Batch;
 use super::pauses::PauseWatch;
 use super::{Timers, timer_of};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::evidence::lost_interval::waiting::queue_lost_since;
-use crate::broker::protocol::step::{Interrupt, NoRoom, Wait};
-use crate::broker::queue::push::routing::auto_partitions;
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::staging::Staging;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::rows::{Row, record_bytes};
 use crate::encryption::{EncryptionError, Keyring};
-use crate::format::entry::Entry;
-use crate::format::id_hash;
-use crate::format::recurrence::{CatchUp, LastRun, Recurrence};
-use crate::format::row::Space;
-use crate::format::timer::{Timer, schedule_key};
-use crate::types::{MessageId, Offset, WallTime};
+use crate::evidence::EvidenceKeeper;
+use crate::evidence::lost_interval::waiting::queue_lost_since;
+use crate::protocol::step::{Interrupt, NoRoom, Wait};
+use crate::queue::push::routing::auto_partitions;
+use crate::reclaim::retention::Retention;
+use crate::staging::Staging;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::rows::{Row, record_bytes};
 
 /// The due time of a schedule that is paused, or has no further occurrence.
 const NEVER_US: u64 = 1 << 62;
@@ -82,18 +83,18 @@ impl Now {
 
 /// A decoded schedule.
 #[derive(Clone, Copy)]
-pub(crate) struct Recurring<'a> {
-    pub(crate) timer: Timer<'a>,
-    pub(crate) recurrence: Recurrence<'a>,
+pub struct Recurring<'a> {
+    pub timer: Timer<'a>,
+    pub recurrence: Recurrence<'a>,
 }
 
 impl<'a> Recurring<'a> {
-    pub(crate) fn of(row: &'a Row) -> Option<Recurring<'a>> {
+    pub fn of(row: &'a Row) -> Option<Recurring<'a>> {
         timer_of(row).and_then(|timer| Some(Recurring { timer, recurrence: timer.recurrence? }))
     }
 
     /// Its next occurrence.
-    pub(crate) fn next(&self) -> Option<WallTime> {
+    pub fn next(&self) -> Option<WallTime> {
         Some(self.timer.deliver_at).filter(|_| self.timer.due_us != NEVER_US)
     }
 
@@ -102,7 +103,7 @@ impl<'a> Recurring<'a> {
     }
 
     /// Its headers and payload in plaintext.
-    pub(crate) fn content(&self, keys: &Keyring) -> Result<Vec<u8>, EncryptionError> {
+    pub fn content(&self, keys: &Keyring) -> Result<Vec<u8>, EncryptionError> {
         let entry = self.entry();
         keys.decryptor().payload(entry.id, entry.payload).map(<[u8]>::to_vec)
     }

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::recurrence::CatchUp;
+use comb_storage::meters::Meters;
+use comb_storage::problems::{Code, Problem};
+use comb_storage::types::GroupId;
+
 use super::warnings::ambiguities;
 use super::{Now, Recurring};
-use crate::broker::delivery::misdirected::GROUPS_MAX;
-use crate::broker::staging::Staging;
-use crate::broker::state::rows::Row;
-use crate::broker::timers::Timers;
-use crate::format::recurrence::CatchUp;
-use crate::meters::Meters;
-use crate::problems::{Code, Problem};
-use crate::types::GroupId;
+use crate::delivery::misdirected::GROUPS_MAX;
+use crate::staging::Staging;
+use crate::state::rows::Row;
+use crate::timers::Timers;
 
 const INTERVAL_SECONDS: u64 = 1;
 
@@ -21,7 +22,7 @@ const AMBIGUOUS_MAX: usize = 100;
 const PAUSED_MAX: usize = 100;
 
 /// Withdraws the published problems when this node stops leading.
-pub(in crate::broker::timers) struct Published(Arc<Meters>);
+pub(in crate::timers) struct Published(Arc<Meters>);
 
 impl Drop for Published {
     fn drop(&mut self) {
@@ -106,13 +107,13 @@ fn blocked(cx: &Staging<'_>, row: &Row) -> Option<Problem> {
 
 impl Timers {
     /// Logs stored schedules with an ambiguous expression, which no worker may ever declare again.
-    pub(in crate::broker::timers) fn log_ambiguous(&self) {
+    pub(in crate::timers) fn log_ambiguous(&self) {
         for problem in self.agenda.ambiguous().take(AMBIGUOUS_MAX).filter_map(ambiguous) {
             tracing::warn!(code = problem.code.name(), "{}", problem.message());
         }
     }
 
-    pub(in crate::broker::timers) fn report_schedules(&mut self, cx: &Staging<'_>) {
+    pub(in crate::timers) fn report_schedules(&mut self, cx: &Staging<'_>) {
         if !self.agenda.needs_report() || cx.now < self.next_report {
             return;
         }

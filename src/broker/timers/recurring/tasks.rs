@@ -1,47 +1,48 @@
 //! Declares, controls and lists schedules.
 
+use comb_storage::format::attribute::Quota;
+use comb_storage::format::recurrence::{CatchUp, Recurrence, Rule};
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::{Timer, queue_of, schedule_key};
+use comb_storage::types::WallTime;
+
 use super::calendar::Calendar;
 use super::{GROWTH_BYTES, Now, Recurring, occurrence_id};
-use crate::broker::evidence::EvidenceKeeper;
-use crate::broker::protocol::PushGroup;
-use crate::broker::protocol::step::{Interrupt, Wait};
-use crate::broker::reclaim::retention::Retention;
-use crate::broker::rules::create::queue_on_use;
-use crate::broker::staging::Staging;
-use crate::broker::staging::rows::TableFull;
-use crate::broker::staging::task::Task;
-use crate::broker::state::journal::DELTA_BYTES;
-use crate::broker::state::memory::queue_bytes;
-use crate::broker::state::rows::Row;
-use crate::broker::timers::Timers;
-use crate::broker::timers::agenda::{QUEUE_BYTES, memory_bytes};
-use crate::broker::timers::fire::Batch;
-use crate::broker::timers::query::Pending;
 use crate::encryption::KeyId;
-use crate::format::attribute::policy_definition::Quota;
-use crate::format::recurrence::{CatchUp, Recurrence, Rule};
-use crate::format::row::Space;
-use crate::format::timer::{Timer, queue_of, schedule_key};
-use crate::types::WallTime;
+use crate::evidence::EvidenceKeeper;
+use crate::protocol::PushGroup;
+use crate::protocol::step::{Interrupt, Wait};
+use crate::reclaim::retention::Retention;
+use crate::rules::create::queue_on_use;
+use crate::staging::Staging;
+use crate::staging::rows::TableFull;
+use crate::staging::task::Task;
+use crate::state::journal::DELTA_BYTES;
+use crate::state::memory::queue_bytes;
+use crate::state::rows::Row;
+use crate::timers::Timers;
+use crate::timers::agenda::{QUEUE_BYTES, memory_bytes};
+use crate::timers::fire::Batch;
+use crate::timers::query::Pending;
 
 /// Rows that one step of a listing visits.
 const LISTED_PER_STEP: usize = 4096;
 
 /// Creates or changes a schedule, and its queue if there is none. It keeps the schedule's progress and pause.
-pub(crate) struct DeclareSchedule {
-    pub(crate) name: String,
-    pub(crate) cron: String,
-    pub(crate) timezone: String,
-    pub(crate) every_seconds: u32,
-    pub(crate) catch_up: CatchUp,
-    pub(crate) skips_unfinished: bool,
+pub struct DeclareSchedule {
+    pub name: String,
+    pub cron: String,
+    pub timezone: String,
+    pub every_seconds: u32,
+    pub catch_up: CatchUp,
+    pub skips_unfinished: bool,
     /// Exactly one message, which is the template.
-    pub(crate) message: PushGroup,
-    pub(crate) is_dry_run: bool,
+    pub message: PushGroup,
+    pub is_dry_run: bool,
 }
 
 impl DeclareSchedule {
-    pub(crate) fn rule(&self) -> Rule<'_> {
+    pub fn rule(&self) -> Rule<'_> {
         let DeclareSchedule { every_seconds, catch_up, skips_unfinished, .. } = *self;
         Rule { cron: &self.cron, timezone: &self.timezone, every_seconds, catch_up, skips_unfinished }
     }
@@ -136,7 +137,7 @@ impl Recurring<'_> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     Read,
     Pause,
     Resume,
@@ -145,10 +146,10 @@ pub(crate) enum Action {
     Delete,
 }
 
-pub(crate) struct ControlSchedule {
-    pub(crate) queue: String,
-    pub(crate) name: String,
-    pub(crate) action: Action,
+pub struct ControlSchedule {
+    pub queue: String,
+    pub name: String,
+    pub action: Action,
 }
 
 impl Task for ControlSchedule {
@@ -206,7 +207,7 @@ impl Task for ControlSchedule {
 }
 
 /// Lists the schedules that the caller may see, by queue and name.
-pub(crate) struct ListSchedules {
+pub struct ListSchedules {
     prefix: Vec<u8>,
     after: Vec<u8>,
     limit: usize,
@@ -214,7 +215,7 @@ pub(crate) struct ListSchedules {
 }
 
 impl ListSchedules {
-    pub(crate) fn new(queue: Option<&str>, after: Option<(&str, &str)>, limit: usize) -> ListSchedules {
+    pub fn new(queue: Option<&str>, after: Option<(&str, &str)>, limit: usize) -> ListSchedules {
         let prefix = queue.map(|queue| schedule_key(queue, "")).unwrap_or_default();
         let after =
             after.map(|(queue, name)| schedule_key(queue, name)).unwrap_or_default().max(prefix.clone());

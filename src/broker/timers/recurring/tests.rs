@@ -3,20 +3,21 @@
 
 use std::collections::BTreeMap;
 
+use comb_storage::format::id_hash;
+use comb_storage::format::recurrence::CatchUp;
+use comb_storage::format::row::Space;
+use comb_storage::types::{IdHash, WallTime};
+
 use super::tasks::{Action, ControlSchedule, DeclareSchedule};
 use super::{Now, Recurring, occurrence_id};
-use crate::broker::protocol::Patch;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::Interrupt;
-use crate::broker::staging::Staging;
-use crate::broker::staging::task::Task;
-use crate::broker::tests::bench::{Bench, pinned, pop, span};
-use crate::broker::tests::journal::Staged;
-use crate::broker::timers::Timers;
-use crate::format::id_hash;
-use crate::format::recurrence::CatchUp;
-use crate::format::row::Space;
-use crate::types::{IdHash, WallTime};
+use crate::protocol::Patch;
+use crate::protocol::pop::Pop;
+use crate::protocol::step::Interrupt;
+use crate::staging::Staging;
+use crate::staging::task::Task;
+use crate::tests::bench::{Bench, pinned, pop, span};
+use crate::tests::journal::Staged;
+use crate::timers::Timers;
 
 const SECOND: u64 = 1_000_000;
 const MINUTE: u64 = 60 * SECOND;
@@ -76,7 +77,7 @@ impl Task for CountProblems {
 
     fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<usize, Interrupt> {
         let problems = cx.meters.all.timers.problems.load();
-        Ok(problems.iter().filter(|it| it.code == crate::problems::Code::ScheduleAmbiguous).count())
+        Ok(problems.iter().filter(|it| it.code == comb_storage::problems::Code::ScheduleAmbiguous).count())
     }
 }
 

@@ -51,7 +51,7 @@ fn step_warning(step: u32, (name, unit, _, cycle): (&str, &str, u32, &str), effe
 
 /// The parts of an expression that are probably mistakes. Each text has the form `cause; remedy`, and each remedy
 /// includes a spelling that keeps the present meaning.
-pub(crate) fn ambiguities(expression: &str) -> Vec<String> {
+pub fn ambiguities(expression: &str) -> Vec<String> {
     let Some(all @ [second, minute, hour, day, month, weekday]) = fields(expression) else {
         return Vec::new();
     };

@@ -4,18 +4,18 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use comb::config::{Config, Startup};
-use comb::io::lock_holder;
-use comb::replication;
-use comb::wiring::broker_settings;
+use comb_broker::config::{Config, Startup};
+use comb_broker::runtime::broker_settings;
+use comb_cluster::replication;
+use comb_storage::io::lock_holder;
 use serde_json::json;
 
 use crate::arguments;
+use crate::directory::partitions::Loading;
 use crate::directory::{Directory, identify, reject_corrupt_tail};
 use crate::failure::{Failure, bail, failure};
 use crate::live::{Confirm, Plan};
 use crate::output::{Output, warn};
-use crate::partitions::Loading;
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
@@ -23,7 +23,7 @@ pub(crate) struct Init {
     #[arg(long, value_name = "FILE", value_parser = arguments::path())]
     config: Option<PathBuf>,
     /// This node's peer address; it must equal the daemon's `cluster.address`.
-    #[arg(long, value_name = "HOST:PORT", required_unless_present = "config", value_parser = comb::config::parse::peer_address)]
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "config", value_parser = comb_broker::config::parse::peer_address)]
     address: Option<String>,
     #[command(flatten)]
     confirm: Confirm,
@@ -101,7 +101,7 @@ fn has_log(data: &Path) -> Result<bool, Failure> {
 fn has_commits_outside_data(data: &Path) -> bool {
     let has_commits = || -> Result<bool, Failure> {
         let directory = Loading::Paged.during(|| Directory::open(data))?;
-        let tail = crate::member::tail(&directory)?;
+        let tail = crate::directory::member::tail(&directory)?;
         Ok(tail.is_some_and(|tail| tail.last_seq > directory.last_seq || tail.has_later_commits()))
     };
     // `init` reports data that cannot be recovered.

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 
 use clap::Args;
-use comb::replication;
-use comb::unstable::shards::SHARDS_MAX;
-use comb::wiring::broker_settings;
+use comb_broker::runtime::broker_settings;
+use comb_cluster::replication;
+use comb_storage::shards::SHARDS_MAX;
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use crate::arguments;
 use crate::failure::{Failure, failure};
 use crate::live::{Connection, Route, members, topology};
 use crate::output::Output;
-use crate::table::Table;
+use crate::output::table::Table;
 
 const NODES: u16 = 3;
 const DEFAULT_SHARDS: u16 = 4;

@@ -5,18 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use comb::broker::state::{Queue, State};
-use comb::format::delta::StartPolicy;
-use comb::http::wire_time;
-use comb::types::{GroupId, Offset, PartitionId, WallTime};
-use comb::unstable::{QueuePart, groups_of, lost_from, options_value, other_shards, own_shard, pause_end};
+use comb_broker::state::{Queue, QueuePart, State, groups_of, lost_from, other_shards, own_shard, pause_end};
+use comb_server::http::wire_time;
+use comb_server::service::options_value;
+use comb_storage::format::delta::StartPolicy;
+use comb_storage::types::{GroupId, Offset, PartitionId, WallTime};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{Selection, add_field, now};
 use crate::directory::Directory;
+use crate::directory::messages::Messages;
 use crate::failure::Failure;
-use crate::messages::Messages;
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -5,17 +5,15 @@
 
 use std::collections::HashMap;
 
-use comb::broker::state::State;
-use comb::format::entry::Entry;
-use comb::format::index::{Filter, id_key};
-use comb::index::{Found, IdHit, Lookup};
-
-use comb::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
-use comb::unstable::tables::load_partitions;
+use comb_broker::state::{State, load_partitions};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::index::{Filter, id_key};
+use comb_storage::index::{Found, IdHit, Lookup};
+use comb_storage::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId};
 
 use super::stretches::Stretch;
+use crate::directory::messages::{Messages, is_loss};
 use crate::failure::Failure;
-use crate::messages::{Messages, is_loss};
 
 /// Reading a message costs about as much as this many probes of a Bloom filter.
 const PROBES_PER_READ: u64 = 32;
@@ -140,7 +138,7 @@ impl EarlierIds {
         let mut offsets = std::mem::replace(&mut self.before, Offset(0)..Offset(0));
         while !offsets.is_empty() {
             let Ok(run) = messages.run(state, partition, offsets.start) else {
-                crate::remote::check_reachable()?;
+                crate::directory::remote::check_reachable()?;
                 let span = state.partitions().get(&partition).and_then(|it| it.spans.holding(offsets.start));
                 offsets.start = span.map_or(offsets.end, |span| span.end());
                 continue;

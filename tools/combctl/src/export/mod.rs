@@ -3,6 +3,7 @@
 mod description;
 mod earlier;
 mod ends;
+pub(crate) mod left_behind;
 mod order;
 mod pipeline;
 mod printer;
@@ -16,12 +17,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
-use comb::broker::state::State;
-use comb::encryption::Keyring;
-use comb::format::entry::Entry;
-use comb::http::wire_time;
-use comb::types::{Offset, WallTime};
-use comb::unstable::tables::load_named;
+use comb_broker::encryption::Keyring;
+use comb_broker::state::{State, load_named};
+use comb_server::http::wire_time;
+use comb_storage::format::entry::Entry;
+use comb_storage::types::{Offset, WallTime};
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -32,14 +32,12 @@ pub(crate) use self::pipeline::{Exported, Position, each_line};
 pub(crate) use self::printer::Printer;
 pub(crate) use self::resume::{OutputFile, unfinished_mark};
 pub(crate) use self::timers::{TimerHead, stored_timers};
+use crate::arguments::headers::{self, Headers};
+use crate::arguments::range::Range;
 use crate::directory::Directory;
+use crate::directory::partitions::{Loading, PartitionWalk};
 use crate::failure::{Failure, failure};
-use crate::headers::{self, Headers};
-use crate::left_behind;
-use crate::partitions::Loading;
-use crate::partitions::PartitionWalk;
-use crate::progress::Progress;
-use crate::range::Range;
+use crate::output::progress::Progress;
 
 /// Which messages are meant.
 #[derive(Clone, Debug, Args)]

@@ -9,17 +9,17 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use comb::broker::state::State;
-use comb::format::run::Packing;
-use comb::index::runs::{Place, Run};
-use comb::types::{FileNumber, LogTime, Offset, PartitionId, WallTime};
+use comb_broker::state::State;
+use comb_storage::format::run::Packing;
+use comb_storage::index::{Place, Run};
+use comb_storage::types::{FileNumber, LogTime, Offset, PartitionId, WallTime};
 
 use super::render::Piece;
 use super::stretches::{Part, Stretch, Stretches};
+use crate::directory::messages::{Messages, is_loss};
 use crate::failure::Failure;
-use crate::messages::{Messages, is_loss};
+use crate::output::progress::Progress;
 use crate::output::warn;
-use crate::progress::Progress;
 use crate::sorter::{Sorted, Sorter};
 
 /// The numbers of a piece in a sorter, and the bytes that they take there.
@@ -237,7 +237,7 @@ impl<'a> PartitionOrder<'a> {
             let mut copies = Sorter::new();
             if let Err(error) = self.copy_ahead(finder, &mut copies) {
                 self.copied = u64::MAX;
-                if crate::remote::check_reachable().is_ok() {
+                if crate::directory::remote::check_reachable().is_ok() {
                     warn(&format!("{error}; continuing more slowly, one partition at a time"));
                 }
             }

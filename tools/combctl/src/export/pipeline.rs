@@ -8,13 +8,12 @@ use std::ops::Range;
 use std::sync::mpsc;
 use std::thread;
 
-use comb::broker::state::State;
-use comb::encryption::Keyring;
-use comb::engine::Layout;
-use comb::format::file_header::FileKind;
-use comb::types::{FileNumber, Offset, PartitionId, WallTime};
-use comb::unstable::tables::{load_named, load_partitions};
-use comb::unstable::{RemoteSegments, only_recipient};
+use comb_broker::encryption::Keyring;
+use comb_broker::state::{State, load_named, load_partitions, only_recipient};
+use comb_cluster::archive::RemoteSegments;
+use comb_storage::engine::Layout;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::types::{FileNumber, Offset, PartitionId, WallTime};
 
 use super::earlier::EarlierIds;
 use super::order::{Finder, LogOrder, PartitionOrder, Pieces};
@@ -23,11 +22,11 @@ use super::stretches::{Part, Stretches};
 use super::timers::{line_of, stored_timers};
 use super::{Marks, Order, Selection, StoredQueue};
 use crate::directory::Directory;
+use crate::directory::messages::Messages;
+use crate::directory::partitions::{Loading, load_only};
 use crate::failure::{Failure, failure};
-use crate::messages::Messages;
+use crate::output::progress::Progress;
 use crate::output::warn;
-use crate::partitions::{Loading, load_only};
-use crate::progress::Progress;
 use crate::sorter::{buffer_bytes, temporary_bytes};
 
 /// A job ends with the run that brings it to this size.
@@ -147,7 +146,7 @@ fn read_all(
     mut each: impl FnMut(&Exported<'_>) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
     // One partition can have messages in every segment.
-    let open_max = (comb::io::raise_file_limit().unwrap_or(u64::MAX) / 4).clamp(16, 2048) as usize;
+    let open_max = (comb_storage::io::raise_file_limit().unwrap_or(u64::MAX) / 4).clamp(16, 2048) as usize;
     let mut messages = directory.messages();
     messages.set_open_max(open_max);
     let stretches = Stretches::new(directory, selection)?;
@@ -310,7 +309,7 @@ impl<'a> Losses<'a> {
         if let Some((partition, offsets, cause)) = self.pending.take().filter(|_| !self.selection.is_quiet) {
             let (noun, verb) =
                 if offsets.end - offsets.start == 1 { ("message", "is") } else { ("messages", "are") };
-            let (offsets, queue) = (crate::unreadable::span(&offsets), &self.selection.queue);
+            let (offsets, queue) = (crate::corruption::unreadable::span(&offsets), &self.selection.queue);
             warn(&format!("{noun} {offsets} of partition {partition} of queue {queue} {verb} lost: {cause}"));
         }
     }

@@ -7,8 +7,8 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 
-use comb::telemetry::escape;
-use comb::types::{Offset, WallTime};
+use comb_server::telemetry::escape;
+use comb_storage::types::{Offset, WallTime};
 
 use super::After;
 use super::ends::{BEGIN, END, TAIL};

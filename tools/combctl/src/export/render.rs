@@ -2,27 +2,27 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use comb::encryption::Keyring;
-use comb::engine::Layout;
-use comb::format::entry::Entry;
-use comb::format::file_header::FileKind;
-use comb::format::lost::{is_marker, repair_run};
-use comb::format::run::{RUN_HEADER_BYTES, RunHeader};
-use comb::index::runs::Run;
-use comb::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
-use comb::types::{FileNumber, LogId, Offset, WallTime};
+use comb_broker::encryption::Keyring;
+use comb_storage::engine::{Layout, View, ViewFile};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::lost::{is_marker, repair_run};
+use comb_storage::format::run::{RUN_HEADER_BYTES, RunHeader};
+use comb_storage::index::Run;
+use comb_storage::io::{BLOCK_BYTES, Fs as _, FsFile as _, OpenMode, ReadAt as _};
+use comb_storage::types::{FileNumber, LogId, Offset, WallTime};
 
 use super::Message;
 use super::earlier::Ids;
 use super::stretches::Stretch;
 use crate::directory::Directory;
+use crate::directory::messages::{decode_run, is_loss};
 use crate::failure::Failure;
-use crate::messages::{decode_run, is_loss};
-use crate::view::{View, ViewFile};
 
 /// A region of this size is read ahead when a second run is wanted from it.
 const REGION_BYTES: u64 = 256 << 10;
@@ -158,7 +158,12 @@ impl<'a> Renderer<'a> {
     fn remains(&self, piece: &Piece) -> Option<Bytes> {
         let place = piece.run.place;
         let segment = self.segment(place.segment).ok().filter(|it| it.file.offloaded_by().is_none())?;
-        comb::unstable::read_despite_loss(&segment.file, place.position, piece.stored_bytes()).ok()
+        comb_storage::engine::extraction::read_despite_loss(
+            &segment.file,
+            place.position,
+            piece.stored_bytes(),
+        )
+        .ok()
     }
 
     pub(super) fn render(&self, job: &[Piece]) -> Vec<(Arc<Stretch>, Offset, Outcome)> {
@@ -218,5 +223,5 @@ impl<'a> Renderer<'a> {
 }
 
 fn copy_of(error: &io::Error) -> io::Error {
-    comb::io::described(error, error.to_string())
+    comb_storage::io::described(error, error.to_string())
 }

@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use comb::io::with_path;
-use comb::types::{Offset, WallTime};
+use comb_storage::io::with_path;
+use comb_storage::types::{Offset, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::ends::END;

@@ -1,12 +1,12 @@
 //! The selection of an unfinished export, which the run that resumes it must cover.
 
-use comb::http::wire_time;
-use comb::types::WallTime;
+use comb_server::http::wire_time;
+use comb_storage::types::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::Selection;
+use crate::arguments::range::Range;
 use crate::failure::{Failure, failure};
-use crate::range::Range;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -5,20 +5,18 @@ use std::ops;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use comb::broker::state::State;
-use comb::cursor::read_body;
-use comb::format::run::{RunForm, Runs};
-use comb::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
-use comb::unstable::has_reused_name;
-use comb::unstable::tables::load_named;
+use comb_broker::state::{State, has_reused_name, load_named};
+use comb_storage::cursor::read_body;
+use comb_storage::format::run::{RunForm, Runs};
+use comb_storage::types::{FileNumber, Offset, PartitionId, Seq, WallTime};
 
 use super::Selection;
+use crate::arguments::range::Range;
 use crate::directory::Directory;
+use crate::directory::groups::each_group;
+use crate::directory::messages::Messages;
+use crate::directory::partitions::PartitionWalk;
 use crate::failure::{Failure, bail, failure};
-use crate::groups::each_group;
-use crate::messages::Messages;
-use crate::partitions::PartitionWalk;
-use crate::range::Range;
 
 /// The selected offsets of one partition.
 #[derive(Default)]

@@ -1,18 +1,18 @@
 //! The lines of timers and delayed messages, which follow those of the stored messages.
 
-use comb::broker::state::State;
-use comb::encryption::Keyring;
-use comb::format::entry::Entry;
-use comb::format::row::Space;
-use comb::format::timer::Timer;
-use comb::http::wire_time;
-use comb::types::WallTime;
+use comb_broker::encryption::Keyring;
+use comb_broker::state::State;
+use comb_server::http::wire_time;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::row::Space;
+use comb_storage::format::timer::Timer;
+use comb_storage::types::WallTime;
 use serde::Serialize;
 use serde_json::json;
 
 use super::{Position, Selection, with_raw};
+use crate::arguments::headers::{self, Headers};
 use crate::failure::Failure;
-use crate::headers::{self, Headers};
 use crate::keys::encrypted_field;
 
 /// The fields of a timer's line other than its payload.
@@ -61,7 +61,7 @@ pub(crate) fn stored_timers<'a>(
     selection: &Selection,
 ) -> Result<Vec<(Position, Timer<'a>)>, Failure> {
     let mut timers = Vec::new();
-    for row in state.rows(Space::Timers).scan(&comb::unstable::timer_prefix(&selection.queue), None) {
+    for row in state.rows(Space::Timers).scan(&comb_broker::state::timer_prefix(&selection.queue), None) {
         let (timer, time) = (Timer::decode(row.key(), row.value())?, WallTime(row.version()));
         if selection.has_timer(timer.partition, time) {
             // No partition id has the highest bit.

@@ -9,8 +9,8 @@ use super::confirm::{Confirm, Plan};
 use super::print::{self, Column, count, number, plain, rows, size};
 use super::{Client, Route, Session, input};
 use crate::failure::Failure;
+use crate::output::progress::Progress;
 use crate::output::warn;
-use crate::progress::Progress;
 
 /// How long the command waits for a daemon, a member or an archive that does not respond.
 const OUTAGE: Duration = Duration::from_secs(30);

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
-use comb::telemetry::escape;
+use comb_server::telemetry::escape;
 use serde_json::{Value, json};
 
 use super::{Client, Route, Session, print};

@@ -31,7 +31,7 @@ const EMAIL_ERRORS: [&str; 4] = [
 #[derive(Debug, Args)]
 pub(crate) struct Demo {
     /// How long to continue after the initial data; 0 exits immediately.
-    #[arg(long, default_value_t = 600, value_parser = |text: &str| comb::config::parse::duration_in(text, std::time::Duration::from_secs(1)))]
+    #[arg(long, default_value_t = 600, value_parser = |text: &str| comb_broker::config::parse::duration_in(text, std::time::Duration::from_secs(1)))]
     seconds: u64,
 }
 

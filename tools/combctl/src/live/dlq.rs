@@ -12,13 +12,13 @@ use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::input::{name, time};
+use super::print::record::Record;
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, text};
-use super::record::Record;
 use super::{Client, Route, Session, deployment, groups, queues};
 use crate::export::with_raw;
 use crate::failure::{Failure, bail};
+use crate::output::progress::Progress;
 use crate::output::warn;
-use crate::progress::Progress;
 
 const LIST: &[Column] = &[
     ("ID", "/id", plain),

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use comb::config::parse;
+use comb_broker::config::parse;
 use serde_json::{Value, json};
 
 use super::client::found;
 use super::confirm::{Confirm, Plan, preview};
-use super::document::Document;
-use super::edits::{self, Edits};
+use super::input::document::Document;
+use super::input::edits::{self, Edits};
 use super::input::name;
+use super::print::record;
 use super::print::{self, Column, Paging, count, number, plain, rows, size};
-use super::record;
 use super::{Route, Session};
+use crate::arguments::headers::HeaderArgs;
 use crate::export::with_raw;
 use crate::failure::{Failure, failure};
-use crate::headers::HeaderArgs;
 
 const LIST: &[Column] = &[
     ("QUEUE", "/queue", plain),

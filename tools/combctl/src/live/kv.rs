@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use comb::config::parse;
+use comb_broker::config::parse;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
 use super::deployment::shard_of;
-use super::document::Document;
+use super::input::document::Document;
 use super::input::name;
+use super::print::record::{self, Page, Record};
 use super::print::{self, Column, Listing, PAGE_ROWS, Paging, count, number, plain, short, size, text};
-use super::record::{self, Page, Record};
 use super::{Client, Route, Session};
 use crate::export::with_raw;
 use crate::failure::{Failure, failure};

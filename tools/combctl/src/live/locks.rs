@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::confirm::{Confirm, Plan, preview};
 use super::input::name;
+use super::print::record;
 use super::print::{self, Column, Paging, count, number, plain};
-use super::record;
 use super::{Route, Session};
 use crate::failure::Failure;
 

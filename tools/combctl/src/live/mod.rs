@@ -6,56 +6,39 @@ mod client;
 mod compact;
 mod config;
 mod confirm;
-mod connection;
 mod consume;
 pub(crate) mod contracts;
-mod controls;
-mod decisions;
 mod demo;
 pub(crate) mod deployment;
-mod description;
 mod dlq;
-mod document;
-mod edits;
 mod ephemeral;
 mod export;
-pub(crate) mod fetch;
 mod find;
 mod groups;
 mod input;
-mod inventory;
 mod kv;
 mod locks;
-pub(crate) mod lost_interval;
 pub(crate) mod members;
-mod messages;
+pub(crate) mod messages;
 mod migrate;
 mod operations;
-mod partitions;
 mod policies;
 pub(crate) mod print;
-mod problems;
 mod push;
 mod queues;
-mod record;
-mod release;
-mod revisions;
 mod schedules;
-mod seek;
-mod spreadsheet;
 mod status;
 mod streams;
-mod subscriptions;
 mod timers;
 pub(crate) mod topology;
 
 use clap::Subcommand;
 
+pub(crate) use self::client::connection::Connection;
 pub(crate) use self::client::{Client, Route};
 pub(crate) use self::confirm::{Confirm, Plan};
-pub(crate) use self::connection::Connection;
 pub(crate) use self::export::export;
-pub(crate) use self::inventory::{IMPLICIT_LEASE_SECONDS, count_schedules, has_group};
+pub(crate) use self::queues::inventory::{IMPLICIT_LEASE_SECONDS, count_schedules, has_group};
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -222,7 +205,7 @@ Examples:
 }
 
 /// What every live command needs.
-struct Session {
+pub(crate) struct Session {
     client: Client,
     output: Output,
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::found;
 use super::confirm::{Confirm, Plan};
-use super::edits::{self, Edits};
+use super::input::edits::{self, Edits};
 use super::input::name;
 use super::print::{self, Column, count, number, plain, rows, size};
 use super::{Client, Route, Session};

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use super::client::found;
 use super::confirm::{Confirm, Plan};
 use super::input::name;
+use super::print::record::{self, Page, Record};
 use super::print::{self, Column, Listing, Paging, count, number, plain, short, size};
-use super::record::{self, Page, Record};
 use super::{Route, Session};
 use crate::failure::Failure;
 

@@ -5,13 +5,11 @@
 
 use std::ops::Range;
 
-use comb::broker::state::State;
-use comb::unstable::GapRepairs;
-use comb::unstable::tables::peek_partition;
+use comb_broker::state::{GapRepairs, State, peek_partition};
 use serde_json::{Value, json};
 
+use crate::corruption::unreadable::span;
 use crate::failure::Failure;
-use crate::unreadable::span;
 
 /// The text lists this many cursors. The JSON report has all.
 const LISTED_MAX: usize = 20;

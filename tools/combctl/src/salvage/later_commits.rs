@@ -7,26 +7,26 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::RangeInclusive;
 
-use comb::cursor::read_body;
-use comb::format::delta::{Cause, Delta};
-use comb::format::entry::Entry;
-use comb::format::file_header::FileKind;
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, frame_bytes};
-use comb::format::index::RunRow;
-use comb::format::record::{Record, Records};
-use comb::format::row::Space;
-use comb::format::run::{RunForm, RunHeader, Runs};
-use comb::index::runs::{Place, Run};
-use comb::types::{FileNumber, IdHash, MessageId, PartitionId, Seq};
-use comb::unstable::{GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records};
+use comb_broker::state::{GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records};
+use comb_storage::cursor::read_body;
+use comb_storage::engine::{Horizon, View};
+use comb_storage::format::delta::{Cause, Delta};
+use comb_storage::format::entry::Entry;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameHeader, MessageRef, frame_bytes};
+use comb_storage::format::index::RunRow;
+use comb_storage::format::record::{Record, Records};
+use comb_storage::format::row::Space;
+use comb_storage::format::run::{RunForm, RunHeader, Runs};
+use comb_storage::index::{Place, Run};
+use comb_storage::types::{FileNumber, IdHash, MessageId, PartitionId, Seq};
 
 use crate::directory::Directory;
+use crate::directory::files::Files;
+use crate::directory::frame_copies::{each_commit, last_durable, redo, repaired_records};
+use crate::directory::messages::Messages;
+use crate::directory::scan::{frame_headers, headed};
 use crate::failure::Failure;
-use crate::files::Files;
-use crate::frame_copies::{each_commit, last_durable, redo, repaired_records};
-use crate::messages::Messages;
-use crate::scan::{frame_headers, headed};
-use crate::view::{Horizon, View};
 
 /// What a state has passed.
 pub(super) struct Gap {
@@ -73,7 +73,9 @@ impl Gap {
             )
         }));
         if !self.lost.is_empty() {
-            let span = |seqs: &RangeInclusive<u64>| crate::unreadable::span(&(*seqs.start()..seqs.end() + 1));
+            let span = |seqs: &RangeInclusive<u64>| {
+                crate::corruption::unreadable::span(&(*seqs.start()..seqs.end() + 1))
+            };
             lines.push(format!(
                 "the acknowledgements, dead letters and settings of seq {} are lost, as are their changes to keys, timers and \
                  streams; the later commits are kept",
@@ -284,7 +286,7 @@ pub(super) fn each_run(
             && index.contents(&mut |_, _| ()).is_ok()
         {
             let mut each_row = |row: RunRow, ids: &[_]| {
-                each(&comb::unstable::header_of(&row), ids, segment, row.position.into());
+                each(&comb_storage::engine::extraction::header_of(&row), ids, segment, row.position.into());
             };
             index
                 .contents(&mut each_row)

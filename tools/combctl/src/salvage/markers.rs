@@ -6,23 +6,22 @@
 use std::io;
 use std::path::Path;
 
-use comb::engine::index_file;
-use comb::engine::machine::Machine as _;
-use comb::format::file_header::{FileHeader, FileKind};
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameKind, chain_after, frame_bytes};
-use comb::format::lost::repair_run;
-use comb::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
-use comb::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Fs as _, FsFile as _, OpenMode, OsFs};
-use comb::log::appender::{Appender, Resume, Stamp, empty_body};
-use comb::log::files::UNFINISHED_SALVAGE;
-use comb::types::{FileNumber, Seq};
-use comb::unstable::tables::is_on_disk;
+use comb_broker::state::is_on_disk;
+use comb_storage::engine::{Machine as _, index_file};
+use comb_storage::format::file_header::{FileHeader, FileKind};
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameKind, chain_after, frame_bytes};
+use comb_storage::format::lost::repair_run;
+use comb_storage::format::run::{RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Fs as _, FsFile as _, OpenMode, OsFs};
+use comb_storage::log::files::UNFINISHED_SALVAGE;
+use comb_storage::log::{Appender, Resume, Stamp, empty_body};
+use comb_storage::types::{FileNumber, Seq};
 
-use crate::copy::{save_state, write};
+use crate::backup::{save_state, write};
+use crate::corruption::unreadable::Unreadable;
 use crate::directory::Directory;
+use crate::directory::partitions::Loading;
 use crate::failure::Failure;
-use crate::partitions::Loading;
-use crate::unreadable::Unreadable;
 
 /// A frame is written when it has this many bytes of runs.
 const FRAME_BYTES: usize = 1 << 20;
@@ -37,7 +36,7 @@ pub(crate) fn replace_lost(target: &Path, segments: &[FileNumber], lost: &Unread
         // A partition with a mark stays in memory.
         directory = Loading::All.during(|| Directory::open(target))?;
     }
-    comb::unstable::mark_lost(&mut directory.state, lost.ranges());
+    comb_broker::state::mark_lost(&mut directory.state, lost.ranges());
     save_state(&mut directory)?;
     for segment in segments.iter().filter(|it| !directory.state.is_dropped(**it)) {
         rewrite(&directory, &fs, *segment)?;
@@ -62,7 +61,7 @@ fn rewrite(directory: &Directory, fs: &OsFs, segment: FileNumber) -> Result<(), 
     rows.sort_by_key(|(row, _)| row.position);
     let mut messages = directory.messages();
     let mut repaired = |(row, bare): &(_, Vec<u8>)| {
-        let run = comb::unstable::header_of(row);
+        let run = comb_storage::engine::extraction::header_of(row);
         Ok::<_, Failure>(match run.form {
             RunForm::Bare => [&run.encode()[..], bare].concat(),
             _ => {

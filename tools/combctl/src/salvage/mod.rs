@@ -8,6 +8,7 @@
 
 mod inputs;
 mod later_commits;
+pub(crate) mod lost_timers;
 pub(crate) mod markers;
 mod newest;
 mod raft_log;
@@ -20,28 +21,28 @@ mod strays;
 use std::fs;
 use std::path::Path;
 
-use comb::engine::{Layout, superblock};
-use comb::format::DecodeError;
-use comb::format::file_header::FileKind;
-use comb::format::superblock::Superblock;
-use comb::io::{Fs as _, OsFs, lock_holder};
-use comb::types::{Epoch, Seq, WallTime};
+use comb_storage::engine::{Layout, superblock};
+use comb_storage::format::DecodeError;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::{Fs as _, OsFs, lock_holder};
+use comb_storage::types::{Epoch, Seq, WallTime};
 use serde_json::json;
 
 use self::newest::{make_up, name_newest, newest};
 use self::recover::{NEVER_WRITTEN, Recovered, repair_and_recover};
 use self::report::Doubt;
 use self::rest::Rest;
-use crate::copy::{Damaged, contents, copy_anew, save_state};
+use crate::backup::lost_work::{CONTRACT_LOST, LostWork};
+use crate::backup::spool::Spool;
+use crate::backup::{Damaged, contents, copy_anew, save_state};
+use crate::corruption::mend::{Mended, mend_files};
 use crate::directory::Directory;
+use crate::directory::member;
+use crate::directory::partitions::Loading;
 use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
-use crate::lost_work::{CONTRACT_LOST, LostWork};
-use crate::member;
-use crate::mend::{Mended, mend_files};
 use crate::output::{Output, warn};
-use crate::partitions::Loading;
-use crate::spool::Spool;
 
 /// What is known about a directory that was downloaded from an archive.
 #[derive(Default)]
@@ -82,7 +83,7 @@ pub(crate) fn run(
         Err(error) => return Err(Failure::file(&layout.superblock(), 0, error)),
     };
     name_newest(&layout, &mut block);
-    crate::copy::require_empty(target)?;
+    crate::backup::require_empty(target)?;
     let (mended, plain) = mend_files(&layout, &block)?;
     let (with_raft_log, corrupt_entry) = raft_log::after_intact_data(&layout, &block, &plain)?.unzip();
     let plain = with_raft_log.unwrap_or(plain);
@@ -95,7 +96,7 @@ pub(crate) fn run(
     }
     let Recovered { mut found, mut gap, known, raft_problem, is_raft_log_torn } = recovered;
     if (found.is_err() || mended.iter().any(|file| file.header.kind == FileKind::Segment))
-        && !comb::unstable::RemoteSegments::dependencies(&layout)?.is_empty()
+        && !comb_cluster::archive::RemoteSegments::dependencies(&layout)?.is_empty()
     {
         warn(
             "this directory has offloaded segments; if one of them is reported as lost, run `combctl reindex` and salvage again",
@@ -107,8 +108,8 @@ pub(crate) fn run(
         None | Some(Doubt::Crash) if download.end.is_some() => Some(Doubt::Archive),
         doubt => doubt,
     };
-    let (is_new, unfinished) = (!target.exists(), target.join(comb::log::files::UNFINISHED_SALVAGE));
-    comb::io::create_data_dir(target)?;
+    let (is_new, unfinished) = (!target.exists(), target.join(comb_storage::log::files::UNFINISHED_SALVAGE));
+    comb_storage::io::create_data_dir(target)?;
     OsFs::buffered().create_dir(&unfinished)?;
     let (mut in_doubt, mut unexpiring) = (LostWork::default(), Vec::new());
     let (restored, why) = loop {
@@ -126,7 +127,7 @@ pub(crate) fn run(
             .end
             .inspect(|(_, time, epoch)| crate::archive::pass_later_commits(&mut directory, *time, *epoch));
         if gap.as_ref().map_or(may_lack, |gap| gap.lost_commits() > 0) {
-            unexpiring = comb::unstable::suspend_expiry(&mut directory.state, directory.log_time);
+            unexpiring = comb_broker::state::suspend_expiry(&mut directory.state, directory.log_time);
         }
         match restore(&mut directory, target)? {
             Ok(damaged) if gap.is_some() => {
@@ -150,7 +151,7 @@ pub(crate) fn run(
     let (mut restored, damaged) = restored.unzip();
     let corrupt: Vec<_> = damaged.iter().flatten().map(|it| it.segment).collect();
     let mut rest = Rest::new(&layout, &block, known, spools);
-    crate::frame_copies::redo(&rest.view, &layout, &block)?;
+    crate::directory::frame_copies::redo(&rest.view, &layout, &block)?;
     (rest.gap, rest.reached) = (gap, rest.reached.max(download.end.map_or(Seq(0), |end| end.0)));
     for (object, why) in &download.damaged {
         rest.lost.push(json!({"file": object, "from": 0, "to": 0, "why": why}));
@@ -168,7 +169,7 @@ pub(crate) fn run(
     for lost in restored.iter().flat_map(|directory| &directory.lost_rows) {
         rest.lose(&lost.table.paths[0], 0, lost.table.bytes, &lost.cost());
     }
-    let gaps = crate::gaps::Gaps::read(path);
+    let gaps = crate::directory::gaps::Gaps::read(path);
     gaps.texts().for_each(|gap| rest.lose(path, 0, 0, &gap));
     rest.lacks_commits |= !gaps.missing_end.is_empty();
     let lost_in_copy = rest.lost.len();
@@ -186,7 +187,7 @@ pub(crate) fn run(
     if member::is_removed(path) {
         rest.lacks_commits = true;
         rest.lose(&path.join("raft"), 0, 0, member::REMOVED);
-    } else if comb::replication::is_member(path) {
+    } else if comb_cluster::replication::is_member(path) {
         warn(member::MAY_BE_BEHIND);
     }
     rest.doubt = doubt;
@@ -201,7 +202,7 @@ pub(crate) fn run(
         })?;
     }
     if restored.is_some() {
-        comb::unstable::pass_on_origin(path, target)?;
+        comb_broker::runtime::origin::pass_on(path, target)?;
     } else if rest.contracted.messages == 0
         && rest.saved.messages > 0
         && let Err(error) = begin_log(target, keys)
@@ -230,7 +231,7 @@ pub(crate) fn preview(layout: &Layout, mut block: Superblock) -> Result<Option<D
 /// file can pass for the end of the log.
 fn may_lack_commits(directory: &Directory, mended: &[Mended]) -> bool {
     directory.is_rewound
-        || comb::replication::is_member(directory.layout.root())
+        || comb_cluster::replication::is_member(directory.layout.root())
         || directory.report.cut.is_some()
         || mended.iter().any(|file| file.header.kind == FileKind::Cursor)
 }
@@ -251,8 +252,8 @@ fn import_in_doubt(
 
 /// Creates an empty log whose first start begins the lookup period, because the damage may have hidden a contract.
 fn begin_log(target: &Path, keys: &KeySource) -> Result<(), Failure> {
-    drop(crate::inside::Inside::open(target, keys)?);
-    Ok(comb::unstable::write_origin(target, Some(target))?)
+    drop(crate::transfer::inside::Inside::open(target, keys)?);
+    Ok(comb_storage::io::origin::write(target, Some(target))?)
 }
 
 pub(crate) fn has_contract(directory: &Directory, queue: &str) -> bool {
@@ -263,7 +264,7 @@ pub(crate) fn has_contract(directory: &Directory, queue: &str) -> bool {
 /// Restores a moment; what is damaged in the copy, or why there is none. Where a segment and its index are both damaged, the copy
 /// may lack messages that a start asks for.
 fn restore(directory: &mut Directory, target: &Path) -> Result<Result<Vec<Damaged>, String>, Failure> {
-    let damaged = copy_anew(directory, target, crate::remote::Offloaded::Refer)?;
+    let damaged = copy_anew(directory, target, crate::directory::remote::Offloaded::Refer)?;
     // A relative one may be a word of the refusal, such as `backup`.
     let copy = std::path::absolute(target)?;
     directory.release_state();

@@ -1,15 +1,14 @@
 //! Finds the newest state that has no damage before it.
 
-use comb::engine::Layout;
-use comb::format::file_header::{FileHeader, FileKind};
-use comb::format::superblock::Superblock;
-use comb::io::{BLOCK_BYTES, OpenMode, OsFs, ReadAt as _};
-use comb::types::{Epoch, Seq};
-use comb::unstable::Content;
+use comb_storage::engine::{Horizon, Layout, View};
+use comb_storage::format::file_header::{FileHeader, FileKind};
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::{BLOCK_BYTES, OpenMode, OsFs, ReadAt as _};
+use comb_storage::log::Content;
+use comb_storage::types::{Epoch, Seq};
 
 use crate::directory::{Directory, checkpoint_info, last_in_a_row};
 use crate::failure::Failure;
-use crate::view::{Horizon, View};
 
 /// Has a superblock name the newest checkpoints that are whole. An older copy of it, or its older slot, names those before, and
 /// what they need is gone. A checkpoint is whole only once all that it knows of is durable, so it counts, named or not.

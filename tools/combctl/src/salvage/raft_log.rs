@@ -2,21 +2,20 @@
 //!
 //! The result is a horizon that has the appended frames as patches.
 
-use comb::config::Config;
-use comb::engine::Layout;
-use comb::format::file_header::FileKind;
-use comb::format::superblock::Superblock;
-use comb::replication::{RaftTail, is_member};
-use comb::types::Seq;
-use comb::wiring::broker_settings;
+use comb_broker::config::Config;
+use comb_broker::runtime::broker_settings;
+use comb_cluster::replication::{RaftTail, is_member};
+use comb_storage::engine::{Horizon, Layout, View};
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::superblock::Superblock;
+use comb_storage::types::Seq;
 
+use crate::directory::files::Files;
+use crate::directory::frame_copies::each_commit;
+use crate::directory::member::tail;
 use crate::directory::{Directory, freeze};
 use crate::failure::Failure;
-use crate::files::Files;
-use crate::frame_copies::each_commit;
-use crate::member::tail;
 use crate::output::warn;
-use crate::view::{Horizon, View};
 
 fn append(tail: RaftTail, view: &View, data: &Directory) -> Result<Option<Horizon>, Failure> {
     let (layout, settings) = (&data.layout, broker_settings(&Config::defaults()).engine);

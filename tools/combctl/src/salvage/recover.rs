@@ -1,19 +1,18 @@
 //! Recovers the latest state that a damaged directory allows, in memory.
 
-use comb::engine::Layout;
-use comb::format::superblock::Superblock;
-use comb::types::Seq;
+use comb_storage::engine::{Horizon, Layout, View};
+use comb_storage::format::superblock::Superblock;
+use comb_storage::types::Seq;
 
 use super::later_commits::{self, Gap};
 use super::newest::newest;
+use crate::corruption::frame_repair::FrameRepair;
+use crate::corruption::mend::{mend_covered, mend_indexes};
 use crate::directory::Directory;
+use crate::directory::files::Files;
+use crate::directory::member::{self, Until};
 use crate::failure::Failure;
-use crate::files::Files;
-use crate::frame_repair::FrameRepair;
-use crate::member::{self, Until};
-use crate::mend::{mend_covered, mend_indexes};
 use crate::output::warn;
-use crate::view::{Horizon, View};
 
 pub(super) const NEVER_WRITTEN: &str = "nothing was ever written to this log";
 

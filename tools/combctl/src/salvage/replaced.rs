@@ -6,25 +6,24 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use comb::broker::state::State;
-use comb::format::delta::Delta;
-use comb::format::entry::Entry;
-use comb::format::record::Record;
-use comb::format::row::{RowRecord, Space};
-use comb::format::run::RunForm;
-use comb::format::timer::Timer;
-use comb::http::wire_time;
-use comb::replication::ReplacedCommits;
-use comb::types::{Offset, PartitionId, QueueId};
-use comb::unstable::tables::peek_partition;
+use comb_broker::state::{State, peek_partition};
+use comb_cluster::replication::ReplacedCommits;
+use comb_server::http::wire_time;
+use comb_storage::format::delta::Delta;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::record::Record;
+use comb_storage::format::row::{RowRecord, Space};
+use comb_storage::format::run::RunForm;
+use comb_storage::format::timer::Timer;
+use comb_storage::types::{Offset, PartitionId, QueueId};
 use serde_json::json;
 
+use crate::backup::spool::Spool;
 use crate::directory::Directory;
+use crate::directory::partitions::Loading;
 use crate::export::{Message, with_raw};
 use crate::failure::{Failure, failure};
 use crate::output::Output;
-use crate::partitions::Loading;
-use crate::spool::Spool;
 
 const UNKNOWN_QUEUE: &str = "salvaged-0";
 
@@ -90,7 +89,7 @@ impl Reader<'_> {
 fn timer_line(key: &[u8], value: &[u8]) -> Option<String> {
     let timer = Timer::decode(key, value)
         .ok()
-        .filter(|it| key.starts_with(&comb::unstable::timer_prefix(it.queue)))?;
+        .filter(|it| key.starts_with(&comb_broker::state::timer_prefix(it.queue)))?;
     let (Timer { queue, partition, created, .. }, entry) = (timer, &Entry::decode(timer.entry).ok()?.0);
     let message = Message { queue, partition, offset: Offset(0), created, entry, is_repeat: false };
     let head = json!({"timerKey": timer.key, "deliverAt": wire_time(timer.deliver_at)});
@@ -107,7 +106,8 @@ pub(super) fn run(path: &Path, target: &Path, output: &Output) -> Result<bool, F
     let root = root.ok_or_else(|| {
         rejected("is neither a data directory nor a file of commits in the quarantine/ of one")
     })?;
-    let content = std::fs::read(path).map_err(|error| comb::io::with_path(&error, "reading", path))?;
+    let content =
+        std::fs::read(path).map_err(|error| comb_storage::io::with_path(&error, "reading", path))?;
     let replaced =
         ReplacedCommits::decode(content).ok_or_else(|| rejected("is corrupt or of a later release"))?;
     let (mut messages, mut timers) =

@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
-use comb::format::file_header::FileKind;
-use comb::types::{FileNumber, Seq};
+use comb_storage::format::file_header::FileKind;
+use comb_storage::types::{FileNumber, Seq};
 use serde_json::{Value, json};
 
 use super::inputs::Inputs;
 use super::later_commits::Gap;
 use super::rest::Rest;
-use crate::completeness::Completeness;
+use crate::backup::completeness::Completeness;
+use crate::corruption::losses;
 use crate::directory::Directory;
+use crate::directory::files::Files;
+use crate::directory::partitions::Loading;
 use crate::failure::Failure;
-use crate::files::Files;
-use crate::losses;
 use crate::output::{Output, relative};
-use crate::partitions::Loading;
 
 /// Why confirmed commits may have followed the last one that a salvage has found.
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ pub(super) enum Doubt {
 impl Doubt {
     /// `clean_seq` is that of the superblock on disk.
     pub(super) fn about(directory: &Directory, clean_seq: Seq, is_raft_log_torn: bool) -> Option<Doubt> {
-        let is_member = comb::replication::is_member(directory.layout.root());
+        let is_member = comb_cluster::replication::is_member(directory.layout.root());
         match directory.report.cut.filter(|cut| *cut > directory.last_seq) {
             _ if directory.lacks_confirmed_commit() => Some(Doubt::Lost(directory.last_seq.next())),
             Some(cut) => Some(Doubt::Discarded(cut)),
@@ -124,7 +124,7 @@ impl Rest<'_> {
             || restored.is_none()
             || groups + lost_commits > 0
             || self.lost.iter().any(is_cursor_file);
-        crate::remote::check_reachable()?;
+        crate::directory::remote::check_reachable()?;
         let mut document = json!({
             "restoredTo": restored.map(|_| target.display().to_string()),
             "lastSeq": last,
@@ -222,7 +222,7 @@ impl Rest<'_> {
             );
         }
         for lost in &self.lost {
-            let field = |name: &str| crate::table::shown("", lost.get(name));
+            let field = |name: &str| crate::output::table::shown("", lost.get(name));
             text += &format!(
                 "lost: {}, bytes {} to {}: {}\n",
                 field("file"),

@@ -5,8 +5,8 @@
 
 use std::collections::HashSet;
 
-use comb::types::{FileNumber, MessageId, PartitionId};
-use comb::unstable::tables::peek_partition;
+use comb_broker::state::peek_partition;
+use comb_storage::types::{FileNumber, MessageId, PartitionId};
 
 use super::later_commits::each_run;
 use crate::directory::Directory;

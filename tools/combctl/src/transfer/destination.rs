@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use comb::ErrorKind;
-use comb::types::WallTime;
+use comb_server::service::ErrorKind;
+use comb_storage::types::WallTime;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -13,11 +13,11 @@ use serde_json::{Map, Value, json};
 use super::Target;
 use super::progress::CopyProgress;
 use crate::failure::{Failure, failure};
-use crate::inside::{Inside, explain};
 use crate::keys::KeySource;
 use crate::live::deployment::spread;
 use crate::live::{Client, Connection, Route, has_group};
 use crate::output::warn;
+use crate::transfer::inside::{Inside, explain};
 
 /// Attempts of one request, and the pause between them, while the daemon restarts, is full or is overloaded.
 const ATTEMPTS: u32 = 60;
@@ -109,7 +109,7 @@ fn temporary(cause: String, code: &str, oversized: bool, items: usize) -> Failur
     }
 }
 
-fn offline_failure(error: &comb::Error, items: usize) -> Failure {
+fn offline_failure(error: &comb_server::service::Error, items: usize) -> Failure {
     let cause = format!("{} ({})", explain(error), error.code());
     match error.kind() {
         ErrorKind::TooLarge => Failure::TooLarge(cause),
@@ -174,7 +174,7 @@ impl Destination {
         decode(patiently(|| match self {
             Destination::Running(client) => post(&client.shard(shard), request, items),
             Destination::Offline(inside) => inside
-                .write(items, |comb| comb::unstable::copy(comb, request))
+                .write(items, |comb| comb_server::embedded::copy(comb, request))
                 .map_err(|error| offline_failure(&error, items)),
         })?)
     }
@@ -191,7 +191,7 @@ impl Destination {
     fn change(
         &self,
         mut online: impl FnMut(&Client) -> Result<Value, Failure>,
-        offline: impl Fn(&comb::Comb) -> Result<Value, comb::Error>,
+        offline: impl Fn(&comb_server::embedded::Comb) -> Result<Value, comb_server::service::Error>,
     ) -> Result<Value, Failure> {
         match self {
             Destination::Running(client) => patiently(|| online(client)),
@@ -204,7 +204,7 @@ impl Destination {
     pub(super) fn options(&self, queue: &str) -> Result<Options, Failure> {
         decode(self.change(
             |client| client.query(&Route::api(&["configure", "preview"]), &json!({"queue": queue})),
-            |comb| comb::unstable::preview_options(comb, queue),
+            |comb| comb_server::embedded::preview_options(comb, queue),
         )?)
     }
 
@@ -241,10 +241,12 @@ impl Destination {
 
     /// Registers a group unless it exists. It starts at `since`, or else at the first message.
     pub(super) fn register(&self, queue: &str, group: &str, since: Option<WallTime>) -> Result<(), Failure> {
-        let body = json!({"start": since.map_or("all".to_owned(), comb::http::wire_time)});
+        let body = json!({"start": since.map_or("all".to_owned(), comb_server::http::wire_time)});
         let online = |client: &Client| self.control(client, (queue, group), "register", &body);
-        self.change(online, |comb| comb::unstable::register_group(comb, queue, group, since).map(Value::from))
-            .map(drop)
+        self.change(online, |comb| {
+            comb_server::embedded::register_group(comb, queue, group, since).map(Value::from)
+        })
+        .map(drop)
     }
 
     /// In a data directory, the pause always lasts until the group is resumed.

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::path::Path;
 
-use comb::encryption::Keyring;
+use comb_broker::encryption::Keyring;
 use ring::digest::{Context, SHA256};
 
 use super::line::Line;
@@ -16,8 +16,8 @@ use super::spool::Spool;
 use super::{Part, Target};
 use crate::export::{EndCheck, parse_time, unfinished_mark};
 use crate::failure::{Failure, bail, failure};
-use crate::progress::Progress;
-use crate::repeats::Repeats;
+use crate::output::progress::Progress;
+use crate::transfer::repeats::Repeats;
 
 enum Contents {
     /// With its size when it was opened, so that each pass reads the same lines.
@@ -41,7 +41,7 @@ impl Input {
             return Ok(Input { contents: Contents::Spooled(Spool::of(io::stdin().lock())?.into()), skip });
         }
         let (file, mark) = (File::open(path), unfinished_mark(path));
-        let file = file.map_err(|error| comb::io::with_path(&error, "opening", path))?;
+        let file = file.map_err(|error| comb_storage::io::with_path(&error, "opening", path))?;
         if mark.exists() {
             bail!(
                 "{} shows that the export has not finished, so nothing was stored; complete it with `combctl export \

@@ -5,16 +5,17 @@
 //! replayed it again since the restore, and in another way than before. If the failure is lost too, its group receives the
 //! failed message again, and does not need the replay.
 
-use comb::types::WallTime;
+use comb_storage::types::WallTime;
 use serde_json::json;
 
 use super::destination::{Destination, Verdict};
 use super::line::{Item, Line};
+use crate::arguments::headers::ORIGINAL_ID;
 use crate::export::{is_same_json, parse_time, with_raw};
 use crate::failure::{Failure, failure};
-use crate::headers::ORIGINAL_ID;
-use crate::inside::explain;
-use crate::live::{Route, fetch};
+use crate::live::Route;
+use crate::live::messages::fetch;
+use crate::transfer::inside::explain;
 
 pub(super) const REPLAY_PREFIX: &str = "dlq:";
 
@@ -113,7 +114,12 @@ fn replay(
         }
         Destination::Offline(inside) => inside
             .write(1, |comb| {
-                comb::unstable::replay_letter(comb, letter.as_u128(), (queue, partition), is_for_one_group)
+                comb_server::embedded::replay_letter(
+                    comb,
+                    letter.as_u128(),
+                    (queue, partition),
+                    is_for_one_group,
+                )
             })
             .map_err(|error| Failure::Plain(explain(&error))),
     }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use comb::encryption::Keyring;
+use comb_broker::encryption::Keyring;
 use serde_json::json;
 
 use super::destination::Destination;

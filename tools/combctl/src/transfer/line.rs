@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use comb::encryption::Keyring;
-use comb::types::{DEFAULT_PARTITION, WallTime};
+use comb_broker::encryption::Keyring;
+use comb_storage::types::{DEFAULT_PARTITION, WallTime};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -12,9 +12,9 @@ use super::destination::Destination;
 use super::letter_replays::{REPLAY_PREFIX, time_in};
 use super::plan::Plan;
 use super::progress::identity;
+use crate::arguments::headers::{Headers, ORIGINAL_ID};
 use crate::export::{Description, parse_time, with_payload};
 use crate::failure::{Failure, bail, failure};
-use crate::headers::{Headers, ORIGINAL_ID};
 use crate::keys::decrypt_field;
 
 /// With this header, a restored daemon holds a message under a contract like the other work of its lost interval.

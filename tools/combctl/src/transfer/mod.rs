@@ -13,12 +13,14 @@
 
 mod destination;
 mod input;
+pub(crate) mod inside;
 mod letter_replays;
 mod limits;
 mod line;
 mod ndjson;
 mod plan;
 mod progress;
+pub(crate) mod repeats;
 mod sender;
 mod setup;
 mod spool;
@@ -27,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use comb::encryption::Keyring;
-use comb::types::WallTime;
+use comb_broker::encryption::Keyring;
+use comb_storage::types::WallTime;
 
 use self::destination::Destination;
 use self::input::Input;
@@ -43,7 +45,7 @@ use crate::failure::{Failure, bail, failure};
 use crate::keys::KeySource;
 use crate::live::Connection;
 use crate::output::Output;
-use crate::progress::Progress;
+use crate::output::progress::Progress;
 
 /// What a copy can go without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -199,7 +201,7 @@ pub(crate) fn replay(
     check_keys(directory, &selection, &keyring)?;
     let destination = Destination::open(target, connection, keys)?;
     let Selection { queue: name, partition, offsets, seq, after, .. } = &selection;
-    let ends = |range: &crate::range::Range| (range.first, range.last);
+    let ends = |range: &crate::arguments::range::Range| (range.first, range.last);
     let (log, after) = (directory.log().to_string(), after.as_ref().map(ToString::to_string));
     let source = serde_json::json!([log, name, partition, ends(offsets), seq.as_ref().map(ends), after]);
     let (id, typed) = (identity(source.to_string()), selection.typed_times[0].as_ref().map(identity));
@@ -231,7 +233,12 @@ pub(crate) fn replay(
     });
     let is_whole = lost.as_ref().is_ok_and(|lost| *lost == 0);
     let counts = sender.finish(lost.map(|lost| lost == 0))?;
-    crate::left_behind::report(&directory.state, &selection.queue, is_move, stored.description.as_ref());
+    crate::export::left_behind::report(
+        &directory.state,
+        &selection.queue,
+        is_move,
+        stored.description.as_ref(),
+    );
     Ok(counts.print(output)? && is_whole)
 }
 

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum as _;
-use comb::format::timer::split_delayed_key;
-use comb::types::WallTime;
-use comb::unstable::shards::routing_key;
+use comb_storage::format::timer::split_delayed_key;
+use comb_storage::shards::routing_key;
+use comb_storage::types::WallTime;
 use serde_json::Value;
 
 use super::destination::{Destination, ShardState};

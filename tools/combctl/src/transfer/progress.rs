@@ -5,7 +5,7 @@
 //! contents are the identity of the copy. The lines of a data directory keep their positions while its daemon runs, and
 //! a later message has a later time than all that a run could read. A later run thus sends exactly the rest.
 
-use comb::types::WallTime;
+use comb_storage::types::WallTime;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 

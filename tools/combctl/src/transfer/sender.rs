@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use comb::encryption::Keyring;
+use comb_broker::encryption::Keyring;
 use serde_json::json;
 
 use super::destination::{Destination, Verdict};

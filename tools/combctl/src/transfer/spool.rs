@@ -31,7 +31,7 @@ fn failed(_: ring::error::Unspecified) -> io::Error {
 impl Spool {
     pub(super) fn of(mut input: impl Read) -> io::Result<Spool> {
         let path = std::env::temp_dir().join(format!("combctl-import-{}", uuid::Uuid::now_v7()));
-        let in_tmpdir = |error| comb::io::with_path(&error, "keeping the input in TMPDIR as", &path);
+        let in_tmpdir = |error| comb_storage::io::with_path(&error, "keeping the input in TMPDIR as", &path);
         let mut file = crate::sorter::unnamed_file(&path).map_err(in_tmpdir)?;
         let secret: [u8; 32] =
             ring::rand::generate(&ring::rand::SystemRandom::new()).map_err(failed)?.expose();

@@ -5,22 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb::config::Startup;
-use comb::engine::{Layout, superblock};
-use comb::format::file_header::FileKind;
-use comb::format::frame::FrameKind;
-use comb::format::run::Runs;
-use comb::io::{Fs as _, OpenMode, OsFs};
-use comb::log::walk::Walk;
+use comb_broker::config::Startup;
+use comb_storage::engine::{Layout, superblock};
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::frame::FrameKind;
+use comb_storage::format::run::Runs;
+use comb_storage::io::{Fs as _, OpenMode, OsFs};
+use comb_storage::log::walk::Walk;
 use serde_json::{Value, json};
 use testkit::api::Api;
 use testkit::cluster::{Cluster, eventually};
 use testkit::desk::Desk;
 use testkit::fixtures::{children, decompress};
-use testkit::frames;
 use testkit::lane::Lane;
 use testkit::provider::Provider;
-use testkit::{Daemon, SMALL_FILES};
+use testkit::{Daemon, SMALL_FILES, frames};
 
 use crate::ctl::ctl;
 use crate::live::Cli;
@@ -185,8 +184,9 @@ async fn consumed_data_is_reported_with_the_option_that_frees_it() {
 async fn a_follower_that_becomes_leader_has_the_sizes_after_partial_expiry() {
     let arguments = ["combd"].iter().chain(SMALL_FILES).map(Into::into);
     let config = Startup::load(arguments, std::iter::empty()).unwrap().settings;
-    let settings = comb::wiring::broker_settings(&config).engine;
-    let init = |data: &Path, address: &str| _ = comb::replication::init(data, address, &settings).unwrap();
+    let settings = comb_broker::runtime::broker_settings(&config).engine;
+    let init =
+        |data: &Path, address: &str| _ = comb_cluster::replication::init(data, address, &settings).unwrap();
     let cluster = Cluster::start(3, &["--log-retention-sweep-ms=100"], init).await;
     let leader = cluster.leader().await;
     let (mixed, filler) = (lane(&leader.daemon, "mixed"), lane(&leader.daemon, "filler"));

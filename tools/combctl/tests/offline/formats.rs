@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use comb::broker::state::State;
-use comb::config::Config;
-use comb::engine::Layout;
-use comb::engine::machine::Snapshot;
-use comb::engine::recovery::recover;
-use comb::format::record::Record;
-use comb::io::OsFs;
-use comb::types::LogId;
+use comb_broker::config::Config;
+use comb_broker::state::State;
+use comb_storage::engine::recovery::recover;
+use comb_storage::engine::{Layout, Snapshot};
+use comb_storage::format::record::Record;
+use comb_storage::io::OsFs;
+use comb_storage::types::LogId;
 use testkit::fixtures::{children, decompress};
 
 use crate::ctl::{copy, ctl, ctl_still};
@@ -18,7 +17,7 @@ use crate::setups::target;
 
 /// The name and content of each attribute and row that a start recovers, except those that a copy changes on purpose.
 fn attributes(data: &Path) -> BTreeSet<(&'static str, String)> {
-    let (data, settings) = (copy(data), comb::wiring::broker_settings(&Config::defaults()).engine);
+    let (data, settings) = (copy(data), comb_broker::runtime::broker_settings(&Config::defaults()).engine);
     let recovered =
         recover::<State, _>(&OsFs::buffered(), &Layout::new(data.path()), &settings, LogId(0), &|_, _| ());
     let (state, mut snapshot, mut found) = (recovered.unwrap().machine, Snapshot::default(), BTreeSet::new());

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb::http::wire_time;
-use comb::io::Clock;
-use comb::types::WallTime;
+use comb_server::http::wire_time;
+use comb_storage::io::Clock;
+use comb_storage::types::WallTime;
 use serde_json::{Value, json};
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES, wait};

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, body_hash, chain_after};
-use comb::format::record::Record;
-use comb::types::FileNumber;
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameHeader, body_hash, chain_after};
+use comb_storage::format::record::Record;
+use comb_storage::types::FileNumber;
 use serde_json::{Value, json};
 use testkit::lane::Lane;
 use testkit::{Daemon, SMALL_FILES};
@@ -18,8 +18,12 @@ use crate::setups::{lane_on, small, target, write};
 
 /// Damages a cursor frame, and makes the copy in the next commit unreadable, as if an earlier release had written them.
 pub(crate) fn damage_with_copy(data: &Path, file: &str, position: u64) {
-    let layout = comb::engine::Layout::new(data);
-    let log = comb::engine::superblock::read(&comb::io::OsFs::buffered(), &layout).unwrap().unwrap().0.log;
+    let layout = comb_storage::engine::Layout::new(data);
+    let log = comb_storage::engine::superblock::read(&comb_storage::io::OsFs::buffered(), &layout)
+        .unwrap()
+        .unwrap()
+        .0
+        .log;
     let number = Path::new(file).file_stem().unwrap().to_str().unwrap();
     let number = FileNumber(u64::from_str_radix(number, 16).unwrap());
     let (mut bytes, mut at, mut previous) = (fs::read(data.join(file)).unwrap(), position as usize, None);
@@ -27,7 +31,7 @@ pub(crate) fn damage_with_copy(data: &Path, file: &str, position: u64) {
     while let Ok(mut header) = FrameHeader::decode(&bytes[at..at + FRAME_HEADER_BYTES], number) {
         let (head, rest) = bytes[at..].split_first_chunk_mut::<FRAME_HEADER_BYTES>().unwrap();
         let body = &mut rest[..header.body_bytes as usize];
-        let records = comb::cursor::read_body(body).ok().filter(|_| header.seq == damaged.next());
+        let records = comb_storage::cursor::read_body(body).ok().filter(|_| header.seq == damaged.next());
         if let Some(Ok(Record::Attribute(last))) = records.and_then(|it| it.1.last())
             && last.name() == "previousCommit"
         {

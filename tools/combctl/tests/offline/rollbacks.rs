@@ -66,13 +66,13 @@ fn replace_with_copy(daemon: &Daemon) {
 
 /// Does what a start has done if it is killed just after its recovery.
 fn recover_without_serving(data: &Path) {
-    let settings = comb::wiring::broker_settings(&comb::config::Config::defaults()).engine;
-    let (fs, layout) = (comb::io::OsFs::buffered(), comb::engine::Layout::new(data));
-    comb::engine::recovery::recover::<comb::broker::state::State, _>(
+    let settings = comb_broker::runtime::broker_settings(&comb_broker::config::Config::defaults()).engine;
+    let (fs, layout) = (comb_storage::io::OsFs::buffered(), comb_storage::engine::Layout::new(data));
+    comb_storage::engine::recovery::recover::<comb_broker::state::State, _>(
         &fs,
         &layout,
         &settings,
-        comb::types::LogId(1),
+        comb_storage::types::LogId(1),
         &|_, _| (),
     )
     .unwrap();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use comb::unstable::QueuePart;
+use comb_broker::state::QueuePart;
 use serde_json::{Value, json};
 use testkit::chance::Chance;
 use testkit::desk::contract;

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use comb::format::DecodeError;
-use comb::format::checkpoint::Decoder;
-use comb::format::file_header::FileHeader;
-use comb::types::Seq;
+use comb_storage::format::DecodeError;
+use comb_storage::format::checkpoint::Decoder;
+use comb_storage::format::file_header::FileHeader;
+use comb_storage::types::Seq;
 use serde_json::{Value, json};
 use testkit::api::Api;
 use testkit::fixtures::children;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use comb::config::Startup;
+use comb_broker::config::Startup;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::cluster::Cluster;
@@ -38,8 +38,9 @@ pub(crate) async fn filled(name: &str) -> (Arc<Daemon>, Lane) {
 pub(crate) async fn cluster(size: usize, flags: &[&str]) -> Cluster {
     let arguments = ["combd"].into_iter().chain(SMALL_FILES.iter().copied()).map(Into::into);
     let config = Startup::load(arguments, std::iter::empty()).unwrap().settings;
-    let settings = comb::wiring::broker_settings(&config).engine;
-    let init = |data: &Path, address: &str| _ = comb::replication::init(data, address, &settings).unwrap();
+    let settings = comb_broker::runtime::broker_settings(&config).engine;
+    let init =
+        |data: &Path, address: &str| _ = comb_cluster::replication::init(data, address, &settings).unwrap();
     Cluster::start(size, flags, init).await
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use comb::broker::protocol::pop::PopReply;
-use comb::broker::runtime::handle::DeliveryGuard;
-use comb::types::{LeaseId, OperationId, PartitionId};
+use comb_broker::protocol::PopReply;
+use comb_broker::runtime::DeliveryGuard;
+use comb_storage::types::{LeaseId, OperationId, PartitionId};
 
 use super::queue::Partition;
 use super::readers::Readers;

@@ -1,15 +1,15 @@
 //! The commands that clients of a simulated cluster send.
 
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::protocol::pop::{Claim, Pop, PopTarget};
-use comb::broker::protocol::{
-    AckCall, AckItem, AckStatus, Configure, OptionsPatch, Patch, PushGroup, PushItem, Reference,
+use comb_broker::delivery::ExtendLease;
+use comb_broker::protocol::{
+    AckCall, AckItem, AckStatus, Claim, Configure, OptionsPatch, Patch, Pop, PopTarget, PushGroup, PushItem,
+    Reference,
 };
-use comb::broker::query::survey::{SurveyQuery, TakeSurvey};
-use comb::broker::runtime::handle::Handle;
-use comb::format::entry::Entry;
-use comb::format::id_hash;
-use comb::types::{LeaseId, PartitionId};
+use comb_broker::query::{SurveyQuery, TakeSurvey};
+use comb_broker::runtime::Handle;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::id_hash;
+use comb_storage::types::{LeaseId, PartitionId};
 
 use crate::answers::read;
 use crate::payload::{self, Label};
@@ -101,7 +101,7 @@ pub fn configure(queue: &str, options: OptionsPatch) -> Request {
 pub fn messages(claim: &Claim) -> Result<Vec<(u64, u64)>, String> {
     let mut messages = Vec::new();
     for piece in &claim.pieces {
-        let note = |offset: comb::types::Offset, entry: &Entry<'_>| {
+        let note = |offset: comb_storage::types::Offset, entry: &Entry<'_>| {
             messages.push(payload::item(entry.payload).map(|number| (offset.0, number)));
         };
         piece

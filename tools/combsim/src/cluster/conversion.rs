@@ -1,6 +1,6 @@
 //! The life of the first host as a single node, before it founds the cluster.
 
-use comb::io::sim::Crash;
+use comb_storage::io::sim::Crash;
 
 use super::{Host, commands};
 use crate::failure::{Failure, Invariant};

@@ -1,7 +1,7 @@
 //! Chooses faults. Any number of nodes may be down, but only one at a time loses data or leaves the cluster.
 
-use comb::io::sim::{Crash, Damage, Faults};
-use comb::replication::Change;
+use comb_cluster::replication::Change;
+use comb_storage::io::sim::{Crash, Damage, Faults};
 
 use super::{Cluster, ELECTION_ROUNDS, Host};
 use crate::chance::Chance;

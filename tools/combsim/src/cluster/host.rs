@@ -4,14 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use comb::broker::runtime::handle::Handle;
-use comb::broker::runtime::start::BrokerSettings;
-use comb::broker::runtime::status::Status;
-use comb::format::{FORMAT_VERSION, with_newest_version};
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{AlignedBuf, BLOCK_BYTES, Clock, Fs, FsFile, IdSource, ManualClock, OpenMode, ReadAt};
-use comb::replication::sim::{SimNode, critical_problems, lower_format, node_settings, report_corruption};
-use comb::replication::{ClusterStatus, Event, Exit, Leadership, NodeSettings};
+use comb_broker::runtime::start::BrokerSettings;
+use comb_broker::runtime::{Handle, Status};
+use comb_cluster::replication::sim::{
+    SimNode, critical_problems, lower_format, node_settings, report_corruption,
+};
+use comb_cluster::replication::{ClusterStatus, Event, Exit, Leadership, NodeSettings};
+use comb_storage::format::{FORMAT_VERSION, with_newest_version};
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Clock, Fs, FsFile, IdSource, ManualClock, OpenMode, ReadAt};
 
 use crate::chance::Chance;
 use crate::profile::{self, Profile};

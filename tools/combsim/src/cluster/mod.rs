@@ -66,7 +66,7 @@ pub fn run(seed: u64) -> Result<Counts, Failure> {
         // In a healthy cluster, any one node can be lost.
         cluster.become_healthy()?;
         let victim = chance.index(cluster.hosts.len());
-        cluster.host(victim).crash(comb::io::sim::Crash::Power);
+        cluster.host(victim).crash(comb_storage::io::sim::Crash::Power);
         clients.finish(&mut cluster)?;
         cluster.compare_states()?;
         Ok(cluster.counts)

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use comb::broker::protocol::BrokerError;
-use comb::broker::runtime::handle::Handle;
-use comb::broker::state::State;
-use comb::engine::Layout;
-use comb::engine::machine::Snapshot;
-use comb::engine::recovery::recover;
-use comb::format::with_newest_version;
-use comb::io::sim::Crash;
-use comb::replication::sim::{SimNode, critical_problems, outline};
-use comb::replication::{Change, ClusterStatus, Exit, NodeId, Role};
-use comb::types::{LogId, Seq};
+use comb_broker::protocol::BrokerError;
+use comb_broker::runtime::Handle;
+use comb_broker::state::State;
+use comb_cluster::replication::sim::{SimNode, critical_problems, outline};
+use comb_cluster::replication::{Change, ClusterStatus, Exit, NodeId, Role};
+use comb_storage::engine::recovery::recover;
+use comb_storage::engine::{Layout, Snapshot};
+use comb_storage::format::with_newest_version;
+use comb_storage::io::sim::Crash;
+use comb_storage::types::{LogId, Seq};
 
 use super::{Counts, Host, Network};
 use crate::failure::{Failure, Invariant, check};
@@ -361,8 +360,12 @@ impl Cluster {
                 .map_err(|error| Failure::new(Invariant::Recovery, format!("node {index}: {error}")))?;
             // Recovery does not read the segments that a checkpoint covers.
             for segment in layout.indexes(&host.disk.fs()).unwrap_or_default() {
-                let read =
-                    comb::engine::index_file::rebuild(&host.disk.fs(), &layout, recovered.parts.log, segment);
+                let read = comb_storage::engine::index_file::rebuild(
+                    &host.disk.fs(),
+                    &layout,
+                    recovered.parts.log,
+                    segment,
+                );
                 check(
                     read.is_ok() || recovered.parts.dropped.contains(&segment),
                     Invariant::Recovery,

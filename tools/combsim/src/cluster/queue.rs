@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use comb::types::LeaseId;
+use comb_storage::types::LeaseId;
 
 use crate::failure::{Failure, Invariant, check};
 

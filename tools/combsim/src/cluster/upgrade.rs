@@ -1,8 +1,8 @@
 //! Upgrades in the middle of a history: a rolling one to a made-up next format version, or one of all members of an
 //! older cluster together.
 
-use comb::format::FORMAT_VERSION;
-use comb::io::sim::Crash;
+use comb_storage::format::FORMAT_VERSION;
+use comb_storage::io::sim::Crash;
 
 use super::{Cluster, Host};
 use crate::chance::Chance;

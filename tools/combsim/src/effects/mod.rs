@@ -8,7 +8,7 @@ pub(crate) mod workers;
 
 use std::collections::BTreeSet;
 
-use comb::io::sim::Crash;
+use comb_storage::io::sim::Crash;
 use serde_json::{Value, json};
 
 use self::workers::Task;

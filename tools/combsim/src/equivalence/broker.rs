@@ -3,10 +3,10 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use comb::broker::sim::with_few_partitions;
-use comb::config::Config;
-use comb::io::sim::Crash;
-use comb::unstable::{SimStore, SimTiering};
+use comb_broker::config::Config;
+use comb_broker::sim::with_few_partitions;
+use comb_cluster::archive::{SimStore, SimTiering};
+use comb_storage::io::sim::Crash;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;

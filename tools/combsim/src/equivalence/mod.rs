@@ -11,7 +11,7 @@ mod broker;
 mod compare;
 mod wide;
 
-use comb::io::sim::Crash;
+use comb_storage::io::sim::Crash;
 
 use self::actions::Action;
 pub use self::broker::{Broker, Placement};

@@ -5,10 +5,10 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use comb::format::file_header::FileKind;
-use comb::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use comb::io::BLOCK_BYTES;
-use comb::types::FileNumber;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use comb_storage::io::BLOCK_BYTES;
+use comb_storage::types::FileNumber;
 
 use crate::chance::Chance;
 
@@ -177,7 +177,7 @@ fn next_of_kind(files: &Files, path: &Path) -> Option<PathBuf> {
 fn make_newer(header: &mut [u8]) {
     let Some((prefix, rest)) = header.split_first_chunk_mut::<12>() else { return };
     let [_, _, _, _, version, ..] = prefix;
-    [*version, _] = (comb::format::FORMAT_VERSION + 1).to_le_bytes();
+    [*version, _] = (comb_storage::format::FORMAT_VERSION + 1).to_le_bytes();
     let mut sum = crc32fast::Hasher::new();
     sum.update(&prefix[..8]);
     sum.update(rest);

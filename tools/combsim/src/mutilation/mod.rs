@@ -15,26 +15,25 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use comb::broker::protocol::{PushGroup, PushItem};
-use comb::broker::runtime::storage::Ended as Stopped;
-use comb::engine::Layout;
-use comb::format::entry::Entry;
-use comb::format::file_header::FileKind;
-use comb::format::frame::{FrameKind, mark};
-use comb::format::id_hash;
-use comb::format::superblock::Superblock;
-use comb::io::sim::{Faults, SimDisk};
-use comb::io::{AlignedBuf, BLOCK_BYTES, Fs as _, FsFile as _, OpenMode};
-use comb::types::{LogId, Seq};
+pub use cases::{Case, Hurt, Region};
+use cases::{Files, framed, headers, regions};
+use comb_broker::protocol::{PushGroup, PushItem};
+use comb_broker::runtime::Ended as Stopped;
+use comb_storage::engine::Layout;
+use comb_storage::format::entry::Entry;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::frame::{FrameKind, mark};
+use comb_storage::format::id_hash;
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::sim::{Faults, SimDisk};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Fs as _, FsFile as _, OpenMode};
+use comb_storage::types::{LogId, Seq};
+use picture::{Picture, picture};
 
 use crate::failure::{Failure, Invariant, check};
 use crate::profile::{Profile, Weather};
 use crate::requests::{Reply, Request};
 use crate::world::World;
-
-pub use cases::{Case, Hurt, Region};
-use cases::{Files, framed, headers, regions};
-use picture::{Picture, picture};
 
 /// How the process ended whose directory it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,7 +115,7 @@ impl Prepared {
     pub fn compressed(self) -> std::io::Result<Prepared> {
         let (disk, layout) = (disk_of(&self.files)?, Layout::new(&self.profile.settings.data));
         for segment in layout.indexes(&disk.fs())? {
-            comb::unstable::compress_segment(&disk.fs(), &layout, self.log, segment)?;
+            comb_storage::log::compress_segment(&disk.fs(), &layout, self.log, segment)?;
         }
         let files = disk.files().into_iter().filter_map(|path| disk.contents(&path).map(|data| (path, data)));
         Ok(Prepared { files: files.collect(), ..self })
@@ -243,7 +242,7 @@ impl Prepared {
         let mut world = World::new(0);
         world.profile = self.profile.clone();
         world.disk = disk;
-        world.disk.settle(comb::io::sim::Crash::Kill);
+        world.disk.settle(comb_storage::io::sim::Crash::Kill);
         world.start_once().map_err(|error| format!("the next start is refused: {error}"))?;
         let Some(ids) = world.process.as_ref().map(|process| process.handle.ids().clone()) else {
             return Err("no process".to_owned());
@@ -348,7 +347,7 @@ fn disk_of(files: &Files) -> std::io::Result<SimDisk> {
 ///
 /// # Errors
 /// Anything else is another than it should be.
-fn differences(expected: &Picture, found: &Picture) -> Result<Vec<comb::types::FileNumber>, String> {
+fn differences(expected: &Picture, found: &Picture) -> Result<Vec<comb_storage::types::FileNumber>, String> {
     if expected.records != found.records {
         let missing = expected.records.iter().find(|record| !found.records.contains(record));
         let new = found.records.iter().find(|record| !expected.records.contains(record));

@@ -3,18 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use comb::broker::state::State;
-use comb::engine::lookup::{Ask, LookedUp, LookupWorker};
-use comb::engine::machine::Machine as _;
-use comb::engine::recovery::{RecoveryError, recover};
-use comb::engine::{EngineSettings, Layout};
-use comb::format::file_header::FileKind;
-use comb::format::run::RUN_HEADER_BYTES;
-use comb::index::runs::Run;
-use comb::index::{Found, Lookup};
-use comb::io::sim::{SimDisk, SimFs};
-use comb::io::{Fs as _, OpenMode, ReadAt as _};
-use comb::types::{FileNumber, LogId, Offset, PartitionId, Seq};
+use comb_broker::state::State;
+use comb_storage::engine::recovery::{RecoveryError, recover};
+use comb_storage::engine::{Ask, EngineSettings, Layout, LookedUp, LookupWorker, Machine as _};
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::run::RUN_HEADER_BYTES;
+use comb_storage::index::{Found, Lookup, Run};
+use comb_storage::io::sim::{SimDisk, SimFs};
+use comb_storage::io::{Fs as _, OpenMode, ReadAt as _};
+use comb_storage::types::{FileNumber, LogId, Offset, PartitionId, Seq};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A partition and an offset.
@@ -106,7 +103,7 @@ impl Reader {
     /// A message as a consumer would get it.
     fn message(&self, partition: PartitionId, run: &Run, offset: Offset) -> Option<u64> {
         let path = self.layout.path(FileKind::Segment, run.place.segment);
-        let file = self.fs.open(&path, OpenMode::Read).and_then(comb::unstable::Content::new).ok()?;
+        let file = self.fs.open(&path, OpenMode::Read).and_then(comb_storage::log::Content::new).ok()?;
         let read = file.read_at(run.place.position, RUN_HEADER_BYTES + run.bytes as usize).ok()?;
         let header = run.header(partition);
         header.check_identity(&read).ok()?;

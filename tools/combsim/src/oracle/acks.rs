@@ -1,6 +1,6 @@
 //! Acknowledgements: how far they move a cursor, and what they do to leases and dead letters.
 
-use comb::broker::protocol::{AckRefusal, AckVerdict};
+use comb_broker::protocol::{AckRefusal, AckVerdict};
 
 use super::model::{CommandId, Fate, Lane, Letter, Pending};
 use super::{Bundle, Named, Oracle, SentAck, Word};

@@ -1,7 +1,7 @@
 //! Claims: order, leases, and the bytes that are delivered.
 
-use comb::format::entry::Entry;
-use comb::types::{LeaseId, PartitionId};
+use comb_storage::format::entry::Entry;
+use comb_storage::types::{LeaseId, PartitionId};
 
 use super::Oracle;
 use super::model::{CommandId, Hold, Lane, Pending};

@@ -24,7 +24,7 @@ mod subscribers;
 
 use std::collections::HashMap;
 
-use comb::types::LeaseId;
+use comb_storage::types::LeaseId;
 
 use crate::oracle::model::{CommandId, Fate, Lane, Model};
 use crate::profile::Options;

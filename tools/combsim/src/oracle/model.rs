@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use comb::types::{LeaseId, MessageId, PartitionId};
+use comb_storage::types::{LeaseId, MessageId, PartitionId};
 
 use super::expiry::Limits;
 use super::moves::Change;

@@ -1,6 +1,6 @@
 //! Groups that get the newest message of a partition only: a claim shows one message, and not where the cursor is.
 
-use comb::broker::protocol::AckVerdict;
+use comb_broker::protocol::AckVerdict;
 
 use super::claims::Claimed;
 use super::expiry::Limits;

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use comb::broker::protocol::pop::Claim;
-use comb::broker::protocol::{AckVerdict, PushVerdict};
-use comb::types::{LeaseId, MessageId, PartitionId};
+use comb_broker::protocol::{AckVerdict, Claim, PushVerdict};
+use comb_storage::types::{LeaseId, MessageId, PartitionId};
 
 use crate::failure::{Failure, Invariant, check};
 

@@ -1,7 +1,7 @@
 //! Pushes: what may be stored, where, and what a duplicate is.
 
-use comb::broker::protocol::PushVerdict;
-use comb::types::MessageId;
+use comb_broker::protocol::PushVerdict;
+use comb_storage::types::MessageId;
 
 use super::model::{CommandId, Fate, Item, Lane};
 use super::{Oracle, SentGroup, SentItem};

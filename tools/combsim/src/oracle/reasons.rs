@@ -1,6 +1,6 @@
 //! The reasons that clients give for dead letters. Each follows from its first words, so a row can be checked alone.
 
-use comb::broker::query::dead_letters::list::DeadLetterRow;
+use comb_broker::query::DeadLetterRow;
 
 use crate::failure::{Failure, Invariant, check};
 

@@ -7,26 +7,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use comb::broker::evidence::restore::mark_lost_interval;
-use comb::broker::runtime::start::BrokerSettings;
-use comb::broker::state::State;
-use comb::engine::checkpoint::Writing;
-use comb::engine::machine::Snapshot;
-use comb::engine::recovery::Recovered;
-use comb::engine::{Layout, superblock};
-use comb::format::checkpoint::{CheckpointInfo, Encoder};
-use comb::format::delta::Delta;
-use comb::format::file_header::{FileHeader, FileKind};
-use comb::format::frame::FrameKind;
-use comb::format::ledger::Operation;
-use comb::format::record::Record;
-use comb::format::superblock::Superblock;
-use comb::io::sim::{Faults, SimDisk, SimFile};
-use comb::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
-use comb::log::files::{Blank, prepare};
-use comb::log::walk::Walk;
-use comb::types::{Epoch, FileNumber, LogId, LogTime, Seq};
-use comb::unstable::tables;
+use comb_broker::evidence::mark_lost_interval;
+use comb_broker::runtime::recover_paged;
+use comb_broker::runtime::start::BrokerSettings;
+use comb_broker::state::{State, copy_tables, is_stored_in, load_contracted};
+use comb_storage::engine::recovery::Recovered;
+use comb_storage::engine::{Layout, Snapshot, Writing, superblock};
+use comb_storage::format::checkpoint::{CheckpointInfo, Encoder};
+use comb_storage::format::delta::Delta;
+use comb_storage::format::file_header::{FileHeader, FileKind};
+use comb_storage::format::frame::FrameKind;
+use comb_storage::format::ledger::Operation;
+use comb_storage::format::record::Record;
+use comb_storage::format::superblock::Superblock;
+use comb_storage::io::sim::{Faults, SimDisk, SimFile};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use comb_storage::log::files::{Blank, prepare};
+use comb_storage::log::walk::Walk;
+use comb_storage::types::{Epoch, FileNumber, LogId, LogTime, Seq};
 
 /// Added to the epoch of a restored member, as in `combctl`.
 const EPOCH_MARGIN: u64 = 10_000;
@@ -70,9 +68,8 @@ impl Source {
     pub(super) fn open(image: &Image, settings: &BrokerSettings) -> Fallible<Option<Source>> {
         let (layout, scratch) = (Layout::new(&settings.data), SimDisk::new(0, Faults::none()));
         image.write(&scratch, |_| true)?;
-        let (engine, version) = (&settings.engine, comb::format::FORMAT_VERSION);
-        let mut recovered =
-            tables::recover_paged(&scratch.fs(), &layout, engine, LogId(1), &|_, _| (), version)?;
+        let (engine, version) = (&settings.engine, comb_storage::format::FORMAT_VERSION);
+        let mut recovered = recover_paged(&scratch.fs(), &layout, engine, LogId(1), &|_, _| (), version)?;
         recovered.machine.note_stamp(recovered.last_stamp);
         let is_member = image.0.keys().any(|path| path.starts_with(layout.raft_dir()));
         Ok((recovered.parts.last_seq > Seq(0)).then_some(Source { layout, scratch, recovered, is_member }))
@@ -89,7 +86,7 @@ impl Source {
                     continue;
                 }
                 let mut operations = Vec::new();
-                for record in comb::cursor::read_body(&frame.body)?.1 {
+                for record in comb_storage::cursor::read_body(&frame.body)?.1 {
                     if let Record::Delta(Delta::Ledger(delta)) = record? {
                         operations.extend(delta.operations().iter().cloned());
                     }
@@ -102,7 +99,7 @@ impl Source {
 
     pub(super) fn mark(&mut self, later: impl IntoIterator<Item = Arc<Operation>>) -> io::Result<()> {
         let Recovered { machine, parts, .. } = &mut self.recovered;
-        tables::load_contracted(machine)?;
+        load_contracted(machine)?;
         mark_lost_interval(machine, parts.log_time, later);
         Ok(())
     }
@@ -128,16 +125,16 @@ impl Source {
         empty_file(FileKind::Cursor, parts.cursors.active.number(), first)?;
         // A table may refer only to segments that have an index file.
         let mut end = (active, parts.segments.active.position());
-        if tables::is_stored_in(state, active) {
+        if is_stored_in(state, active) {
             end = (active.next(), BLOCK_BYTES as u64);
             empty_file(FileKind::Segment, active, end.0)?;
             if !layout.indexes(&fs)?.contains(&active) {
-                comb::engine::index_file::rebuild(&fs, layout, log, active)?;
+                comb_storage::engine::index_file::rebuild(&fs, layout, log, active)?;
             }
         }
 
         let mut encoder = Encoder::new(log, seq);
-        tables::copy_tables(state, end.0, &fs, layout)?.iter().for_each(|record| encoder.push_record(record));
+        copy_tables(state, end.0, &fs, layout)?.iter().for_each(|record| encoder.push_record(record));
         Snapshot::default().slice(state, usize::MAX, &mut |record| encoder.push_record(&expired(record)));
         let info = CheckpointInfo {
             seq,

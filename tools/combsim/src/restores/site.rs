@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use comb::broker::runtime::handle::Handle;
-use comb::broker::runtime::start::BrokerSettings;
-use comb::config::Config;
-use comb::http::App;
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, ManualClock};
+use comb_broker::config::Config;
+use comb_broker::runtime::Handle;
+use comb_broker::runtime::start::BrokerSettings;
+use comb_server::http::App;
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{Clock, ManualClock};
 use tokio::runtime::{Builder, Runtime};
 
 use super::SECOND_US;
@@ -53,7 +53,7 @@ impl Front {
     /// A paused clock advances only when no task can run and no message is being read, so thread timing has no effect.
     fn run_tasks(&self) {
         let idle = async { tokio::time::sleep(Duration::from_millis(1)).await };
-        comb::http::sim::with_inline_lists(|| self.runtime.block_on(idle));
+        comb_server::http::sim::with_inline_lists(|| self.runtime.block_on(idle));
     }
 }
 
@@ -213,7 +213,7 @@ impl Site {
         self.start(vec![disk.clone()])?;
         if matches!(how, Crash::Power) {
             self.has_lost_power = true;
-            self.run(None, |_, handle| comb::broker::sim::report_power_cut(handle.clone()))?;
+            self.run(None, |_, handle| comb_broker::sim::report_power_cut(handle.clone()))?;
         }
         Ok(())
     }
@@ -239,7 +239,7 @@ impl Site {
         is_certain: bool,
         crash_after: Option<u64>,
     ) -> Result<bool, Failure> {
-        let report = |_: &Front, handle: &Handle| comb::broker::sim::report_copy(handle.clone(), is_certain);
+        let report = |_: &Front, handle: &Handle| comb_broker::sim::report_copy(handle.clone(), is_certain);
         Ok(self.run(crash_after, report)?.is_some())
     }
 

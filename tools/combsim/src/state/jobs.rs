@@ -28,7 +28,7 @@ impl Simulation {
         )?;
         let schedule = json!({"everySeconds": 60, "catchUp": "all", "skipIfUnfinished": true});
         let declared = self.call("PUT /api/v1/schedules/reports/s", &schedule)?;
-        let time = |text: &str| comb::config::parse::timestamp(text).map(|time| time.0).ok();
+        let time = |text: &str| comb_broker::config::parse::timestamp(text).map(|time| time.0).ok();
         let first = time(&text(&declared, "/nextRuns/0"));
         seconds += 60 * MISSED;
         self.advance_to(seconds);

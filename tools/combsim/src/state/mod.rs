@@ -9,10 +9,10 @@ mod jobs;
 mod redelivery;
 pub(crate) mod server;
 
-use comb::broker::runtime::start::BrokerSettings;
-use comb::config::Config;
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{Clock, ManualClock};
+use comb_broker::config::Config;
+use comb_broker::runtime::start::BrokerSettings;
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{Clock, ManualClock};
 use serde_json::{Value, json};
 
 use self::clients::{Clients, Ids};

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, OnceLock, mpsc};
 
-use comb::broker::runtime::handle::Handle;
-use comb::config::Config;
-use comb::http::App;
-use comb::http::server::serve_one;
+use comb_broker::config::Config;
+use comb_broker::runtime::Handle;
+use comb_server::http::App;
+use comb_server::http::server::serve_one;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::{Builder, Runtime};

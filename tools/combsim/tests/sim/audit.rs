@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use comb::broker::protocol::Configure;
-use comb::engine::Layout;
-use comb::io::sim::{Faults, SimDisk};
-use comb::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode};
-use comb::types::Seq;
+use comb_broker::protocol::Configure;
+use comb_storage::engine::Layout;
+use comb_storage::io::sim::{Faults, SimDisk};
+use comb_storage::io::{AlignedBuf, Clock, Fs, FsFile, OpenMode};
+use comb_storage::types::Seq;
 use combsim::audit::audit;
 use combsim::process::Process;
 use combsim::profile::Profile;

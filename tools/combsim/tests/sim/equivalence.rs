@@ -66,7 +66,7 @@ fn messages_that_expire_before_a_group_has_a_cursor_are_reported() {
     drain(&mut broker);
     configure(&mut broker, &json!({"retentionEnabled": true, "retentionSeconds": 100}));
     broker.settle(50);
-    broker.restart(comb::io::sim::Crash::Kill).unwrap();
+    broker.restart(comb_storage::io::sim::Crash::Kill).unwrap();
     (20..24).for_each(|round| broker.settle(round * 10));
     let listed = broker.call("GET problems", &Value::Null).unwrap();
     let mut problems = listed["problems"].as_array().unwrap().iter();
@@ -229,7 +229,7 @@ fn a_queue_is_stuck_until_its_stored_partitions_are_dealt_with_and_hides_no_othe
     }
     broker.settle(40);
     assert_eq!(stuck(&mut broker), [10, 1]);
-    broker.restart(comb::io::sim::Crash::Kill).unwrap();
+    broker.restart(comb_storage::io::sim::Crash::Kill).unwrap();
     assert_eq!(stuck(&mut broker).last().unwrap(), 1);
 }
 

@@ -1,6 +1,6 @@
 //! Every kind of history, with memory for only one to three partitions.
 
-use comb::broker::sim::{Loads, with_debt, with_erasure, with_few_partitions};
+use comb_broker::sim::{Loads, with_debt, with_erasure, with_few_partitions};
 use combsim::history::History;
 use combsim::profile::FEW_PARTITIONS;
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use comb::engine::recovery::marks::{self, Mark};
-use comb::format::delta;
-use comb::format::frame::FrameKind;
-use comb::format::run::RunForm;
+use comb_storage::engine::recovery::marks::{self, Mark};
+use comb_storage::format::delta;
+use comb_storage::format::frame::FrameKind;
+use comb_storage::format::run::RunForm;
 use combsim::audit::Kinds;
 use combsim::damage::Hurt;
 use combsim::failure::{Failure, Invariant};

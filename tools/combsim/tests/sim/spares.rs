@@ -1,7 +1,7 @@
 //! Files that were prepared under other settings go at the next start, wherever the machine stops meanwhile.
 
-use comb::io::Clock;
-use comb::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::Clock;
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
 use combsim::process::Process;
 use combsim::profile::Profile;
 

@@ -47,7 +47,7 @@ const TABLES: Partial<Record<string, Rule>> = {
 };
 const table: Rule = (problem, seesNode) => TABLES[problem.subject ?? ""]?.(problem, seesNode);
 
-/** Has every code of `src/problems/codes.rs`, which a test checks. */
+/** Has every code of `src/storage/problems/codes.rs`, which a test checks. */
 export const RULES: Partial<Record<string, Rule>> = {
   not_ready: member,
   storage_stalled: storage,

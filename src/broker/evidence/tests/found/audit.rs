@@ -1,15 +1,16 @@
 //! Audits and lookups while operations move to the archive.
 
+use comb_storage::io::sim::Chance;
+use comb_storage::types::OperationId;
+
 use super::{GROUP, World, contract, world};
-use crate::broker::evidence::audit::{Audit, AuditCursor, Filter};
-use crate::broker::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
-use crate::broker::evidence::tests::world::QUEUE;
-use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::evidence::ContractQuery;
-use crate::broker::staging::metering::Metering;
-use crate::broker::tests::harness::put_contract;
-use crate::io::sim::Chance;
-use crate::types::OperationId;
+use crate::evidence::audit::{Audit, AuditCursor, Filter};
+use crate::evidence::catalog::{FORMER_VERSIONS_MAX, Versions};
+use crate::evidence::tests::world::QUEUE;
+use crate::protocol::AckStatus;
+use crate::protocol::evidence::ContractQuery;
+use crate::staging::metering::Metering;
+use crate::tests::harness::put_contract;
 
 /// Settles an operation under one of two horizons, which have separate archives.
 fn settle(world: &mut World, chance: &mut Chance, name: usize) -> OperationId {

@@ -1,11 +1,12 @@
 //! A batch in which one message differs must not treat it like the others.
 
+use comb_storage::io::sim::Chance;
+
 use super::{GROUP, Held, SOURCE, Taking, World, world};
-use crate::broker::evidence::tasks::ReadOperation;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::AckEvidence;
-use crate::broker::protocol::{AckItem, AckStatus};
-use crate::io::sim::Chance;
+use crate::evidence::tasks::ReadOperation;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::AckEvidence;
+use crate::protocol::{AckItem, AckStatus};
 
 /// Acks with evidence, which `spoil` changes for the second message. Returns which acks succeeded.
 fn complete(world: &mut World, batch: &[Held], spoil: fn(&mut AckEvidence)) -> Vec<bool> {

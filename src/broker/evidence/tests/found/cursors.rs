@@ -1,21 +1,22 @@
 //! The same, where a cursor passed what it must not, or did not pass what it could.
 
+use comb_storage::format::contract::{Order, Route};
+use comb_storage::types::{Offset, WallTime};
+
 use super::{GROUP, contract, world};
-use crate::broker::delivery::groups::GroupWork;
-use crate::broker::evidence::tests::operators::RECONCILER;
-use crate::broker::evidence::tests::world::{QUEUE, World};
-use crate::broker::operation::step::Step as Taking;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{AckEvidence, StepRequest};
-use crate::broker::protocol::pop::{Pop, StartRequest};
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{AckItem, AckStatus, BrokerError, GroupChange, Patch, SeekTo};
-use crate::broker::query::dead_letters::LetterFilter;
-use crate::broker::query::dead_letters::list::ListWork;
-use crate::broker::tests::bench::{discovery, named};
-use crate::broker::tests::harness::{put_contract, wait_of};
-use crate::format::contract::{Order, Route};
-use crate::types::{Offset, WallTime};
+use crate::delivery::groups::GroupWork;
+use crate::evidence::tests::operators::RECONCILER;
+use crate::evidence::tests::world::{QUEUE, World};
+use crate::operation::step::Step as Taking;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{AckEvidence, StepRequest};
+use crate::protocol::pop::{Pop, StartRequest};
+use crate::protocol::step::Wait;
+use crate::protocol::{AckItem, AckStatus, BrokerError, GroupChange, Patch, SeekTo};
+use crate::query::dead_letters::LetterFilter;
+use crate::query::dead_letters::list::ListWork;
+use crate::tests::bench::{discovery, named};
+use crate::tests::harness::{put_contract, wait_of};
 
 #[test]
 fn a_group_with_a_contract_cannot_begin_later() {

@@ -11,26 +11,27 @@ mod workers;
 
 use std::collections::BTreeSet;
 
+use comb_storage::format::contract::{Attempts, Contract, Order, Route};
+use comb_storage::format::id_hash;
+use comb_storage::types::{Epoch, Offset, OperationId, WallTime};
+
 use super::operators::RECONCILER;
 use super::world::{Held, LOG, QUEUE, SOURCE, World, identify};
-use crate::broker::delivery::groups::GroupWork;
-use crate::broker::evidence::tasks::{DeleteContract, ListOperations, ReadOperation};
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step as Taking;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::{Admit, OperationQuery, PageEnd, StepRequest};
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::Wait;
-use crate::broker::protocol::{
+use crate::delivery::groups::GroupWork;
+use crate::evidence::tasks::{DeleteContract, ListOperations, ReadOperation};
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step as Taking;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::{Admit, OperationQuery, PageEnd, StepRequest};
+use crate::protocol::pop::Pop;
+use crate::protocol::step::Wait;
+use crate::protocol::{
     AckItem, AckStatus, AckVerdict, BrokerError, GroupChange, Reference, SeekTo, Transaction, TransactionAck,
     TransactionReply,
 };
-use crate::broker::queue::transaction::TransactionWork;
-use crate::broker::tests::bench::{named, pop};
-use crate::broker::tests::harness::{put_contract, wait_of};
-use crate::format::contract::{Attempts, Contract, Order, Route};
-use crate::format::id_hash;
-use crate::types::{Epoch, Offset, OperationId, WallTime};
+use crate::queue::transaction::TransactionWork;
+use crate::tests::bench::{named, pop};
+use crate::tests::harness::{put_contract, wait_of};
 
 const GROUP: &str = "g";
 

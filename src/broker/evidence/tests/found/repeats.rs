@@ -1,17 +1,18 @@
 //! Acks without evidence, repeated decisions and unreported failures never lead to an unnoticed or endless repeat.
 
+use comb_storage::format::contract::{Order, Route};
+
 use super::{GROUP, world};
-use crate::broker::evidence::tests::operators::RECONCILER;
-use crate::broker::evidence::tests::world::{Held, QUEUE, World};
-use crate::broker::operation::decisions::Subject;
-use crate::broker::operation::rejection::Rejection;
-use crate::broker::operation::step::Step as Taking;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::evidence::StepRequest;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::{AckStatus, TransactionReply};
-use crate::broker::tests::bench::pop;
-use crate::format::contract::{Order, Route};
+use crate::evidence::tests::operators::RECONCILER;
+use crate::evidence::tests::world::{Held, QUEUE, World};
+use crate::operation::decisions::Subject;
+use crate::operation::rejection::Rejection;
+use crate::operation::step::Step as Taking;
+use crate::operation::steps::Standing;
+use crate::protocol::evidence::StepRequest;
+use crate::protocol::pop::Pop;
+use crate::protocol::{AckStatus, TransactionReply};
+use crate::tests::bench::pop;
 
 /// One partition with these messages, under a contract that allows this many failures.
 fn waiting(names: &[&str], terminal_after: u32) -> World {

@@ -2,23 +2,22 @@
 
 use std::sync::Arc;
 
+use comb_storage::format::attribute::{LookupPeriod, LostInterval, Owner};
+use comb_storage::format::ledger::{CommitReport, Delivery, Operation};
+use comb_storage::types::{PartitionId, WallTime};
+
 use super::{GROUP, world};
-use crate::broker::evidence::lost_interval::count::UndeliveredCount;
-use crate::broker::evidence::lost_interval::period::seconds_since_restore;
-use crate::broker::evidence::lost_interval::power_cut::{ReportPowerCut, seconds_in_doubt};
-use crate::broker::evidence::release::{Release, Released};
-use crate::broker::evidence::restore::mark_lost_interval;
-use crate::broker::evidence::tests::operators::RECONCILER;
-use crate::broker::evidence::tests::world::{QUEUE, World};
-use crate::broker::operation::local_commit;
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::AckStatus;
-use crate::broker::tests::bench::{named, pop};
-use crate::format::attribute::Owner;
-use crate::format::attribute::lost_interval::{LookupPeriod, LostInterval};
-use crate::format::ledger::parts::CommitReport;
-use crate::format::ledger::{Delivery, Operation};
-use crate::types::{PartitionId, WallTime};
+use crate::evidence::lost_interval::count::UndeliveredCount;
+use crate::evidence::lost_interval::period::seconds_since_restore;
+use crate::evidence::lost_interval::power_cut::{ReportPowerCut, seconds_in_doubt};
+use crate::evidence::release::{Release, Released};
+use crate::evidence::restore::mark_lost_interval;
+use crate::evidence::tests::operators::RECONCILER;
+use crate::evidence::tests::world::{QUEUE, World};
+use crate::operation::local_commit;
+use crate::operation::steps::Standing;
+use crate::protocol::AckStatus;
+use crate::tests::bench::{named, pop};
 
 fn backup() -> World {
     let mut world = world(|_| {});

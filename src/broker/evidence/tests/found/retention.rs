@@ -1,9 +1,9 @@
 //! Neither messages nor evidence expire while a contracted group still needs them.
 
 use super::world;
-use crate::broker::evidence::tests::world::{Held, QUEUE, World};
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::{AckStatus, Patch};
+use crate::evidence::tests::world::{Held, QUEUE, World};
+use crate::operation::steps::Standing;
+use crate::protocol::{AckStatus, Patch};
 
 fn finish_next(world: &mut World) -> Held {
     let held = world.take_messages(1).remove(0);

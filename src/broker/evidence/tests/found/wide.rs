@@ -1,16 +1,17 @@
 //! The work for an operation with messages in thousands of partitions is linear, and each step of it is bounded.
 
+use comb_storage::format::contract::Order;
+
 use super::{GROUP, world};
-use crate::broker::evidence::perform::TakeSteps;
-use crate::broker::evidence::tests::world::{Held, QUEUE, World};
-use crate::broker::operation::steps::Standing;
-use crate::broker::protocol::AckStatus;
-use crate::broker::protocol::pop::Pop;
-use crate::broker::protocol::step::Wait;
-use crate::broker::state::ledger::places::VISITED;
-use crate::broker::tests::bench::pop;
-use crate::broker::tests::harness::wait_of;
-use crate::format::contract::Order;
+use crate::evidence::perform::TakeSteps;
+use crate::evidence::tests::world::{Held, QUEUE, World};
+use crate::operation::steps::Standing;
+use crate::protocol::AckStatus;
+use crate::protocol::pop::Pop;
+use crate::protocol::step::Wait;
+use crate::state::ledger::places::VISITED;
+use crate::tests::bench::pop;
+use crate::tests::harness::wait_of;
 
 const PARTITIONS: usize = 2000;
 

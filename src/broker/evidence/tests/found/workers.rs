@@ -1,12 +1,12 @@
 //! The options of a worker's acks under a contract.
 
+use comb_storage::format::attribute::{Owner, Retries};
+use comb_storage::format::contract::{Attempts, Contract, Order, Route};
+
 use super::{GROUP, Held, QUEUE, Taking, World, world};
-use crate::broker::delivery::ack::AckWork;
-use crate::broker::delivery::tasks::ExtendLease;
-use crate::broker::protocol::{AckCall, AckOptions, AckStatus, AckVerdict, Patch, Reference, RetryAfter};
-use crate::format::attribute::Owner;
-use crate::format::attribute::policy::Retries;
-use crate::format::contract::{Attempts, Contract, Order, Route};
+use crate::delivery::ack::AckWork;
+use crate::delivery::tasks::ExtendLease;
+use crate::protocol::{AckCall, AckOptions, AckStatus, AckVerdict, Patch, Reference, RetryAfter};
 
 impl World {
     fn report_ack(&mut self, held: &Held, status: AckStatus, delay: Option<RetryAfter>) -> AckVerdict {

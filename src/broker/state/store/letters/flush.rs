@@ -4,18 +4,14 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::broker::state::store::{OpenTable, RETRY_US, Store};
-use crate::broker::state::{DeadLetter, LetterKey, Partition, State};
-use crate::engine::reasons::read::{ReasonRead, is_lost};
-use crate::engine::tables::rows::Rows;
-use crate::engine::tables::work::TableJob;
-use crate::engine::tables::write::{TableWriter, Written};
-use crate::format::delta::DeadLetterDef;
-use crate::format::reason;
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::{FIRST_LETTER, LetterRow, RowKey};
-use crate::format::table::summary::Pairs;
-use crate::types::{DeadLetterId, LogTime, PartitionId, WallTime};
+use comb_storage::engine::{ReasonRead, Rows, TableJob, TableWriter, Written, is_lost};
+use comb_storage::format::delta::DeadLetterDef;
+use comb_storage::format::reason;
+use comb_storage::format::table::{FIRST_LETTER, IdSet, LetterRow, Pairs, RowKey};
+use comb_storage::types::{DeadLetterId, LogTime, PartitionId, WallTime};
+
+use crate::state::store::{OpenTable, RETRY_US, Store};
+use crate::state::{DeadLetter, LetterKey, Partition, State};
 
 /// Maximum dead letters of a new table, and the bytes that their rows may take on average.
 const TABLE_LETTERS: usize = 4096;
@@ -48,7 +44,7 @@ enum Phase {
 
 impl Store {
     /// Takes the result of a write if it belongs to the dead letters; otherwise returns it.
-    pub(in crate::broker::state::store) fn end_letter_write(
+    pub(in crate::state::store) fn end_letter_write(
         &mut self,
         number: u64,
         result: io::Result<Written>,
@@ -71,7 +67,7 @@ impl State {
     /// Advances the storing of dead letters, and returns whether it did. `read` starts a read. No checkpoint may be
     /// taking records.
     #[inline]
-    pub(in crate::broker) fn flush_letters(
+    pub(crate) fn flush_letters(
         &mut self,
         now: LogTime,
         may_move: bool,
@@ -85,7 +81,7 @@ impl State {
     }
 
     /// Stores all that it can, on this thread. Recovery does this when memory is short.
-    pub(in crate::broker) fn spill_letters(&mut self) {
+    pub(crate) fn spill_letters(&mut self) {
         let Some(directory) = self.store.directory.clone() else { return };
         while self.store.letters.retry.is_none() && self.storable_letters().next().is_some() {
             self.select_letters(4 * TABLE_LETTERS).inspect(|read| read.run_now(&directory));

@@ -16,19 +16,17 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
+use comb_storage::engine::Impossible;
+use comb_storage::format::table::{END, IdSet, LetterRow, LetterSummary, Pairs, RowKey};
+use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
+use comb_storage::types::{DeadLetterId, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{BATCH, Store};
-use crate::broker::protocol::step::{Wait, Wanted};
-use crate::broker::state::{DeadLetter, LetterKey, Queue, State};
-use crate::engine::machine::Impossible;
-use crate::format::table::ids::IdSet;
-use crate::format::table::letters::{END, LetterRow, RowKey};
-use crate::format::table::summary::{LetterSummary, Pairs};
-use crate::sorted::{SharedSort as _, SortedMap, SortedSet};
-use crate::types::{DeadLetterId, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use crate::protocol::step::{Wait, Wanted};
+use crate::state::{DeadLetter, LetterKey, Queue, State};
 
 /// The cache holds no more than this, apart from what tasks have pinned.
 const CACHE_BYTES: usize = 2 << 20;
@@ -50,12 +48,12 @@ impl Cached {
 
 /// Everything that the state knows about stored dead letters.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Letters {
+pub(crate) struct Letters {
     pub(super) summary: LetterSummary,
     /// Their offsets in the partitions that they came from. A partition needs more than one `Pairs` if its messages
     /// failed out of order or in several groups.
     origins: SortedMap<PartitionId, Vec<Pairs>>,
-    pub(in crate::broker::state) origin_bytes: u64,
+    pub(in crate::state) origin_bytes: u64,
     cache: SortedMap<RowKey, Cached>,
     cached_ids: HashMap<DeadLetterId, RowKey>,
     /// Candidates for eviction, oldest first.
@@ -69,11 +67,11 @@ pub(in crate::broker) struct Letters {
 }
 
 impl Letters {
-    pub(in crate::broker) fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.summary.live.len()
     }
 
-    pub(in crate::broker) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.summary.live.is_empty()
     }
 
@@ -86,16 +84,16 @@ impl Letters {
     }
 
     /// The offsets of a group's copies.
-    pub(in crate::broker::state) fn of_group(&self, queue: QueueId, group: GroupId) -> Option<&Pairs> {
+    pub(in crate::state) fn of_group(&self, queue: QueueId, group: GroupId) -> Option<&Pairs> {
         self.summary.copies.get(&queue)?.get(&group)
     }
 
-    pub(in crate::broker) fn of_queue(&self, queue: QueueId) -> impl Iterator<Item = (&GroupId, &Pairs)> {
+    pub(crate) fn of_queue(&self, queue: QueueId) -> impl Iterator<Item = (&GroupId, &Pairs)> {
         self.summary.copies.get(&queue).into_iter().flatten()
     }
 
     /// The partition must be in memory.
-    pub(in crate::broker) fn of_partition(&self, id: PartitionId) -> &[Pairs] {
+    pub(crate) fn of_partition(&self, id: PartitionId) -> &[Pairs] {
         self.origins.get(&id).map_or(&[], Vec::as_slice)
     }
 
@@ -147,7 +145,7 @@ impl Letters {
     }
 
     /// Every row from this key on failed after `time`.
-    pub(in crate::broker) fn first_after(&self, time: WallTime) -> RowKey {
+    pub(crate) fn first_after(&self, time: WallTime) -> RowKey {
         self.summary.marks.range(WallTime(time.0.saturating_add(1))..).next().map_or(END, |(_, row)| *row)
     }
 
@@ -167,27 +165,27 @@ impl Letters {
     }
 
     /// An estimate, in constant time.
-    pub(in crate::broker::state) fn memory_bytes(&self) -> u64 {
+    pub(in crate::state) fn memory_bytes(&self) -> u64 {
         let flush = self.flush.as_ref().map_or(0, |flush| flush.bytes);
         self.origin_bytes + 2 * self.len() + (40 * self.summary.marks.len() + self.cache_bytes + flush) as u64
     }
 
-    pub(in crate::broker) fn rows(&self) -> &IdSet {
+    pub(crate) fn rows(&self) -> &IdSet {
         &self.summary.live
     }
 
     /// Whether a dead letter that failed at this time can be a stored one.
-    pub(in crate::broker) fn may_have(&self, failed: WallTime) -> bool {
+    pub(crate) fn may_have(&self, failed: WallTime) -> bool {
         !self.is_empty() && failed <= self.summary.newest
     }
 
     /// The row of a cached dead letter.
-    pub(in crate::broker) fn row_of(&self, id: DeadLetterId) -> Option<RowKey> {
+    pub(crate) fn row_of(&self, id: DeadLetterId) -> Option<RowKey> {
         self.cached_ids.get(&id).copied()
     }
 
     /// The dead letter of a cached row.
-    pub(in crate::broker) fn in_row(&self, row: RowKey) -> Option<&DeadLetter> {
+    pub(crate) fn in_row(&self, row: RowKey) -> Option<&DeadLetter> {
         self.cache.get(&row).map(|cached| &cached.letter)
     }
 
@@ -206,7 +204,7 @@ impl Store {
     }
 
     /// Shrinks the cache by a bounded amount.
-    pub(in crate::broker) fn evict_letters(&mut self) {
+    pub(crate) fn evict_letters(&mut self) {
         let most = self.limits.resident.saturating_mul(CACHED_BYTES).min(CACHE_BYTES);
         for _ in 0..self.letters.queued.len().min(4 * BATCH) {
             if self.letters.cache_bytes <= most {
@@ -241,7 +239,7 @@ impl Store {
 
 impl State {
     /// Removes a stored dead letter. Outside recovery, the caller has loaded it.
-    pub(in crate::broker::state) fn take_stored_letter(
+    pub(in crate::state) fn take_stored_letter(
         &mut self,
         id: DeadLetterId,
     ) -> Result<Option<DeadLetter>, Impossible> {
@@ -289,7 +287,7 @@ impl State {
     }
 
     /// Suspends the task until all these rows are cached. It gives up those of its previous call, and of `need_next`.
-    pub(in crate::broker) fn need_letter_rows(&self, rows: impl Iterator<Item = RowKey>) -> Result<(), Wait> {
+    pub(crate) fn need_letter_rows(&self, rows: impl Iterator<Item = RowKey>) -> Result<(), Wait> {
         let mut walked: Vec<_> = rows.collect();
         let Some(cold) = walked.iter().position(|row| self.is_cold(*row)) else { return Ok(()) };
         // The task fails if the first one cannot be read.
@@ -298,12 +296,12 @@ impl State {
     }
 
     /// Whether `letter` answers without a read.
-    pub(in crate::broker) fn knows_letter(&self, key: &LetterKey) -> bool {
+    pub(crate) fn knows_letter(&self, key: &LetterKey) -> bool {
         !self.store.letters.may_have(key.0) || self.letter(key).is_some()
     }
 
     /// Precedes `letter`. It also loads those that failed at about the same time.
-    pub(in crate::broker) fn need_letter(&self, key: &LetterKey) -> Result<(), Wait> {
+    pub(crate) fn need_letter(&self, key: &LetterKey) -> Result<(), Wait> {
         if self.knows_letter(key) {
             Ok(())
         } else {
@@ -311,7 +309,7 @@ impl State {
         }
     }
 
-    pub(in crate::broker) fn letter(&self, key: &LetterKey) -> Option<&DeadLetter> {
+    pub(crate) fn letter(&self, key: &LetterKey) -> Option<&DeadLetter> {
         self.dead_letters.get(key).or_else(|| Some(&self.store.letters.cached(key.1)?.letter))
     }
 
@@ -325,23 +323,16 @@ impl State {
     }
 
     /// Precedes `letter_with_id`.
-    pub(in crate::broker) fn need_letter_ids(
-        &self,
-        ids: impl IntoIterator<Item = DeadLetterId>,
-    ) -> Result<(), Wait> {
+    pub(crate) fn need_letter_ids(&self, ids: impl IntoIterator<Item = DeadLetterId>) -> Result<(), Wait> {
         self.wanted_letters(ids).map_or(Ok(()), |wanted| Err(Wait::Tables(Box::new(wanted))))
     }
 
-    pub(in crate::broker) fn letter_with_id(&self, id: DeadLetterId) -> Option<&DeadLetter> {
+    pub(crate) fn letter_with_id(&self, id: DeadLetterId) -> Option<&DeadLetter> {
         self.dead_letters.with_id(id).or_else(|| Some(&self.store.letters.cached(id)?.letter))
     }
 
     /// Precedes `letters_of`.
-    pub(in crate::broker) fn need_letters_of(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Result<(), Wait> {
+    pub(crate) fn need_letters_of(&self, partition: PartitionId, offset: Offset) -> Result<(), Wait> {
         if self.store.letters.is_empty() {
             return Ok(());
         }
@@ -349,7 +340,7 @@ impl State {
     }
 
     /// The dead letters of a message, ordered by id.
-    pub(in crate::broker) fn letters_of(
+    pub(crate) fn letters_of(
         &self,
         partition: PartitionId,
         offset: Offset,
@@ -364,30 +355,30 @@ impl State {
     }
 
     /// The name of the partition that a dead letter came from.
-    pub(in crate::broker) fn origin_name(&self, letter: &DeadLetter) -> Option<&SmolStr> {
+    pub(crate) fn origin_name(&self, letter: &DeadLetter) -> Option<&SmolStr> {
         let resident = self.resident(letter.partition).map(|partition| &partition.name);
         resident.or_else(|| Some(&self.store.letters.cached(letter.id)?.partition_name))
     }
 
-    pub(in crate::broker) fn letters_in_queue(&self, queue: &Queue) -> u64 {
+    pub(crate) fn letters_in_queue(&self, queue: &Queue) -> u64 {
         queue.letters.len() as u64
             + self.store.letters.of_queue(queue.id).map(|(_, pairs)| pairs.rows.len()).sum::<u64>()
     }
 
     /// The partition must be in memory, as for the following functions.
-    pub(in crate::broker) fn letters_in_partition(&self, id: PartitionId) -> u64 {
+    pub(crate) fn letters_in_partition(&self, id: PartitionId) -> u64 {
         let stored: u64 = self.store.letters.of_partition(id).iter().map(|pairs| pairs.rows.len()).sum();
         stored + u64::from(self.dead_letters.count_from(id))
     }
 
     /// The offsets in a range that have a dead letter.
-    pub(in crate::broker) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> SortedSet<Offset> {
+    pub(crate) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> SortedSet<Offset> {
         let stored = self.store.letters.of_partition(id).iter().flat_map(|pairs| pairs.offsets_in(&range));
 
         self.dead_letters.of_messages(id, &range).map(|(offset, _)| offset).chain(stored).collect()
     }
 
-    pub(in crate::broker) fn first_dead(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
+    pub(crate) fn first_dead(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
         let stored =
             self.store.letters.of_partition(id).iter().filter_map(|pairs| pairs.offsets_in(&range).next());
         stored.chain(self.dead_letters.of_messages(id, &range).next().map(|(offset, _)| offset)).min()
@@ -395,7 +386,7 @@ impl State {
 
     /// The newest offset from `from` to before `to` whose message became a dead letter.
     #[must_use]
-    pub fn last_dead(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Offset> {
+    pub(crate) fn last_dead(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Offset> {
         let (range, stored) = (from..to, self.store.letters.of_partition(partition));
         let stored = stored.iter().filter_map(|pairs| pairs.offsets_in(&range).next_back());
         stored
@@ -409,28 +400,24 @@ impl State {
     }
 
     /// The row to load before `letter_of_copy`.
-    pub(in crate::broker) fn row_of_copy(&self, copies: PartitionId, offset: Offset) -> Option<RowKey> {
+    pub(crate) fn row_of_copy(&self, copies: PartitionId, offset: Offset) -> Option<RowKey> {
         self.stored_copies(copies)?.row_at(offset)
     }
 
-    pub(in crate::broker) fn letter_of_copy(
-        &self,
-        copies: PartitionId,
-        offset: Offset,
-    ) -> Option<&DeadLetter> {
+    pub(crate) fn letter_of_copy(&self, copies: PartitionId, offset: Offset) -> Option<&DeadLetter> {
         self.dead_letters
             .of_copy(copies, offset)
             .or_else(|| self.store.letters.in_row(self.row_of_copy(copies, offset)?))
     }
 
     /// The copies in a range whose dead letters exist.
-    pub(in crate::broker) fn count_copies(&self, id: PartitionId, range: Range<Offset>) -> u64 {
+    pub(crate) fn count_copies(&self, id: PartitionId, range: Range<Offset>) -> u64 {
         self.dead_letters.copies_in(id, &range).count() as u64
             + self.stored_copies(id).map_or(0, |pairs| pairs.count_in(&range))
     }
 
     /// The first of those.
-    pub(in crate::broker) fn first_copy(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
+    pub(crate) fn first_copy(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
         let unstored = self.dead_letters.copies_in(id, &range).next();
         self.stored_copies(id)
             .and_then(|pairs| pairs.offsets_in(&range).next())

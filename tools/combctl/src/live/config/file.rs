@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use comb::telemetry::escape;
+use comb_server::telemetry::escape;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::failure::{Failure, bail};
-use crate::live::edits::UniqueKeys;
-use crate::live::inventory::{count_schedules, is_paused};
+use crate::live::input::edits::UniqueKeys;
 use crate::live::print::{flatten, rows, text};
+use crate::live::queues::inventory::{count_schedules, is_paused};
 use crate::live::schedules::definition::{self, PAYLOAD_JSON};
 use crate::live::{Route, Session, contracts, input, policies, queues, schedules};
 use crate::output::warn;

@@ -17,8 +17,9 @@ use self::file::Config;
 use self::plan::{Change, Phase, Planned, Planner};
 use super::confirm::{Confirm, Plan};
 use super::deployment::differences;
+use super::input::edits;
 use super::print::{self, count};
-use super::{Client, Session, edits, policies};
+use super::{Client, Session, policies};
 use crate::failure::Failure;
 use crate::output::warn;
 

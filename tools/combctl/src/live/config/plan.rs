@@ -11,10 +11,11 @@ use super::file::{ByGroup, Config, Table};
 use super::{warn_once, warnings_about};
 use crate::failure::{Code, Failure, bail, failure};
 use crate::live::deployment::{self, differences};
+use crate::live::input::edits;
+use crate::live::print::record::Record;
 use crate::live::print::{count, number, rows, text};
-use crate::live::record::Record;
 use crate::live::schedules::{self, definition};
-use crate::live::{Client, Route, Session, contracts, edits, policies, queues};
+use crate::live::{Client, Route, Session, contracts, policies, queues};
 
 /// One request that brings the daemon closer to the file.
 #[derive(Clone, Serialize)]

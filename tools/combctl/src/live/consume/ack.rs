@@ -7,7 +7,7 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum as _};
-use comb::telemetry::escape;
+use comb_server::telemetry::escape;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;

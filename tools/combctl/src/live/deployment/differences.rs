@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use comb::unstable::shards::ShardMap;
+use comb_storage::shards::ShardMap;
 use serde_json::{Value, json};
 
 use super::{complete, holders, limits, merge, named};
 use crate::failure::Failure;
+use crate::live::input::edits;
 use crate::live::print::{rows, text};
-use crate::live::{Client, Route, contracts, edits, groups, policies, queues};
+use crate::live::{Client, Route, contracts, groups, policies, queues};
 
 /// A kind, the name of a policy or queue, and a consumer group.
 pub(in crate::live) type Item = (&'static str, String, Option<String>);

@@ -2,8 +2,8 @@
 //!
 //! The quotas `queues` and `contracts` are not divided: a spread queue counts on each of its shards.
 
-use comb::config::parse;
-use comb::unstable::shards::ShardMap;
+use comb_broker::config::parse;
+use comb_storage::shards::ShardMap;
 use serde_json::Value;
 
 use super::{placements, union};

@@ -16,15 +16,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use comb::unstable::shards::{ShardMap, is_keyless};
+use comb_storage::shards::{ShardMap, is_keyless};
 use hyper::{Method, Response};
 use serde_json::Value;
 
 pub(super) use self::merge::merge;
 pub(super) use self::missing::Patience;
 pub(super) use self::routes::call;
+use super::client::release::Releases;
 use super::client::{NoResponse, Pool};
-use super::release::Releases;
 use super::{Client, Connection, Route};
 use crate::failure::{Failure, failure};
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use comb::unstable::shards::{ShardMap, routing_key, tag};
+use comb_storage::shards::{ShardMap, routing_key, tag};
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -158,7 +158,7 @@ impl Request<'_> {
             ["locks"] | ["ephemeral", "queues"] if self.method == Method::GET => {
                 Plan::Pages(of_prefix(), BY_NAME)
             }
-            ["timers", _, key] => match comb::format::timer::split_delayed_key(key) {
+            ["timers", _, key] => match comb_storage::format::timer::split_delayed_key(key) {
                 // The key of a delayed push can lack its partition.
                 Some((_, partition)) if partition.is_empty() => Plan::Each(of_queue),
                 Some((id, partition)) => Plan::One(map.owner_of_message(name, &partition, &id)),

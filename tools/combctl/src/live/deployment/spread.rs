@@ -1,7 +1,7 @@
 //! What a client must do for a spread queue, because each shard only knows its own part.
 
 use clap::Args;
-use comb::unstable::shards::{ShardMap, is_keyless, routing_key};
+use comb_storage::shards::{ShardMap, is_keyless, routing_key};
 use serde_json::{Value, json};
 use uuid::Uuid;
 

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::source::Segment;
 use crate::failure::Failure;
-use crate::live::connection::variable;
+use crate::live::client::connection::variable;
 use crate::live::input;
 
 const HAS_TRACE_ID: u8 = 1;

@@ -10,7 +10,7 @@ use super::report::{Kind, Outcome};
 use super::source::{Partition, Source};
 use super::target::Target;
 use crate::failure::{Failure, failure};
-use crate::progress::Progress;
+use crate::output::progress::Progress;
 
 const BATCH_BYTES: usize = 4 << 20;
 

@@ -15,7 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use comb::types::QUEUE_MODE_GROUP;
+use comb_storage::types::QUEUE_MODE_GROUP;
 use serde_json::{Value, json};
 
 use self::frames::SourceKeys;
@@ -225,7 +225,7 @@ fn copy_options(
     }
     options.insert(DEDUP_WINDOW.into(), window.into());
     // The source stores the default like an explicit value.
-    options.retain(|name, value| name != "retryDelay" || !super::edits::is_default_delay(value));
+    options.retain(|name, value| name != "retryDelay" || !super::input::edits::is_default_delay(value));
     match target.configure(json!(options)) {
         Err(Failure::Rejected { .. }) => target.configure(json!({DEDUP_WINDOW: window}))?,
         result => return result.map(drop),

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::report::Kind;
 use crate::arguments;
 use crate::failure::{Failure, bail, failure};
-use crate::live::connection::variable;
+use crate::live::client::connection::variable;
 use crate::live::input::name;
 
 /// Partitions or dead letters per query. The ranges of this many partitions fit in one command-line argument.

@@ -12,8 +12,8 @@ use super::frames::{self, Placed};
 use super::source::Group;
 use crate::failure::{Failure, bail, failure};
 use crate::live::client::found;
-use crate::live::fetch::{self, Entry};
-use crate::live::partitions::Partitions;
+use crate::live::messages::fetch::{self, Entry};
+use crate::live::messages::partitions::Partitions;
 use crate::live::print::{number, rows, text};
 use crate::live::{Client, Route};
 

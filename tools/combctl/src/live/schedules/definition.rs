@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use comb::config::parse;
+use comb_broker::config::parse;
 use hyper::Method;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::export::with_raw;
 use crate::failure::{Code, Failure};
-use crate::live::record::Record;
+use crate::live::print::record::Record;
 use crate::live::{Client, Route};
 
 /// The key of the payload as JSON text.

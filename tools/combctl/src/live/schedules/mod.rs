@@ -9,13 +9,14 @@ use serde_json::{Value, json};
 
 use super::client::found;
 use super::confirm::{Confirm, Plan};
-use super::document::Document;
+use super::input::document::Document;
+use super::input::edits;
 use super::input::{self, name};
+use super::print::record::{self, Record};
 use super::print::{self, Column, Paging, plain, rows, seconds, short, text};
-use super::record::{self, Record};
-use super::{Client, Route, Session, edits};
+use super::{Client, Route, Session};
+use crate::arguments::headers::HeaderArgs;
 use crate::failure::{Failure, bail};
-use crate::headers::HeaderArgs;
 use crate::output::warn;
 
 pub(super) const LIST: &[Column] = &[

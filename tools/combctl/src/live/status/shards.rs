@@ -2,15 +2,16 @@
 
 use std::time::Instant;
 
-use comb::unstable::shards::{ShardMap, compare_settings};
+use comb_cluster::replication::compare_settings;
+use comb_storage::shards::ShardMap;
 use serde_json::{Value, json};
 
 use super::{OVERVIEW, Report, Status};
 use crate::failure::Failure;
+use crate::live::contracts::lost_interval;
 use crate::live::deployment::{self, differences};
-use crate::live::lost_interval;
 use crate::live::print::{self, Column, plain, rows, size, text};
-use crate::live::problems::{self, Found};
+use crate::live::status::problems::{self, Found};
 use crate::live::{Client, Route, Session};
 
 const SUMMARY: &[Column] = &[

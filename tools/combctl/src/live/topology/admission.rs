@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use comb::unstable::shards::{Rule, ShardMap, compare_settings};
+use comb_cluster::replication::compare_settings;
+use comb_storage::shards::{Rule, ShardMap};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -10,7 +11,8 @@ use super::survey::{Found, Survey};
 use crate::failure::{Failure, bail};
 use crate::live::deployment::differences::{self, Item};
 use crate::live::deployment::{limits, merge, spread};
-use crate::live::{Client, Connection, Route, edits, policies, queues};
+use crate::live::input::edits;
+use crate::live::{Client, Connection, Route, policies, queues};
 use crate::output::warn;
 
 /// How long a shard that has joined or moved gets to be confirmed by another.

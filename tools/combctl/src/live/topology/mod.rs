@@ -6,14 +6,14 @@ mod status;
 mod survey;
 
 use clap::{Args, Subcommand};
-use comb::unstable::shards::{Rule, Shard, ShardMap, check_new_prefix, parse_numbers};
+use comb_storage::shards::{Rule, Shard, ShardMap, check_new_prefix, parse_numbers};
 use serde_json::json;
 
 use self::survey::{Found, Purpose, Survey};
 use super::{Confirm, Connection, Plan};
 use crate::cluster::trial::ShardTrial;
 use crate::failure::{Failure, bail, failure};
-use crate::live::connection::base_urls;
+use crate::live::client::connection::base_urls;
 use crate::output::{Output, warn};
 
 #[derive(Debug, Subcommand)]

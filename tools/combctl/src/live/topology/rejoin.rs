@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use comb::unstable::shards::ShardMap;
+use comb_storage::shards::ShardMap;
 use serde_json::json;
 
 use super::survey::{Found, Purpose, Survey};
 use super::{admission, status};
 use crate::failure::{Code, Failure, bail, failure};
-use crate::live::lost_interval::send_declaration;
+use crate::live::contracts::lost_interval::send_declaration;
 use crate::live::{Confirm, Connection, Plan};
 use crate::output::{Output, warn};
 

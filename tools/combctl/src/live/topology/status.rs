@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use comb::unstable::shards::Rule;
+use comb_storage::shards::Rule;
 use serde_json::{Value, json};
 
 use super::survey::{Found, Survey};
 use crate::failure::Failure;
 use crate::live::{Connection, print};
 use crate::output::Output;
-use crate::table::Table;
+use crate::output::table::Table;
 
 /// The default timeout. A shard that has just started holds its response for up to two seconds.
 const STATUS_WAIT: Duration = Duration::from_secs(3);

@@ -1,12 +1,12 @@
 //! Finds the shards and the newest map, and sends a changed map to them.
 
-use comb::unstable::shards::{Shard, ShardMap};
+use comb_storage::shards::{Shard, ShardMap};
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::failure::{Code, Failure, bail, failure};
-use crate::live::connection::base_url;
+use crate::live::client::connection::base_url;
 use crate::live::deployment::in_parallel;
 use crate::live::print::text;
 use crate::live::{Client, Connection, Route, members};

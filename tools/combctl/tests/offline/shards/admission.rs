@@ -100,7 +100,7 @@ async fn an_interrupted_rejoin_leaves_the_copy_inactive_and_can_be_repeated() {
 async fn a_daemon_with_weaker_settings_is_rejected_and_one_with_others_is_named() {
     let start = |flags: &[&str]| Api::of(Arc::new(Daemon::start(flags)));
     let (secret, keys) = ("--auth-secret=only-for-this-test", testkit::keys::KeyFile::new(&[1]));
-    let token = comb::auth::Signer::from_secret("only-for-this-test")
+    let token = comb_broker::auth::Signer::from_secret("only-for-this-test")
         .unwrap()
         .sign(&json!({"role": "admin"}))
         .unwrap();

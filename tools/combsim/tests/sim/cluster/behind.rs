@@ -1,6 +1,6 @@
 //! Members write their data files in batches (`docs/adr/0096`).
 
-use comb::io::sim::{Crash, Faults};
+use comb_storage::io::sim::{Crash, Faults};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Members whose segments are in different forms.
 
-use comb::io::sim::Crash;
+use comb_storage::io::sim::Crash;
 
 use super::*;
 

@@ -1,10 +1,10 @@
 //! Executions that break naive replication of this engine (`docs/adr/0043`). The forgotten vote is a test of the Raft log.
 
-use comb::broker::protocol::evidence::{Admission, Admit, Intent};
-use comb::broker::sim;
-use comb::format::frame::FrameKind;
-use comb::io::sim::Crash;
-use comb::types::{Offset, OperationId};
+use comb_broker::protocol::{Admission, Admit, Intent};
+use comb_broker::sim;
+use comb_storage::format::frame::FrameKind;
+use comb_storage::io::sim::Crash;
+use comb_storage::types::{Offset, OperationId};
 
 use super::*;
 

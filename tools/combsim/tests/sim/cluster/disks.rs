@@ -1,6 +1,6 @@
 //! Members whose disks fill up. In these tests, no node may exit.
 
-use comb::io::sim::Crash;
+use comb_storage::io::sim::Crash;
 
 use super::*;
 

@@ -4,10 +4,10 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use comb::broker::protocol::pop::Pop;
-use comb::broker::sim::limit_group;
-use comb::io::sim::Crash;
-use comb::types::{LeaseId, PartitionId};
+use comb_broker::protocol::Pop;
+use comb_broker::sim::limit_group;
+use comb_storage::io::sim::Crash;
+use comb_storage::types::{LeaseId, PartitionId};
 
 use super::*;
 

@@ -1,15 +1,15 @@
 //! What operators get wrong: old copies of a directory, and unequal settings.
 
-use comb::io::sim::{Crash, Faults, SimDisk};
-use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb::replication::sim::set_authentication;
+use comb_cluster::replication::sim::set_authentication;
+use comb_storage::io::sim::{Crash, Faults, SimDisk};
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
 
 use super::*;
 
 pub(crate) fn copy_of(disk: &SimDisk) -> SimDisk {
     let copy = SimDisk::new(1, Faults::crashes_only());
     let fs = copy.fs();
-    comb::engine::Layout::new("/data".as_ref()).create(&fs).unwrap();
+    comb_storage::engine::Layout::new("/data".as_ref()).create(&fs).unwrap();
     for path in disk.files() {
         fs.create_dir(path.parent().unwrap()).unwrap();
         let file = fs.open(&path, OpenMode::Create).unwrap();

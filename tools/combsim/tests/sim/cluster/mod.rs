@@ -12,11 +12,11 @@ mod repair;
 mod snapshots;
 mod versions;
 
-use comb::format::frame::FrameHeader;
-use comb::io::BLOCK_BYTES;
-use comb::replication::sim::outline;
-use comb::replication::{Change, Role};
-use comb::types::FileNumber;
+use comb_cluster::replication::sim::outline;
+use comb_cluster::replication::{Change, Role};
+use comb_storage::format::frame::FrameHeader;
+use comb_storage::io::BLOCK_BYTES;
+use comb_storage::types::FileNumber;
 use combsim::cluster::{Cluster, ELECTION_ROUNDS, Host, Pending, ROUND_US, commands};
 use combsim::requests::{Reply, Request};
 
@@ -87,7 +87,7 @@ fn lead(cluster: &mut Cluster, host: usize) {
 /// Stops a host, and installs a build whose newest format version is `format`.
 fn install(cluster: &mut Cluster, host: usize, format: u16) {
     cluster.host(host).installed_format = format;
-    cluster.host(host).crash(comb::io::sim::Crash::Kill);
+    cluster.host(host).crash(comb_storage::io::sim::Crash::Kill);
 }
 
 fn committed_formats(cluster: &Cluster) -> Vec<Option<u16>> {
@@ -116,7 +116,7 @@ fn snapshot_packets(cluster: &Cluster) -> u64 {
 
 /// The snapshots and bytes that a host has fetched since its last start.
 fn fetched_by(cluster: &mut Cluster, host: usize) -> (u64, u64) {
-    comb::replication::sim::fetched(&cluster.host(host).status().unwrap())
+    comb_cluster::replication::sim::fetched(&cluster.host(host).status().unwrap())
 }
 
 fn files(cluster: &Cluster, host: usize, extension: &str) -> Vec<std::path::PathBuf> {
@@ -193,7 +193,7 @@ fn a_node_that_is_elected_and_then_commits_its_own_removal_steps_down() {
     let address = cluster.host(leaving).address().to_owned();
     cluster.change(Change::Remove(address));
     rounds(&mut cluster, 3);
-    cluster.host(leader).crash(comb::io::sim::Crash::Kill);
+    cluster.host(leader).crash(comb_storage::io::sim::Crash::Kill);
     cluster.network.blocked.clear();
     // Otherwise it would also step down when its broker closes.
     cluster.host(leaving).is_storage_paused = true;
@@ -216,7 +216,7 @@ fn a_node_that_is_elected_and_then_commits_its_own_removal_steps_down() {
 fn full_disks_reject_pushes_and_still_commit_pops_and_acks() {
     let (mut cluster, leader, followers) = three(1, 256 << 10);
     for host in &cluster.hosts {
-        host.disk.set_faults(comb::io::sim::Faults { capacity_bytes: 3 << 20, ..Default::default() });
+        host.disk.set_faults(comb_storage::io::sim::Faults { capacity_bytes: 3 << 20, ..Default::default() });
     }
     let mut stored = Vec::new();
     for number in 0.. {

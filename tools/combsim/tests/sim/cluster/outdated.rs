@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use comb::format::FORMAT_VERSION;
-use comb::io::sim::Crash;
-use comb::replication::sim::{problem_messages, required_format};
+use comb_cluster::replication::sim::{problem_messages, required_format};
+use comb_storage::format::FORMAT_VERSION;
+use comb_storage::io::sim::Crash;
 
 use super::*;
 

@@ -3,13 +3,12 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use comb::broker::protocol::pop::Pop;
-use comb::broker::protocol::{OptionsPatch, Patch};
-use comb::broker::runtime::handle::Handle;
-use comb::broker::sim::{limit_group, with_few_partitions};
-use comb::io::sim::Crash;
-use comb::replication::sim::access_key;
-use comb::types::LeaseId;
+use comb_broker::protocol::{OptionsPatch, Patch, Pop};
+use comb_broker::runtime::Handle;
+use comb_broker::sim::{limit_group, with_few_partitions};
+use comb_cluster::replication::sim::access_key;
+use comb_storage::io::sim::Crash;
+use comb_storage::types::LeaseId;
 
 use super::*;
 

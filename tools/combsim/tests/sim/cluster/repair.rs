@@ -1,8 +1,8 @@
 //! Corruption on one node or several.
 
-use comb::io::sim::Crash;
-use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb::replication::sim::set_archived_segment;
+use comb_cluster::replication::sim::set_archived_segment;
+use comb_storage::io::sim::Crash;
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Nodes that fetch a copy of the data.
 
-use comb::io::sim::Crash;
-use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use comb_storage::io::sim::Crash;
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
 
 use super::*;
 

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::mpsc;
 
-use comb::broker::protocol::BrokerError;
-use comb::engine::Layout;
-use comb::format::FORMAT_VERSION as OLD;
-use comb::io::sim::Crash;
-use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb::replication::sim::{require_format, required_format, with_record};
+use comb_broker::protocol::BrokerError;
+use comb_cluster::replication::sim::{require_format, required_format, with_record};
+use comb_storage::engine::Layout;
+use comb_storage::format::FORMAT_VERSION as OLD;
+use comb_storage::io::sim::Crash;
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
 use combsim::cluster::NEXT_FORMAT as NEW;
 
 use super::reads::run;

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use comb::broker::runtime::start::StartError;
-use comb::engine::Layout;
-use comb::format::file_header::FileKind;
-use comb::format::frame::{FrameHeader, FrameKind};
-use comb::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
-use comb::types::FileNumber;
+use comb_broker::runtime::start::StartError;
+use comb_storage::engine::Layout;
+use comb_storage::format::file_header::FileKind;
+use comb_storage::format::frame::{FrameHeader, FrameKind};
+use comb_storage::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
+use comb_storage::types::FileNumber;
 use combsim::cluster::commands::{messages, push};
 
 use super::*;

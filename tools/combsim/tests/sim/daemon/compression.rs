@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use comb::io::{FsFile, OpenMode, ReadAt};
-use comb::unstable::Content;
+use comb_storage::io::{FsFile, OpenMode, ReadAt};
+use comb_storage::log::Content;
 
 use super::*;
 
@@ -30,7 +30,7 @@ fn sealed_files(bench: &Bench) -> [PathBuf; 2] {
     ["seg", "idx"].map(|extension| bench.settings.data.join(format!("segments/{:016}.{extension}", 1)))
 }
 
-fn open(bench: &Bench, path: &std::path::Path) -> Content<comb::io::sim::SimFile> {
+fn open(bench: &Bench, path: &std::path::Path) -> Content<comb_storage::io::sim::SimFile> {
     Content::open(&bench.disk.fs(), path, OpenMode::Read).unwrap()
 }
 
@@ -86,7 +86,9 @@ fn a_read_decompresses_only_its_own_run() {
     compress(&mut bench);
     let file = open(&bench, &sealed_files(&bench)[0]);
     let mut delivered = 0;
-    for run in comb::format::run::Runs::new(&original[4096 + 128..]).take(10).skip(1).map(Result::unwrap) {
+    for run in
+        comb_storage::format::run::Runs::new(&original[4096 + 128..]).take(10).skip(1).map(Result::unwrap)
+    {
         let (position, bytes) = (4096 + 128 + run.position as usize, 48 + run.entries.len());
         assert_eq!(file.read_at(position as u64, bytes).unwrap(), original[position..][..bytes]);
         delivered += bytes as u64;

@@ -1,10 +1,10 @@
 //! A checkpoint that holds every partition, as released versions write it, moves to tables.
 
-use comb::broker::sim::with_few_partitions;
-use comb::broker::state::State;
-use comb::engine::Layout;
-use comb::engine::recovery::recover;
-use comb::types::{LogId, Offset};
+use comb_broker::sim::with_few_partitions;
+use comb_broker::state::State;
+use comb_storage::engine::Layout;
+use comb_storage::engine::recovery::recover;
+use comb_storage::types::{LogId, Offset};
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Segments that hold little: what stays of a stream of single messages is packed later, and what others had in the files of
 //! a deleted queue moves on when the disk is full.
 
-use comb::broker::protocol::{Configure, OptionsPatch, Patch};
-use comb::io::sim::Faults;
+use comb_broker::protocol::{Configure, OptionsPatch, Patch};
+use comb_storage::io::sim::Faults;
 use combsim::requests::{Reply, Request};
 
 use super::Bench;

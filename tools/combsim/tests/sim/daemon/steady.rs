@@ -1,10 +1,9 @@
 //! Messages that are kept among others that expire: how often they are moved, and how much space they hold.
 
-use comb::broker::protocol::pop::Source;
-use comb::broker::protocol::{Configure, OptionsPatch, Patch};
-use comb::broker::sim::{with_erasure, with_few_partitions};
-use comb::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
-use comb::unstable::{SimStore, SimTiering};
+use comb_broker::protocol::{Configure, OptionsPatch, Patch, Source};
+use comb_broker::sim::{with_erasure, with_few_partitions};
+use comb_cluster::archive::{SimStore, SimTiering};
+use comb_storage::io::{Fs as _, FsFile as _, OpenMode, ReadAt as _};
 
 use super::*;
 
@@ -92,7 +91,7 @@ impl Steady {
                     }
                     Source::Memory(bytes) => bytes.clone(),
                 };
-                let check = |offset: comb::types::Offset, entry: &Entry<'_>| {
+                let check = |offset: comb_storage::types::Offset, entry: &Entry<'_>| {
                     let number: u64 =
                         str::from_utf8(&entry.payload[10..][..DIGITS]).unwrap().parse().unwrap();
                     assert_eq!(number / PARTITIONS, offset.0);

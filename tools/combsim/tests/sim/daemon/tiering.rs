@@ -4,8 +4,8 @@ mod histories;
 
 use std::rc::Rc;
 
-use comb::broker::protocol::pop::Source;
-use comb::unstable::{SimStore, SimTiering};
+use comb_broker::protocol::Source;
+use comb_cluster::archive::{SimStore, SimTiering};
 
 use super::*;
 

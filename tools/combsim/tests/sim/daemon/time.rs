@@ -1,8 +1,8 @@
 //! Leases, delays and expiry across restarts.
 
-use comb::broker::delivery::tasks::ExtendLease;
-use comb::broker::protocol::{Configure, OptionsPatch, Patch, Reference};
-use comb::io::sim::Faults;
+use comb_broker::delivery::ExtendLease;
+use comb_broker::protocol::{Configure, OptionsPatch, Patch, Reference};
+use comb_storage::io::sim::Faults;
 use combsim::requests::{Reply, Request};
 
 use super::Bench;

@@ -3,12 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use comb::broker::state::State;
-use comb::engine::Layout;
-use comb::engine::machine::Machine;
-use comb::engine::recovery::recover;
-use comb::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb::types::LogId;
+use comb_broker::state::State;
+use comb_storage::engine::recovery::recover;
+use comb_storage::engine::{Layout, Machine};
+use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
+use comb_storage::types::LogId;
 
 use super::*;
 
@@ -52,12 +51,12 @@ pub(crate) fn interrupt_first_step() -> std::collections::BTreeSet<&'static str>
     disk.fs().sync_dir(settings.data.parent().unwrap()).unwrap();
     let (clock, hands) = Clock::manual(1_000_000, 1_700_000_000_000_000);
     let mut process = Process::start(&disk, &clock, &hands, 1, &settings).unwrap();
-    comb::broker::sim::take_stepped_tasks();
+    comb_broker::sim::take_stepped_tasks();
     process.step_awake();
     disk.crash();
     disk.settle(Crash::Power);
     assert!(recovered(&disk, &settings).unwrap().len() > 20);
-    comb::broker::sim::take_stepped_tasks()
+    comb_broker::sim::take_stepped_tasks()
 }
 
 #[test]

@@ -10,15 +10,14 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb::io::sim::{Crash, Faults};
+use comb_storage::io::sim::{Crash, Faults};
+use mount::Disk;
 use testkit::api::Api;
 use testkit::chance::Chance;
 use testkit::history::check::Check;
 use testkit::history::judge::Kind;
 use testkit::history::load::Load;
 use testkit::{Daemon, SMALL_FILES};
-
-use mount::Disk;
 
 /// A daemon that begins on an empty disk, and what is known of it. It has to be dropped before the disk.
 async fn start(disk: &Disk, backend: &str) -> (Arc<Daemon>, Api, Check) {

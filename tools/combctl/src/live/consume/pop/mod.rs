@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use comb::telemetry::escape;
+use comb_server::telemetry::escape;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -21,8 +21,9 @@ use serde_json::value::RawValue;
 use self::group::{Seen, Stop};
 use super::receipt::{Outcome, Receipt, Status, has_succeeded};
 use crate::failure::{Code, Failure, bail, failure};
+use crate::live::client::connection;
 use crate::live::input::{duration, name};
-use crate::live::{Client, Connection, Route, Session, connection, print};
+use crate::live::{Client, Connection, Route, Session, print};
 use crate::output::{buffered, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -158,7 +159,7 @@ impl Pop {
     }
 
     fn group(&self) -> &str {
-        self.group.as_deref().unwrap_or(comb::types::QUEUE_MODE_GROUP)
+        self.group.as_deref().unwrap_or(comb_storage::types::QUEUE_MODE_GROUP)
     }
 
     /// Pops from each shard in turn. One that fails does not hide the messages of the others.

@@ -66,7 +66,7 @@ async fn a_corrupt_stub_is_reported_and_fetched_again() {
         let stub = fs::read(daemon.data().join(file)).unwrap();
         let flipped = |at: usize| [&stub[..at], &[stub[at] ^ 4], &stub[at + 1..]].concat();
         let last = stub.iter().rposition(|byte| *byte != 0).unwrap();
-        assert!((0..=last).all(|at| comb::unstable::reencode_stub(&flipped(at)).is_none()));
+        assert!((0..=last).all(|at| comb_cluster::archive::reencode_stub(&flipped(at)).is_none()));
         let other = fs::read(daemon.data().join(file.replace("1.", "2."))).unwrap();
         for (case, damaged) in
             [flipped(0), flipped(40), flipped(last), Vec::new(), other].into_iter().enumerate()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use comb::io::{FsFile as _, OpenMode, OsFs, ReadAt as _};
-use comb::unstable::Content;
+use comb_storage::io::{FsFile as _, OpenMode, OsFs, ReadAt as _};
+use comb_storage::log::Content;
 use testkit::desk::Desk;
 use testkit::problems::{expect, expect_none};
 use testkit::wait::until;

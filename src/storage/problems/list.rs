@@ -1,0 +1,52 @@
+//! A bounded list that keeps the worst problems of each code, and counts the others.
+
+use std::cmp::Reverse;
+
+use super::{Code, Problem, Severity};
+use crate::sorted::SortedMap;
+
+pub(super) const ROWS_PER_CODE: usize = 100;
+
+#[derive(Clone, Default)]
+struct Alike {
+    worst: Vec<Problem>,
+    omitted: u64,
+}
+
+#[derive(Clone, Default)]
+pub struct List(SortedMap<(Severity, Code), Alike>);
+
+impl List {
+    /// Adds a problem, unless one with the same code and the same affected things is listed.
+    pub fn add(&mut self, problem: Problem) {
+        let Alike { worst, omitted } = self.0.entry((problem.severity, problem.code)).or_default();
+        let size = |problem: &Problem| Reverse((problem.seconds, problem.count));
+        let at = worst.partition_point(|it| (size(it), &it.affected) <= (size(&problem), &problem.affected));
+        if at < ROWS_PER_CODE && worst.iter().any(|it| it.affected == problem.affected) {
+            return;
+        }
+        worst.insert(at, problem);
+        *omitted += u64::from(worst.len() > ROWS_PER_CODE);
+        worst.truncate(ROWS_PER_CODE);
+    }
+
+    /// Most severe first.
+    pub fn rows(&self) -> impl Iterator<Item = &Problem> {
+        self.0.values().flat_map(|alike| &alike.worst)
+    }
+
+    pub fn omitted(&self, code: Code) -> u64 {
+        self.0.get(&(code.severity(), code)).map_or(0, |alike| alike.omitted)
+    }
+
+    /// One row for each code, without names or numbers.
+    pub fn generic(&self) -> Vec<Problem> {
+        self.0.keys().map(|(_, code)| code.generic()).collect()
+    }
+}
+
+impl Extend<Problem> for List {
+    fn extend<T: IntoIterator<Item = Problem>>(&mut self, problems: T) {
+        problems.into_iter().for_each(|problem| self.add(problem));
+    }
+}
