@@ -58,6 +58,5 @@ pub mod meters;
 pub mod problems;
 pub mod sharded;
 pub mod shards;
-pub mod sorted;
 pub mod sync;
 pub mod types;

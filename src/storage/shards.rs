@@ -4,11 +4,11 @@
 
 pub(crate) mod typed;
 
-pub use self::typed::{check_new_prefix, parse_numbers};
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::sorted::SortedSet;
+pub use self::typed::{check_new_prefix, parse_numbers};
 use crate::types::{DEFAULT_PARTITION, LeaseId, LogId, PartitionId};
 
 /// Maximum number of shards in a deployment.
@@ -245,7 +245,7 @@ impl ShardMap {
         if numbers.first() != Some(&0) {
             return Err("shard 0 cannot be removed, because it has all names without a rule".to_owned());
         }
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for (number, Shard { id, urls }) in self.shards.iter().enumerate() {
             if !(1..=URLS_MAX).contains(&urls.len()) {
                 return Err(format!("shard {number} needs 1 to {URLS_MAX} URLs"));
@@ -275,7 +275,7 @@ impl ShardMap {
                 ));
             }
             let known = shards.iter().filter(|shard| usize::from(**shard) < self.shards.len());
-            if shards.is_empty() || known.collect::<SortedSet<_>>().len() < shards.len() {
+            if shards.is_empty() || known.collect::<BTreeSet<_>>().len() < shards.len() {
                 let last = self.shards.len() - 1;
                 return Err(format!("the rule for {prefix:?} must name different shards from 0 to {last}"));
             }
@@ -326,7 +326,7 @@ mod tests {
     #[test]
     fn a_few_numbered_partitions_use_every_shard() {
         for (prefix, count) in [("", 2), ("p", 2), ("p", 4), ("partition-", 3), ("partition-", 4)] {
-            let used: SortedSet<u8> =
+            let used: BTreeSet<u8> =
                 (0..16).map(|number| spread(count).shard(Some(&format!("{prefix}{number}")))).collect();
             assert_eq!(used.len(), usize::from(count), "{prefix}");
         }

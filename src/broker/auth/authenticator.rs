@@ -1,5 +1,6 @@
 //! Turns a bearer token into an identity, and keeps the keys current.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -9,7 +10,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use comb_storage::cache::Cache;
 use comb_storage::io::Clock;
 use comb_storage::problems::{Code, Problem};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::WallTime;
 use jsonwebtoken::{Algorithm, AlgorithmFamily};
 use serde::Deserialize;
@@ -101,7 +101,7 @@ impl Authenticator {
     pub fn key_digests(&self, of_secret: bool) -> Vec<u8> {
         let ring = self.ring.load();
         let keys = ring.configured.iter().filter(|key| key.supports(Algorithm::HS256) == of_secret);
-        let digests: SortedSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
+        let digests: BTreeSet<Vec<u8>> = keys.map(|key| key.digest().as_ref().to_vec()).collect();
         digests.into_iter().flatten().collect()
     }
 

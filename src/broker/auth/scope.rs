@@ -3,7 +3,6 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use comb_storage::sorted::SharedSort as _;
 use wildmatch::WildMatchPattern;
 
 /// Queue name patterns in which `*` matches any text. Cheap to clone; scopes with the same patterns are equal.
@@ -20,7 +19,7 @@ struct Patterns {
 impl QueueScope {
     pub(crate) fn new(patterns: &[&str]) -> QueueScope {
         let mut sorted: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        sorted.shared_sort();
+        sorted.sort();
         sorted.dedup();
         let wildcards = sorted.iter().filter(|pattern| pattern.contains('*') && !pattern.contains('\0'));
         let wildcards = wildcards.map(|pattern| WildMatchPattern::new(pattern)).collect();

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use comb_storage::sorted::SharedSort as _;
 use serde_json::{Value, json};
 use wildmatch::WildMatchPattern;
 
@@ -25,7 +24,7 @@ pub(super) struct Subjects(Vec<Entry>);
 impl Subjects {
     pub(super) fn new(table: &Value) -> Result<Subjects, KeyError> {
         let mut entries: Vec<_> = table.as_object().into_iter().flatten().collect();
-        entries.shared_sort_by_key(|(pattern, _)| (pattern.contains('*'), Reverse(pattern.len()), *pattern));
+        entries.sort_by_key(|(pattern, _)| (pattern.contains('*'), Reverse(pattern.len()), *pattern));
         let parsed = entries.into_iter().map(|(pattern, value)| {
             entry(pattern, value)
                 .map_err(|cause| KeyError::new(format!("auth.subjects, {pattern:?}: {cause}")))

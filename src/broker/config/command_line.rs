@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use comb_storage::sorted::SharedSort as _;
 
 use super::settings::{Kind, SETTINGS, Setting, Unit};
 
@@ -66,7 +65,7 @@ pub(super) fn parse_flags(arguments: &[OsString]) -> Result<ArgMatches, clap::Er
 /// The command line. `-h` lists only the settings without a heading.
 fn grammar(flag: fn(&Setting) -> Arg) -> Command {
     let mut settings: Vec<_> = SETTINGS.iter().map(|setting| (heading(setting), setting)).collect();
-    settings.shared_sort_by_key(|(heading, _)| *heading);
+    settings.sort_by_key(|(heading, _)| *heading);
     Command::new("combd")
         .about("Comb: a durable queue daemon")
         .version(env!("CARGO_PKG_VERSION"))

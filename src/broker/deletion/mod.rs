@@ -5,9 +5,10 @@
 //! Contracts are checked in the step that removes the messages, and nothing is staged before that. A crash can keep only
 //! the earlier steps; repeating the request finishes the rest.
 
+use std::collections::BTreeSet;
+
 use comb_storage::format::attribute::{DeletedAt, Owner};
 use comb_storage::format::delta::Delta;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{Offset, PartitionId};
 
 use crate::delivery::groups::seek;
@@ -104,7 +105,7 @@ fn count(state: &State, partitions: &[PartitionId], cursors: &mut Vec<CursorKey>
             contents.has_stream_state = state.has_stream_state(partition.id, &mut 0);
         }
     }
-    let mut open = SortedSet::new();
+    let mut open = BTreeSet::new();
     for (id, group) in std::mem::take(cursors) {
         let Some((partition, reader)) = state.loaded(id).zip(state.groups().get(&group)) else { continue };
         let next = state.cursor_or_seed(partition, reader).map_err(|it| Wait::Index(vec![it]))?.next;

@@ -4,7 +4,8 @@
 //! is idle. The batch is about as many messages as the group finishes in 200 ms. A value that the client sets is never
 //! changed. The only state is a rate counter per group, which is kept in memory and removed with the group.
 
-use comb_storage::sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use comb_storage::types::{GroupId, LogTime};
 
 use super::Dispatcher;
@@ -67,7 +68,7 @@ impl RateCounter {
 
 /// The rate at which each consumer group finishes messages.
 #[derive(Debug, Default)]
-pub(super) struct GroupRates(SortedMap<GroupId, RateCounter>);
+pub(super) struct GroupRates(BTreeMap<GroupId, RateCounter>);
 
 impl GroupRates {
     /// Counts messages that a consumer group has finished.

@@ -3,7 +3,8 @@
 //! The index is updated for each `Touched::Queue`. Once those are applied, it holds exactly the named queues that
 //! exist.
 
-use comb_storage::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_storage::types::QueueId;
 use smol_str::SmolStr;
 
@@ -59,10 +60,10 @@ impl Labels {
 /// The ids of all named queues, indexed by namespace and by task.
 #[derive(Debug, Default)]
 pub(crate) struct QueuesByLabel {
-    namespaces: SortedMap<String, SortedSet<QueueId>>,
-    tasks: SortedMap<String, SortedSet<QueueId>>,
+    namespaces: BTreeMap<String, BTreeSet<QueueId>>,
+    tasks: BTreeMap<String, BTreeSet<QueueId>>,
     /// The namespace and task under which each queue is currently indexed.
-    filed: SortedMap<QueueId, (String, String)>,
+    filed: BTreeMap<QueueId, (String, String)>,
 }
 
 impl QueuesByLabel {
@@ -89,10 +90,10 @@ impl QueuesByLabel {
     }
 
     /// The smallest indexed set that contains every queue matching the filter.
-    fn candidates(&self, filter: &Labels) -> Option<&SortedSet<QueueId>> {
+    fn candidates(&self, filter: &Labels) -> Option<&BTreeSet<QueueId>> {
         let by_namespace = filter.namespace.as_deref().map(|name| self.namespaces.get(name));
         let by_task = filter.task.as_deref().map(|name| self.tasks.get(name));
-        by_namespace.into_iter().chain(by_task).min_by_key(|queues| queues.map(SortedSet::len))?
+        by_namespace.into_iter().chain(by_task).min_by_key(|queues| queues.map(BTreeSet::len))?
     }
 
     /// Whether the filter has too many candidates to visit on every pop.
@@ -125,7 +126,7 @@ impl QueuesByLabel {
     }
 }
 
-fn remove(map: &mut SortedMap<String, SortedSet<QueueId>>, name: &str, id: QueueId) {
+fn remove(map: &mut BTreeMap<String, BTreeSet<QueueId>>, name: &str, id: QueueId) {
     if let Some(queues) = map.get_mut(name) {
         queues.remove(&id);
         if queues.is_empty() {

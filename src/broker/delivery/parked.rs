@@ -23,11 +23,10 @@
 //! to give up, and the messages would then stay leased to no worker. At the timeout the poll gets an empty response. A
 //! poll whose client disconnects is removed by the `CancelPoll` task.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use comb_storage::meters::QueueMeter;
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId};
 use hashbrown::{Equivalent, HashMap};
 
@@ -118,10 +117,10 @@ fn filters_of(queue: &Queue) -> [FilterRef<'_>; 3] {
 }
 
 /// Parked polls, oldest first.
-type PollOrder = SortedSet<Arrival>;
+type PollOrder = BTreeSet<Arrival>;
 
 /// Discovery polls by the scope of their token, then by consumer group.
-type ByScope = SortedMap<Option<QueueScope>, HashMap<Arc<str>, PollOrder>>;
+type ByScope = BTreeMap<Option<QueueScope>, HashMap<Arc<str>, PollOrder>>;
 
 /// The parked polls of one consumer group in one queue: those for any partition, and the pinned ones by partition name.
 #[derive(Debug, Default)]
@@ -132,7 +131,7 @@ struct QueuePolls {
 
 impl QueuePolls {
     fn first(&self) -> Option<Arrival> {
-        self.any.first().into_iter().chain(self.pinned.values().filter_map(SortedSet::first)).min().copied()
+        self.any.first().into_iter().chain(self.pinned.values().filter_map(BTreeSet::first)).min().copied()
     }
 }
 
@@ -244,7 +243,7 @@ impl PollIndex {
 pub(super) struct ParkedPolls {
     polls: HashMap<Arrival, ParkedPoll>,
     tickets: HashMap<PopTicket, Arrival>,
-    deadlines: SortedSet<(LogTime, Arrival)>,
+    deadlines: BTreeSet<(LogTime, Arrival)>,
     /// The polls that can still receive messages.
     open: PollIndex,
     /// The polls that are about to time out. They receive no messages, but their groups are still registered in new
@@ -428,7 +427,7 @@ impl Dispatcher {
             }
         }
         // These groups wait for index rows. Another attempt for one of them would request the same rows again.
-        let mut awaiting_rows = SortedSet::new();
+        let mut awaiting_rows = BTreeSet::new();
         while let Some((partition, group)) = self.ready.to_serve.front().copied() {
             let is_awaiting = awaiting_rows.contains(&group);
             match if is_awaiting {
@@ -531,9 +530,9 @@ impl Dispatcher {
         let indexes = [&self.parked.open, &self.parked.closing];
         let groups = indexes.into_iter().filter_map(|index| index.queues.get(&*queue.name)).flatten();
         let arrivals =
-            groups.flat_map(|(_, polls)| polls.pinned.values().chain([&polls.any]).flat_map(SortedSet::iter));
+            groups.flat_map(|(_, polls)| polls.pinned.values().chain([&polls.any]).flat_map(BTreeSet::iter));
         let error = |arrival: &Arrival| check_pop(cx.state, &self.parked.polls.get(arrival)?.pop).err();
-        let stale: SortedMap<_, _> =
+        let stale: BTreeMap<_, _> =
             arrivals.filter_map(|arrival| Some((*arrival, error(arrival)?))).collect();
         for (arrival, error) in stale {
             if let Some(poll) = self.unpark(cx, arrival) {

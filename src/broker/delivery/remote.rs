@@ -7,9 +7,10 @@
 //! All partitions finish one window before the next is fetched, so a consumer group fetches each segment about once. A
 //! claim crosses the boundary only if `windowBuffer` would otherwise delay its remaining messages again.
 
+use std::collections::BTreeMap;
+
 use comb_storage::engine::{HeldChunks, Need, Tier};
 use comb_storage::index::{Lookup, Run};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{Offset, PartitionId};
 
 use crate::protocol::pop::{Claim, Piece, Source};
@@ -64,7 +65,7 @@ pub(super) fn within_window(cx: &Staging<'_>, partition: &Partition, from: Offse
 /// partitions return to the same position, because the window would be evicted before their next regular turn. Each
 /// entry also counts the partition's consecutive turns.
 #[derive(Debug, Default)]
-pub(super) struct KeptPositions(SortedMap<CursorKey, (Option<u64>, u32)>);
+pub(super) struct KeptPositions(BTreeMap<CursorKey, (Option<u64>, u32)>);
 
 impl KeptPositions {
     /// After this many turns in a row, a partition goes to the end of the list.

@@ -5,10 +5,11 @@
 //! repeating the request renames the remaining queues. The old name is reserved in the commit that gives it up, so no
 //! consumer can register it in between.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::attribute::{Audience, ContractVersion, FormerName, Key, LostInterval, Owner};
 use comb_storage::format::delta::Delta;
 use comb_storage::format::subscription::{Subscription, group_hash};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{Offset, QueueId, WallTime, name_bytes};
 
 use super::controls::change::{rename_bytes, rename_controls};
@@ -62,7 +63,7 @@ pub enum RenameRejection {
 }
 
 /// The key and end of each range of messages that was replayed to one group, by queue.
-type Replays = SortedMap<QueueId, Vec<(Key, Offset)>>;
+type Replays = BTreeMap<QueueId, Vec<(Key, Offset)>>;
 
 fn replays_to(state: &State, group: &str) -> Replays {
     let mut replays = Replays::new();

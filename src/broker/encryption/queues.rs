@@ -1,10 +1,10 @@
 //! Tells the threads that encode messages which queues are encrypted.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use comb_storage::format::entry::Entry;
-use comb_storage::sorted::{SortedMap, SortedSet};
 use hashbrown::{HashMap, HashSet};
 
 use super::cipher::Session;
@@ -30,7 +30,7 @@ struct Modes {
     /// The names for which a policy makes the mode `Required`.
     forced: Vec<QueueScope>,
     /// The keys that were missing at startup, with the queues whose messages need them.
-    needed: SortedMap<KeyId, HashSet<String>>,
+    needed: BTreeMap<KeyId, HashSet<String>>,
 }
 
 /// The keys and queue modes of one broker. Only the storage thread changes modes.
@@ -98,7 +98,7 @@ impl Encryption {
     }
 
     /// Each key and queue that `note_missing` recorded, unless the key has been added since.
-    pub(crate) fn needed_missing(&self) -> SortedSet<(KeyId, String)> {
+    pub(crate) fn needed_missing(&self) -> BTreeSet<(KeyId, String)> {
         let modes = self.modes.read().unwrap_or_else(PoisonError::into_inner);
         let missing = modes.needed.iter().filter(|(key, _)| !self.keys.contains(**key));
         missing.flat_map(|(key, queues)| queues.iter().map(|queue| (*key, queue.clone()))).collect()

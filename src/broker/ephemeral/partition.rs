@@ -1,9 +1,7 @@
 //! One partition: a ring of messages, and a cursor for each consumer group that reads it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-
-use comb_storage::sorted::SortedMap;
 
 use super::Name;
 
@@ -61,9 +59,9 @@ pub(super) struct Lease {
 #[derive(Default)]
 pub(super) struct Cursor {
     pub(super) next: u64,
-    pub(super) leased: SortedMap<u64, Lease>,
+    pub(super) leased: BTreeMap<u64, Lease>,
     /// Messages that await redelivery, with their attempts so far.
-    pub(super) returned: SortedMap<u64, u64>,
+    pub(super) returned: BTreeMap<u64, u64>,
 }
 
 impl Cursor {
@@ -86,7 +84,7 @@ impl Cursor {
 #[derive(Default)]
 pub(super) struct Partition {
     pub(super) ring: Ring,
-    pub(super) cursors: SortedMap<Name, Cursor>,
+    pub(super) cursors: BTreeMap<Name, Cursor>,
 }
 
 impl Partition {

@@ -1,9 +1,8 @@
 //! One ephemeral queue: its bounds, deliveries, leases and expiry.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
-
-use comb_storage::sorted::{SortedMap, SortedSet};
 
 use super::partition::{Cursor, Lease, Message, Partition};
 use super::subscriptions::{Signal, Subscriptions};
@@ -31,7 +30,7 @@ const SWEEPS_PER_IDLE_TIME: u64 = 4;
 #[derive(Default)]
 struct Group {
     /// The partitions in which it has a message to deliver.
-    ready: SortedSet<Name>,
+    ready: BTreeSet<Name>,
     /// Partitions take turns: the next pop starts after this one.
     last_served: Name,
     skipped: u64,
@@ -41,11 +40,11 @@ struct Group {
 #[derive(Default)]
 pub struct Contents {
     /// A partition exists while it has messages.
-    partitions: SortedMap<Name, Partition>,
+    partitions: BTreeMap<Name, Partition>,
     /// The partitions by their oldest message.
-    heads: SortedMap<u64, Name>,
+    heads: BTreeMap<u64, Name>,
     /// The partition of each lease, by deadline, message and group.
-    leases: SortedMap<(u64, u64, Name), Name>,
+    leases: BTreeMap<(u64, u64, Name), Name>,
     length: u64,
     payload_bytes: u64,
     name_bytes: u64,
@@ -122,7 +121,7 @@ impl Contents {
 /// The unsettled messages of a queue, by partition and by group.
 pub struct Depth {
     pub partitions: Vec<PartitionDepth>,
-    pub groups: SortedMap<Name, GroupDepth>,
+    pub groups: BTreeMap<Name, GroupDepth>,
 }
 
 pub struct PartitionDepth {
@@ -146,7 +145,7 @@ pub struct Queue {
     swept_at: u64,
     counters: Counters,
     contents: Contents,
-    groups: SortedMap<Name, Group>,
+    groups: BTreeMap<Name, Group>,
     subscriptions: Subscriptions,
 }
 
@@ -160,7 +159,7 @@ impl Queue {
             swept_at: now,
             counters: Counters::default(),
             contents: Contents::default(),
-            groups: SortedMap::new(),
+            groups: BTreeMap::new(),
             subscriptions: Subscriptions::default(),
         }
     }
@@ -270,7 +269,7 @@ impl Queue {
         if self.contents.growth(1, self.subscriptions.readers(&name).count() as u64).is_err() {
             self.evict_subscriptions(now);
         }
-        let cursors: SortedMap<_, _> =
+        let cursors: BTreeMap<_, _> =
             self.subscriptions.readers(&name).map(|group| (Name::clone(group), Cursor::default())).collect();
         let contents = &mut self.contents;
         if contents.growth(1, cursors.len() as u64)? + name.len() as u64 > free {
@@ -346,7 +345,7 @@ impl Queue {
         let seconds = self.options.subscription_idle_seconds;
         self.counters.expired_subscriptions += self.unsubscribe(|subscriptions, contents| {
             let cursors = contents.partitions.values().flat_map(|partition| &partition.cursors);
-            let working: SortedSet<&Name> =
+            let working: BTreeSet<&Name> =
                 cursors.filter(|(_, cursor)| !cursor.leased.is_empty()).map(|(group, _)| group).collect();
             subscriptions.renew_active(|group| working.contains(group), now);
             subscriptions.evict(|_, used_at| after_seconds(used_at, seconds) <= now);
@@ -366,7 +365,7 @@ impl Queue {
         if subscriptions.count() == before {
             return 0;
         }
-        let mut changed = SortedSet::new();
+        let mut changed = BTreeSet::new();
         for (name, partition) in &mut contents.partitions {
             partition.cursors.retain(|group, cursor| {
                 if subscriptions.signals(name, group).next().is_some() {
@@ -383,7 +382,7 @@ impl Queue {
             });
         }
         changed.iter().for_each(|name| contents.trim(name, 0));
-        let remaining: SortedSet<_> = subscriptions.groups().collect();
+        let remaining: BTreeSet<_> = subscriptions.groups().collect();
         groups.retain(|group, _| remaining.contains(group));
         before - subscriptions.count()
     }
@@ -459,8 +458,8 @@ impl Queue {
         let Contents { partitions, leases, unsettled, .. } = &mut self.contents;
         let Partition { ring, cursors } = partitions.get_mut(name).expect("a ready partition exists");
         let (group, cursor) = cursors
-            .floor_mut(&pop.group)
-            .filter(|(group, _)| **group == pop.group)
+            .range_mut::<Name, _>(&pop.group..=&pop.group)
+            .next()
             .expect("a ready partition has the group's cursor");
         let deadline = after_seconds(now, self.options.lease_seconds);
         while let Some(&Message { seq, ref payload, .. }) = cursor.peek(ring) {
@@ -490,7 +489,7 @@ impl Queue {
         self.used_at = now;
         let outcomes =
             acks.iter().map(|ack| self.end_lease(group, *ack).unwrap_or(Outcome::Unknown)).collect();
-        for partition in acks.iter().map(|ack| ack.partition).collect::<SortedSet<_>>() {
+        for partition in acks.iter().map(|ack| ack.partition).collect::<BTreeSet<_>>() {
             self.contents.trim(partition, 0);
         }
         outcomes
@@ -631,7 +630,7 @@ impl Queue {
     /// With a group, each partition reports what that group has not settled. Otherwise it reports all it stores.
     pub fn depth(&self, group: Option<&str>) -> Depth {
         let empty = |group: &Group| GroupDepth { pending: 0, leased: 0, skipped: group.skipped };
-        let mut groups: SortedMap<_, _> =
+        let mut groups: BTreeMap<_, _> =
             self.groups.iter().map(|(name, group)| (Name::clone(name), empty(group))).collect();
         let mut partitions = Vec::new();
         for (name, Partition { ring, cursors }) in &self.contents.partitions {
@@ -649,7 +648,7 @@ impl Queue {
     }
 }
 
-fn subscribed<'a>(groups: &'a mut SortedMap<Name, Group>, name: &str) -> &'a mut Group {
+fn subscribed<'a>(groups: &'a mut BTreeMap<Name, Group>, name: &str) -> &'a mut Group {
     groups.get_mut(name).expect("a group exists while it has a cursor or a subscription")
 }
 

@@ -1,9 +1,8 @@
 //! All ephemeral queues, their shared memory limit, and the schedule of their expiry.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
-
-use comb_storage::sorted::{SortedMap, SortedSet};
 
 use super::{Ack, Contents, Counters, Limits, Name, Options, Outcome, Pop, Popped, Queue, Rejection};
 
@@ -19,8 +18,8 @@ struct Entry {
 
 pub struct Store {
     limits: Limits,
-    queues: SortedMap<Name, Box<Entry>>,
-    schedule: SortedSet<(u64, Name)>,
+    queues: BTreeMap<Name, Box<Entry>>,
+    schedule: BTreeSet<(u64, Name)>,
     next_seq: u64,
     memory: u64,
     /// What `memory` may grow to, as far as the memory budget of the process is concerned.
@@ -32,8 +31,8 @@ impl Store {
     pub fn new(limits: Limits) -> Store {
         Store {
             limits,
-            queues: SortedMap::new(),
-            schedule: SortedSet::new(),
+            queues: BTreeMap::new(),
+            schedule: BTreeSet::new(),
             next_seq: 0,
             memory: 0,
             allowed: u64::MAX,

@@ -1,8 +1,8 @@
 //! Which consumer groups read which partitions of a queue, and the signals that wake their long polls.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use comb_storage::sorted::SortedMap;
 use tokio::sync::Notify;
 
 use super::{Name, Pop};
@@ -37,7 +37,7 @@ impl Subscription {
 
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    entries: SortedMap<Key, Subscription>,
+    entries: BTreeMap<Key, Subscription>,
     memory: u64,
 }
 

@@ -3,12 +3,12 @@
 //! An audit advances through memory only when it has read every archive to its end. An archive entry that sorts before its
 //! position in memory was therefore listed before it was archived.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::enum_table;
 use comb_storage::format::ledger::Operation;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{Offset, OperationId, PartitionId, WallTime};
 
 use super::archive::{archive_partitions, newest_entry};
@@ -90,7 +90,7 @@ pub struct AuditCursor {
     /// The last settled operation that was examined in memory.
     pub memory: (WallTime, OperationId),
     /// The next offset in each archive.
-    pub archives: SortedMap<PartitionId, Offset>,
+    pub archives: BTreeMap<PartitionId, Offset>,
 }
 
 #[derive(Debug, Default)]

@@ -1,11 +1,11 @@
 //! Keeps contract versions after they are replaced or ended, so that their operations can still be found and explained.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{ContractOptions, ContractVersion, HistorySince, IdOrigin, Owner};
 use comb_storage::format::contract::Contract;
 use comb_storage::format::ledger::ContractDef;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, QueueId, WallTime};
 
 use super::details::same_fingerprint;
@@ -165,7 +165,7 @@ impl Task for Versions {
         let all = cx.state.attributes().of::<ContractVersion>(Owner::Log).map(|(_, version)| version);
         let is_wanted =
             |queue: &str| self.0.queue.as_deref().is_none_or(|name| name == queue) && cx.sees(queue);
-        let (mut names, mut found) = (SortedMap::new(), Vec::new());
+        let (mut names, mut found) = (BTreeMap::new(), Vec::new());
         for version in all.rev().filter(|version| is_wanted(&version.queue)) {
             let group = *names.entry(version.def.group).or_insert(&version.group);
             if self.0.matches(&version.queue, group) {

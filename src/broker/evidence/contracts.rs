@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use comb_storage::format::delta::Delta;
 use comb_storage::format::ledger::{ContractDef, LedgerDelta, Operation};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{GroupId, Offset, PartitionId, QueueOptions};
 
 use super::catalog;
@@ -46,7 +45,7 @@ pub(crate) fn contracts(state: &State, query: &ContractQuery) -> Vec<ContractVie
         .filter_map(|(group, bound)| Some(contract_view(state, *group, bound.current()?)))
         .filter(|view| query.matches(&view.queue, &view.group))
         .collect();
-    views.shared_sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    views.sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     views
 }
 

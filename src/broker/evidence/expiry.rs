@@ -9,7 +9,6 @@ use comb_storage::format::contract::Contract;
 use comb_storage::format::ledger::Operation;
 use comb_storage::format::sha256;
 use comb_storage::meters::EvidenceEvent;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{GroupId, Offset, OperationId, PartitionId};
 
 use super::create::{Asked, new_operation};
@@ -60,7 +59,7 @@ fn contracted_groups<'a>(state: &'a State, queue: &Queue) -> Vec<(&'a Group, &'a
     }
     let contracted = |id: &GroupId| Some((state.groups().get(id)?, &*state.ledger().current(*id)?.contract));
     let mut groups: Vec<_> = queue.groups.values().filter_map(contracted).collect();
-    groups.shared_sort_by_key(|(group, _)| group.id); // the log must not depend on hash order
+    groups.sort_by_key(|(group, _)| group.id); // the log must not depend on hash order
     groups
 }
 

@@ -1,10 +1,10 @@
 //! Finds operations, in memory or archived, by the hash of a key or by a message.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::ledger::Operation;
 use comb_storage::index::IdQuery;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{GroupId, IdHash, OperationId};
 
 use super::archive::{UNREADABLE, archive_partitions, conflict_alias};
@@ -72,7 +72,7 @@ impl EvidenceKeeper {
     fn of_key(&self, cx: &Staging<'_>, id: OperationId) -> Result<Vec<Arc<Operation>>, Wait> {
         let archived = self.listed_under(cx, conflict_alias(id), CONFLICTS_MAX)?;
         let conflicts = cx.state.ledger().conflicts(id).take(CONFLICTS_MAX);
-        let ids: SortedSet<OperationId> =
+        let ids: BTreeSet<OperationId> =
             conflicts.chain(archived.iter().map(|known| known.id)).chain([id]).collect();
         ids.into_iter().filter_map(|id| self.recall(cx, id).transpose()).collect()
     }

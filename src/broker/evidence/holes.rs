@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use comb_storage::format::delta::{Cause, CursorState};
 use comb_storage::format::ledger::{Operation, Place, Settlement};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::Offset;
 use smallvec::SmallVec;
 
@@ -44,7 +43,7 @@ pub(super) fn held_up_by<'a>(
         return Vec::new();
     }
     let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
-    all.shared_sort();
+    all.sort();
     all.dedup();
     all.retain(|(partition, group)| ledger.last_intended(*group, *partition).is_some());
     all
@@ -133,7 +132,7 @@ pub(super) fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     let waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
     let mut keys: SmallVec<[CursorKey; 2]> =
         waiting.map(|delivery| (delivery.partition, operation.group)).collect();
-    keys.shared_sort();
+    keys.sort();
     keys.dedup();
     keys
 }

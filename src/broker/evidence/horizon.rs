@@ -4,8 +4,9 @@
 //! group has yet to pass is older. A sliced scan refreshes these times. They are not stored, and no evidence expires after a
 //! start until the first scan has finished.
 
+use std::collections::BTreeMap;
+
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 use crate::staging::{Staging, View};
@@ -25,9 +26,9 @@ const PAUSE_PER_PARTITION_US: u64 = 20;
 struct Oldest {
     /// When the scan began: the bound for queues without a backlog.
     scanned: WallTime,
-    by_queue: SortedMap<QueueId, WallTime>,
+    by_queue: BTreeMap<QueueId, WallTime>,
     /// By the horizon in seconds, which identifies an archive.
-    by_horizon: SortedMap<u32, WallTime>,
+    by_horizon: BTreeMap<u32, WallTime>,
 }
 
 /// A scan in progress.
@@ -50,7 +51,7 @@ pub(super) struct Backlogs {
     next_scan: LogTime,
 }
 
-fn lower<K: Ord>(bounds: &mut SortedMap<K, WallTime>, key: K, time: WallTime) {
+fn lower<K: Ord>(bounds: &mut BTreeMap<K, WallTime>, key: K, time: WallTime) {
     bounds.entry(key).and_modify(|bound| *bound = time.min(*bound)).or_insert(time);
 }
 

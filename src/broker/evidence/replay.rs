@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use comb_storage::format::alike::OperationRef;
 use comb_storage::format::ledger::{Delivery, Event, EventKind, Operation, Place};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{GroupId, IdHash, LeaseId, Offset, OperationId, QueueId, WallTime};
 
 use super::admit::{check_unlisted, lose_evidence};
@@ -171,7 +170,7 @@ impl Task for GroupsOfLetter {
                 groups.extend(state.queue_named(&view.queue).and_then(|queue| queue.groups.get(&view.group)));
             }
         }
-        groups.shared_sort();
+        groups.sort();
         groups.dedup();
         let current =
             |group| state.current_version(group).map(|found| (group, (found.queue_id, found.def.changed)));

@@ -3,6 +3,7 @@
 //! It holds the open operations at once, so that offline commands show them, and keeps the evidence in the source's later commits.
 //! The first broker on the result begins the lookup period; see `lost_interval`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::engine::Machine;
@@ -11,7 +12,6 @@ use comb_storage::format::delta::Delta;
 use comb_storage::format::ledger::{
     Cause, CitedVersion, Delivery, Effect, LedgerDelta, Operation, Place, Settlement,
 };
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::{GroupId, LogTime, OperationId};
 
 use super::lost_interval::period::{self, Loss, LossCause};
@@ -45,7 +45,7 @@ pub fn mark_lost_interval(
     now: LogTime,
     later: impl IntoIterator<Item = Arc<Operation>>,
 ) -> Vec<LostGroup> {
-    let mut newest: SortedMap<OperationId, Arc<Operation>> = SortedMap::new();
+    let mut newest: BTreeMap<OperationId, Arc<Operation>> = BTreeMap::new();
     for version in later {
         if version.effect == Effect::Confirmed
             || newest.get(&version.id).is_none_or(|known| known.effect != Effect::Confirmed)
@@ -53,13 +53,13 @@ pub fn mark_lost_interval(
             newest.insert(version.id, version);
         }
     }
-    let mut confirmed: SortedMap<GroupId, u64> = SortedMap::new();
+    let mut confirmed: BTreeMap<GroupId, u64> = BTreeMap::new();
     for version in newest.into_values() {
         let Some(merged) = merge(state, now, &version) else { continue };
         *confirmed.entry(merged.group).or_default() += u64::from(merged.effect == Effect::Confirmed);
         store(state, merged);
     }
-    let mut proven: SortedMap<GroupId, u64> = SortedMap::new();
+    let mut proven: BTreeMap<GroupId, u64> = BTreeMap::new();
     for (_, known) in state.ledger().operations.from(0).filter(|(_, known)| known.effect == Effect::Confirmed)
     {
         *proven.entry(known.group).or_default() += waiting_messages_of(state, known);
@@ -70,7 +70,7 @@ pub fn mark_lost_interval(
     for group in contracted {
         mark_group(state, &group);
         let backlog = backlog(state, &group);
-        let count = |counts: &SortedMap<GroupId, u64>| counts.get(&group.id).copied().unwrap_or(0);
+        let count = |counts: &BTreeMap<GroupId, u64>| counts.get(&group.id).copied().unwrap_or(0);
         groups.extend(state.queues().get(&group.queue).map(|queue| LostGroup {
             queue: Arc::clone(&queue.name),
             group: Arc::clone(&group.name),
@@ -85,7 +85,7 @@ pub fn mark_lost_interval(
     let period = period::recorded(state, Loss::certain(LossCause::Restore));
     state.apply_attribute(&AttributeRecord::set(Owner::Log, period)).expect("the log always exists");
     state.forget_notes();
-    groups.shared_sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    groups.sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     groups
 }
 

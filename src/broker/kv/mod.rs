@@ -13,15 +13,15 @@ pub(crate) mod namespaces;
 #[cfg(test)]
 mod tests;
 
-pub use self::decimal::Decimal;
-pub use self::namespaces::ListNamespaces;
+use std::collections::BTreeMap;
 
 use comb_storage::enum_table;
 use comb_storage::format::row::Space;
 use comb_storage::shards::{shard_in_key, tag};
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::WallTime;
 
+pub use self::decimal::Decimal;
+pub use self::namespaces::ListNamespaces;
 use crate::protocol::step::Interrupt;
 use crate::staging::ownership::Parts;
 use crate::staging::rows::TableFull;
@@ -481,7 +481,7 @@ impl<'a> Reader<'a> {
                 Some(_) => truncated = true,
             }
         }
-        rows.shared_sort_by(|one, other| one.key().cmp(other.key()));
+        rows.sort_by(|one, other| one.key().cmp(other.key()));
         Outcome::Many { rows, missing, truncated }
     }
 
@@ -495,7 +495,7 @@ impl<'a> Reader<'a> {
     ) -> Page {
         let (prefix, after) = (prefix.as_bytes(), after.map(Key::as_bytes));
         let effects = self.earlier.iter().filter_map(Outcome::effect);
-        let changed: SortedMap<_, _> =
+        let changed: BTreeMap<_, _> =
             effects.filter(|(key, _)| key.starts_with(prefix) && Some(*key) > after).collect();
         let mut written = changed.values().copied().flatten().peekable();
         let stored = self.state.rows(Space::KeyValue).scan(prefix, after);

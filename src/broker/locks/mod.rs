@@ -3,7 +3,6 @@
 //! A call is decided and staged in one step, so an acquire never misses a free slot and an error changes nothing.
 
 use comb_storage::format::row::Space;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::WallTime;
 
 use crate::kv::{self, Key};
@@ -135,7 +134,7 @@ impl LockCall {
                 if more.is_some() {
                     holders = (0..SLOTS_MAX).filter_map(holder).collect(); // other keys share the prefix
                 }
-                holders.shared_sort_by_key(|permit| permit.slot);
+                holders.sort_by_key(|permit| permit.slot);
                 Outcome::Holders(holders)
             }
         }

@@ -7,7 +7,6 @@
 //! Record an event **before** changing the fields that it is about.
 
 use comb_storage::format::ledger::{Effect, Event, EventKind, Events, History, Operation, Settlement};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::WallTime;
 use smol_str::format_smolstr;
 
@@ -171,7 +170,7 @@ fn derive(operation: &Operation) -> Events {
     } else if operation.effect == Effect::Unknown {
         list.push(Event::new(EventKind::Indeterminate, times.effect).decided("", reason));
     }
-    list.shared_sort_by_key(|event| event.at);
+    list.sort_by_key(|event| event.at);
     Events { omitted: 0, list }
 }
 

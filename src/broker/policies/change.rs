@@ -3,11 +3,11 @@
 //! The other queues follow in slices, and a start finishes those that a crash left. Every queue goes from its old
 //! options to its final ones in one record, so no mixture of the two configurations can expire its messages.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{OwnOptions, Owner, PolicyDefinition};
 use comb_storage::format::options::COMPLETED_BYTES_VERSION;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{QueueId, QueueOptions};
 
 use super::upkeep::PolicyUpkeep;
@@ -34,7 +34,7 @@ const PATTERNS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct PolicyEffect {
     /// The policies of the request that existed, by name.
-    pub before: SortedMap<String, PolicyDefinition>,
+    pub before: BTreeMap<String, PolicyDefinition>,
     /// The queues of the request, by name.
     pub queues: Vec<(String, QueueChange)>,
     /// Existing queues whose options change.
@@ -48,7 +48,7 @@ pub struct PolicyEffect {
     /// The new options of the queues that may lose messages.
     pub limited: Vec<(QueueId, QueueOptions)>,
     /// The options that keep a value that is no longer forced: the number of queues, and one of them.
-    pub kept: SortedMap<&'static str, (u64, Arc<str>, QueueOptions)>,
+    pub kept: BTreeMap<&'static str, (u64, Arc<str>, QueueOptions)>,
 }
 
 impl PolicyEffect {
@@ -87,9 +87,9 @@ impl PolicyEffect {
 #[derive(Default)]
 pub struct ChangePolicies {
     /// `None` deletes a policy.
-    policies: SortedMap<String, Option<Rule>>,
+    policies: BTreeMap<String, Option<Rule>>,
     /// Queues that do not exist are only planned.
-    queues: SortedMap<String, Configure>,
+    queues: BTreeMap<String, Configure>,
     is_dry_run: bool,
     /// Listed in the first step.
     unexamined: Option<Vec<QueueId>>,
@@ -99,8 +99,8 @@ pub struct ChangePolicies {
 
 impl ChangePolicies {
     pub fn new(
-        policies: SortedMap<String, Option<PolicyDefinition>>,
-        queues: SortedMap<String, Configure>,
+        policies: BTreeMap<String, Option<PolicyDefinition>>,
+        queues: BTreeMap<String, Configure>,
         is_dry_run: bool,
     ) -> ChangePolicies {
         let policies = policies.into_iter().map(|(name, policy)| (name, policy.map(Rule::new))).collect();

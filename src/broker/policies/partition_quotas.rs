@@ -1,9 +1,9 @@
 //! Warns when `autoPartitions` needs more partitions than a quota allows, whichever of the two is set last.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{EACH, PolicyDefinition, Quota};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::QueueOptions;
 
 use super::QUEUES_PER_STEP;
@@ -27,9 +27,9 @@ struct Demand {
 #[derive(Default)]
 pub struct CheckPartitionQuotas {
     /// `None` deletes a policy.
-    policies: SortedMap<String, Option<PolicyDefinition>>,
+    policies: BTreeMap<String, Option<PolicyDefinition>>,
     /// The effective `autoPartitions` of the changed queues.
-    queues: SortedMap<String, u32>,
+    queues: BTreeMap<String, u32>,
     /// All policies after the change, listed in the first step.
     rules: Vec<(Rule, Demand)>,
     /// Each name, and whether it is a pattern, which stands for the queues that are created later.
@@ -38,8 +38,8 @@ pub struct CheckPartitionQuotas {
 
 impl CheckPartitionQuotas {
     pub fn new(
-        policies: SortedMap<String, Option<PolicyDefinition>>,
-        queues: SortedMap<String, u32>,
+        policies: BTreeMap<String, Option<PolicyDefinition>>,
+        queues: BTreeMap<String, u32>,
     ) -> CheckPartitionQuotas {
         CheckPartitionQuotas { policies, queues, ..CheckPartitionQuotas::default() }
     }

@@ -1,10 +1,10 @@
 //! Traces for a caller that sees only some queues. The index by name spans all queues, so these queries scan instead.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{PartitionId, WallTime};
 
 use crate::protocol::step::{Interrupt, Wait};
@@ -79,7 +79,7 @@ impl Task for ScanTraces {
 
 /// Groups traces by name, most recently used first. Too slow for the storage thread.
 pub(crate) fn count_names(traces: &TracePage, page: &NamesWork) -> NamesPage {
-    let mut names = SortedMap::<&str, (u64, SortedSet<_>, WallTime)>::new();
+    let mut names = BTreeMap::<&str, (u64, BTreeSet<_>, WallTime)>::new();
     for def in traces.rows.iter().map(|row| row.trace.def()) {
         for name in def.names {
             let (traces, messages, last) = names.entry(name).or_default();
@@ -97,6 +97,6 @@ pub(crate) fn count_names(traces: &TracePage, page: &NamesWork) -> NamesPage {
             last: *last,
         })
         .collect();
-    rows.shared_sort_by_key(|row| Reverse(row.last));
+    rows.sort_by_key(|row| Reverse(row.last));
     NamesPage { total: rows.len(), rows: rows.into_iter().skip(page.offset).take(page.limit).collect() }
 }

@@ -16,11 +16,11 @@
 
 mod stored;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use comb_storage::format::delta::StartPolicy;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{LeaseId, Offset, PartitionId, QueueId, QueueOptions, WallTime};
 use smol_str::SmolStr;
 
@@ -241,7 +241,7 @@ pub struct TakeSurvey {
     /// The number of times that are corrected. It is `None` until the rows are final.
     corrected: Option<usize>,
     /// Rows of unregistered groups without unread messages, which are left out at the end.
-    idle_subscribers: SortedSet<usize>,
+    idle_subscribers: BTreeSet<usize>,
 }
 
 /// The first unread message of a group in a partition.
@@ -261,7 +261,7 @@ struct Open {
     row: QueueRow,
     /// Partitions that are not counted yet.
     partitions: PartitionWalk,
-    groups: SortedMap<Consumer, GroupRow>,
+    groups: BTreeMap<Consumer, GroupRow>,
     weighing: Weighing,
 }
 
@@ -397,13 +397,13 @@ pub(super) fn queues_with(
         Some(name) => state.queue_named(name).filter(matches).map(|queue| queue.id).into_iter().collect(),
         None => state.queues().values().filter(matches).map(|queue| queue.id).collect(),
     };
-    queues.shared_sort();
+    queues.sort();
     queues
 }
 
 fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
     let asked = |name: &str| query.group.as_deref().is_none_or(|group| group == name);
-    let groups: SortedMap<Consumer, GroupRow> = state
+    let groups: BTreeMap<Consumer, GroupRow> = state
         .consumers(queue)
         .filter_map(|consumer| {
             let (name, start) = state.describe(consumer).filter(|(name, _)| asked(name))?;
@@ -492,7 +492,7 @@ fn count_partition(
     let mut unread = partition.next.0.saturating_sub(slowest.0);
     let delay_us = queue.map_or(0, intended_delay_us);
     let mut leased: Vec<(u64, u64)> = Vec::new();
-    let mut parked_offsets = SortedSet::new();
+    let mut parked_offsets = BTreeSet::new();
     for (at, consumer, cursor) in &cursors {
         let lease = live_lease(cursor, cx.now);
         let end = lease.map_or(cursor.next, |lease| lease.end.next().min(partition.next));
@@ -603,7 +603,7 @@ fn finish_survey(cx: &Staging<'_>, work: &mut TakeSurvey) -> Result<Survey, Inte
         pushed_at(cx.state, partition, offset)
     };
     // The oldest first: it may settle the others.
-    work.unsure.shared_sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
+    work.unsure.sort_by_key(|unsure| std::cmp::Reverse(unsure.not_before));
     while let Some(Unsure { row, partition, offset, not_before }) = work.unsure.last() {
         cx.state.need_next(work.unsure.iter().rev().map(|unsure| unsure.partition))?;
         if let Some(row) = work.survey.groups.get_mut(*row)
@@ -673,7 +673,7 @@ fn intended_delay_us(queue: &Queue) -> u64 {
 
 /// Offsets covered by any of the spans.
 fn union(mut spans: Vec<(u64, u64)>) -> u64 {
-    spans.shared_sort();
+    spans.sort();
     let (mut covered, mut upto) = (0, 0);
     for (from, to) in spans {
         let from = from.max(upto);
@@ -688,7 +688,7 @@ fn union(mut spans: Vec<(u64, u64)>) -> u64 {
 /// Sorts rows and leaves out what is beyond the limits, once there are `slack` times as many.
 fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
     if slack == 1 || survey.partitions.len() >= query.partitions.saturating_mul(slack).max(1) {
-        survey.partitions.shared_sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
+        survey.partitions.sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
         survey.truncated |= survey.partitions.len() > query.partitions;
         survey.partitions.truncate(query.partitions);
     }
@@ -704,7 +704,7 @@ fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
         });
         survey.truncated |= survey.pairs.len() > query.pairs;
         survey.pairs.truncate(query.pairs);
-        survey.pairs.shared_sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
+        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
     }
 }
 

@@ -11,7 +11,6 @@ use comb_storage::format::delta::{Delta, QueueDef};
 use comb_storage::format::options::COMPLETED_BYTES_VERSION;
 use comb_storage::meters::Event;
 use comb_storage::shards::DEFAULT_AUTO_PARTITIONS;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{GroupId, QueueId, QueueOptions, name_bytes};
 
 use crate::delivery::subscriptions::remember_groups;
@@ -240,7 +239,7 @@ pub(crate) fn delete_queue(
         _ => Vec::new(),
     };
     // The order of a hash map is random, and the order of the records must be deterministic.
-    groups.shared_sort();
+    groups.sort();
     groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
     prepare(cx)?;

@@ -14,11 +14,11 @@
 
 pub(crate) mod rider;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::ledger::{Effect, Operation};
 use comb_storage::meters::Event;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{LeaseId, PartitionId};
 use hashbrown::HashMap;
 
@@ -274,7 +274,7 @@ fn excuse_deliveries(
         named => Some(named),
     });
     let leases = held.flatten().chain(transaction.required.iter().copied());
-    let leases: SortedSet<LeaseId> =
+    let leases: BTreeSet<LeaseId> =
         leases.filter_map(|lease| if let Reference::Id(id) = lease { Some(id) } else { None }).collect();
     Ok(leases.into_iter().try_for_each(|lease| dispatcher.excuse_rejected(cx, lease, is_temporary))?)
 }

@@ -10,7 +10,8 @@
 //! runs for at most a quarter of the time while there are pushes. The buffer holds one segment, and at most 1/32 of
 //! the memory limit.
 
-use comb_storage::sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use comb_storage::types::FileNumber;
 
 /// Maximum segments of one class that wait, and of one batch.
@@ -51,7 +52,7 @@ pub(super) struct Batches {
     segment_bytes: u64,
     waiting_max: u64,
     /// By whether they are remote, and by class.
-    classes: SortedMap<(bool, Class), Batch>,
+    classes: BTreeMap<(bool, Class), Batch>,
     candidates: u64,
 }
 
@@ -66,7 +67,7 @@ struct Batch {
 impl Batches {
     pub(super) fn new(segment_bytes: u64, free_bytes: u64) -> Batches {
         let waiting_max = (free_bytes / FREE_DIVISOR / segment_bytes).min(WAITING_MAX);
-        Batches { segment_bytes, waiting_max, classes: SortedMap::new(), candidates: 0 }
+        Batches { segment_bytes, waiting_max, classes: BTreeMap::new(), candidates: 0 }
     }
 
     pub(super) fn add(&mut self, candidate: Candidate) {

@@ -6,10 +6,11 @@
 //! later belongs to the next pass, so a pass ends under any load. A new leader repeats an unfinished round, and finds only
 //! the segments that are still left.
 
+use std::collections::BTreeSet;
+
 use comb_storage::format::attribute::{DeletedAt, Erasure, Key, Owner};
 use comb_storage::format::row::Space;
 use comb_storage::problems::Code;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{FileNumber, LogTime, PartitionId, Seq, WallTime};
 
 use super::compaction::Mode;
@@ -49,7 +50,7 @@ enum Stage {
     /// The search for data whose key is missing, once it has begun.
     Keys(Option<KeySearch>),
     Swept,
-    Compacting(SortedSet<FileNumber>),
+    Compacting(BTreeSet<FileNumber>),
     /// The dropped files wait for checkpoints after this commit.
     Releasing(Seq),
 }
@@ -68,7 +69,7 @@ struct Pass {
     /// It has begun to free a full disk, and does not stop halfway.
     may_stop_pushes: bool,
     /// The corrupt segments whose losses the operator accepts.
-    corrupt: SortedSet<FileNumber>,
+    corrupt: BTreeSet<FileNumber>,
 }
 
 /// What a pass needs from `Space`.
@@ -86,7 +87,7 @@ pub struct Rounds {
     /// `Space` should call `advance` when it is idle.
     is_polling: bool,
     /// `Pass::corrupt` of the next pass.
-    corrupt: SortedSet<FileNumber>,
+    corrupt: BTreeSet<FileNumber>,
 }
 
 fn stored(state: &State) -> Erasure {
@@ -114,7 +115,7 @@ impl Feature for Rounds {
 
     fn open(cx: View<'_>) -> Rounds {
         let due = cx.state.erasure().map(|_| cx.now);
-        Rounds { within_seconds: 0, pass: None, due, is_polling: false, corrupt: SortedSet::new() }
+        Rounds { within_seconds: 0, pass: None, due, is_polling: false, corrupt: BTreeSet::new() }
     }
 
     fn due(&self, _: View<'_>) -> Option<LogTime> {
@@ -261,7 +262,7 @@ impl Rounds {
                     }
                 }
             });
-            let targets: SortedSet<_> = targets.map(|(number, _)| number).collect();
+            let targets: BTreeSet<_> = targets.map(|(number, _)| number).collect();
             cx.journal.meters().erasure.requests.lock().segments = targets.len() as u64;
             pass.stage = Stage::Compacting(targets);
         }
@@ -345,7 +346,7 @@ fn remove_orphaned_traces(cx: &mut Staging<'_>, next: &mut PartitionId) -> Resul
 /// weighed after that time, and then kept if it has little garbage. With `keeps_last`, no segment is taken from the reserve.
 fn next_work(
     cx: &mut Staging<'_>,
-    targets: &mut SortedSet<FileNumber>,
+    targets: &mut BTreeSet<FileNumber>,
     (thrift, keeps_last): (Option<(&Garbage, LogTime)>, bool),
     is_usable: impl Fn(FileNumber) -> bool,
 ) -> Option<Work> {

@@ -4,10 +4,11 @@
 //! When any fetch finishes, it wakes the storage thread, which retries all waiting work. The thread compares counts of
 //! finished fetches, so it also notices a fetch that finished between a cache miss and the start of the wait.
 
+use std::collections::BTreeSet;
+
 use comb_storage::engine::{Answer, Engine, ReadError, SegmentSurvey, SurveyedSegment, Tier};
 use comb_storage::index::Found;
 use comb_storage::io::{Ring, Unavailable};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{LogTime, PartitionId};
 
 use crate::evidence::archive::archive_partitions;
@@ -20,7 +21,7 @@ const RETRY_US: u64 = 100_000;
 #[derive(Default)]
 pub(super) struct AwaitingFetch {
     /// The partitions whose background lookups are to be repeated.
-    pub(super) partitions: SortedSet<PartitionId>,
+    pub(super) partitions: BTreeSet<PartitionId>,
     /// The number of finished fetches at the last retry.
     fetches: u64,
     due: LogTime,

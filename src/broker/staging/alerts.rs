@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use comb_storage::format::ledger::{Cause, Effect, Operation};
 use comb_storage::meters::EvidenceEvent;
-use comb_storage::sorted::SharedSort as _;
 
 use super::Staging;
 use crate::operation::steps::Standing;
@@ -83,7 +82,7 @@ impl Staging<'_> {
         let kind = |(event, after): &(EvidenceEvent, &Arc<Operation>)| {
             (*event, after.group, after.cause().is_some())
         };
-        events.shared_sort_by_key(kind);
+        events.sort_by_key(kind);
         for alike in events.chunk_by(|one, other| kind(one) == kind(other)) {
             if let Some((event, first)) = alike.first() {
                 self.alert(*event, first, alike.len() as u64);

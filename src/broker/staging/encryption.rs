@@ -4,12 +4,12 @@
 //! The records staged here are small enough for the `DELTA_BYTES` of the queue or run that implies them.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{DeletedEncrypted, KeyChange, Owner};
 use comb_storage::format::entry::Entry;
 use comb_storage::format::run::RunHeader;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, Offset, PartitionId, QueueId, QueueOptions};
 
 use super::Staging;
@@ -40,7 +40,7 @@ impl Staging<'_> {
             return;
         }
         self.encryption.activate();
-        let mut totals: SortedMap<KeyId, u64> = SortedMap::new();
+        let mut totals: BTreeMap<KeyId, u64> = BTreeMap::new();
         for ((key, queue), messages) in self.state.encrypted_messages() {
             if !self.encryption.keys().contains(key) {
                 self.encryption.note_missing(key, queue);

@@ -7,12 +7,13 @@
 //! - A request is counted in the one step that decides it. Whatever it waited for, it counts once for each of its queues.
 //! - A queue has meters from its first event until it is deleted.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use comb_storage::format::delta::Delta;
 use comb_storage::meters::{Event, EvidenceEvents, Meters, QueueMeter};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 
 use super::Staging;
@@ -36,21 +37,24 @@ pub(crate) struct Metering {
     /// Those of the process.
     pub(crate) all: Arc<Meters>,
     pub(crate) groups: GroupMeters,
-    queues: SortedMap<QueueId, Known>,
+    queues: BTreeMap<QueueId, Known>,
     /// Number of the command that is being counted.
     command: u64,
 }
 
 /// The meters of a queue; none if it does not exist.
 fn known<'a>(
-    queues: &'a mut SortedMap<QueueId, Known>,
+    queues: &'a mut BTreeMap<QueueId, Known>,
     all: &Meters,
     state: &State,
     queue: QueueId,
 ) -> Option<&'a mut Known> {
-    queues.entry(queue).or_try_insert_with(|| {
-        let queue = state.queues().get(&queue)?;
-        Some(Known { meter: all.queue(&queue.name, queue.partitions.len() as u64), command: 0 })
+    Some(match queues.entry(queue) {
+        Entry::Occupied(known) => known.into_mut(),
+        Entry::Vacant(unknown) => {
+            let queue = state.queues().get(&queue)?;
+            unknown.insert(Known { meter: all.queue(&queue.name, queue.partitions.len() as u64), command: 0 })
+        }
     })
 }
 
@@ -189,7 +193,7 @@ pub(crate) struct GroupMeter {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct GroupMeters(SortedMap<QueueId, SortedMap<GroupId, GroupMeter>>);
+pub(crate) struct GroupMeters(BTreeMap<QueueId, BTreeMap<GroupId, GroupMeter>>);
 
 impl GroupMeters {
     pub(crate) fn get(&self, group: &Group) -> Option<&GroupMeter> {

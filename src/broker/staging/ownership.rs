@@ -4,6 +4,7 @@
 //! store something, so a rule that is committed while a request waits also applies to that request. Without a map, the
 //! list is never made.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{Owner, UnroutedIds};
@@ -11,7 +12,6 @@ use comb_storage::format::entry::{self, peek_transaction_text};
 use comb_storage::format::id_hash;
 use comb_storage::format::timer::split_delayed_key;
 use comb_storage::shards::{Assignment, Rule, is_keyless, routing_key, shard_in_key, shard_of_id, tag};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{DEFAULT_PARTITION, IdHash, PartitionId, QueueId};
 
 use super::Staging;
@@ -47,9 +47,9 @@ pub struct Parts<'a> {
 /// The places of a transaction's parts.
 #[derive(Default)]
 struct Together {
-    acked: SortedSet<Place<String>>,
+    acked: BTreeSet<Place<String>>,
     /// The ids of acked messages without a partition, which are their routing keys.
-    acked_ids: SortedSet<IdHash>,
+    acked_ids: BTreeSet<IdHash>,
     others: Vec<Place<String>>,
 }
 

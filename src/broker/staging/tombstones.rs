@@ -7,7 +7,6 @@ use comb_storage::engine::Machine;
 use comb_storage::format::attribute::{Key, Owner, Predecessors, Tombstone, TombstonesUntil};
 use comb_storage::format::run::{BARE_BYTES, Packing, RUN_HEADER_BYTES, RunForm, RunHeader, put_bare};
 use comb_storage::index::{IdHit, IdQuery, Lookup};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{IdHash, LogTime, Offset, PartitionId, QueueId};
 
 use super::Staging;
@@ -71,7 +70,7 @@ impl Staging<'_> {
             return;
         }
         self.extend_horizon(tombstones.horizon_seconds);
-        tombstones.entries.shared_sort_by_key(|tombstone| tombstone.key.0); // independent of hash order
+        tombstones.entries.sort_by_key(|tombstone| tombstone.key.0); // independent of hash order
         for entries in tombstones.entries.chunks(TOMBSTONES_PER_RUN) {
             let ids: Vec<_> = entries.iter().map(|tombstone| tombstone.entry()).collect();
             let mut body = Vec::with_capacity(ids.len() * BARE_BYTES);

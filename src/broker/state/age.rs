@@ -8,11 +8,11 @@
 //!
 //! Leases and deduplication windows use plain log time: a restart never shortens them.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use comb_storage::format::attribute::{Downtime, Owner, SuspendedExpiry};
 use comb_storage::io::Clock;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{Epoch, LogTime, QueueId, QueueOptions, WallTime};
 
 use super::journal::DELTA_BYTES;
@@ -35,7 +35,7 @@ pub(crate) struct AgeClock {
     /// Whether a queue has a delay or an age limit. Until then nothing is written.
     pub(crate) is_used: bool,
     /// For the queues with `completedRetentionBytes`: a size, and a time since which the queue has stored more than that.
-    pub(crate) size_cutoffs: SortedMap<QueueId, (u64, LogTime)>,
+    pub(crate) size_cutoffs: BTreeMap<QueueId, (u64, LogTime)>,
     /// The latest deadline that was found to have passed.
     passed: AtomicU64,
 }

@@ -1,6 +1,6 @@
 //! Which stored messages need which encryption key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use comb_storage::format::attribute::{Key, KeyChange, Owner};
@@ -8,7 +8,6 @@ use comb_storage::format::envelope::KeyId;
 use comb_storage::format::row::Space;
 use comb_storage::format::stream::{STATE, StateId};
 use comb_storage::format::timer::Timer;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{Offset, PartitionId};
 
 use super::rows::Row;
@@ -97,7 +96,7 @@ impl State {
 /// the partitions on disk both before and after the partitions in memory.
 #[derive(Debug)]
 pub(crate) struct KeySearch {
-    unused: SortedSet<(KeyId, String)>,
+    unused: BTreeSet<(KeyId, String)>,
     next: Unexamined,
 }
 
@@ -110,12 +109,12 @@ enum Unexamined {
 }
 
 impl KeySearch {
-    pub(crate) fn new(unused: SortedSet<(KeyId, String)>) -> KeySearch {
+    pub(crate) fn new(unused: BTreeSet<(KeyId, String)>) -> KeySearch {
         KeySearch { unused, next: Unexamined::Rows(0, None) }
     }
 
     /// Examines one slice. After the last one, it returns the keys and queues for which it has found no data.
-    pub(crate) fn advance(&mut self, state: &State) -> Option<&SortedSet<(KeyId, String)>> {
+    pub(crate) fn advance(&mut self, state: &State) -> Option<&BTreeSet<(KeyId, String)>> {
         let KeySearch { unused, next } = self;
         if unused.is_empty() {
             return Some(unused);

@@ -38,17 +38,33 @@ mod snapshot;
 pub(crate) mod store;
 pub(crate) mod usage;
 
+use std::collections::BTreeMap;
+
+use comb_storage::engine::Impossible;
+use comb_storage::format::attribute::{FirstOffset, Owner};
+use comb_storage::format::subscription::Subscription;
+use comb_storage::index::{Index, RunsFrom};
+use comb_storage::types::{GroupId, LogId, LogTime, Offset, PartitionId, QueueId, WallTime};
+use hashbrown::{DefaultHashBuilder, HashMap};
+use indexmap::IndexMap;
+
+use self::age::AgeClock;
 pub use self::age::is_limited;
 pub use self::archive_shares::{ArchiveShares, Round};
+pub(crate) use self::attributes::Attributes;
+use self::cursors::Cursors;
+use self::dropped::DroppedSegments;
 pub use self::gap_replay::{
     GapRepairs, GapReplay, follows_messages, previous_parity, repeated_records, restricted_messages,
     timers_by_message,
 };
+use self::graveyard::Grave;
 pub use self::groups::{Group, Groups};
 pub use self::inventory::{
     QueuePart, groups_of, has_reused_name, is_matched, lost_from, only_recipient, other_shards, own_shard,
     pause_end, timer_prefix,
 };
+use self::leases::Leases;
 pub use self::ledger::Ledger;
 pub use self::ledger::report::{OperationReport, RetainedVersion};
 pub use self::letters::{DeadLetter, DeadLetters, LetterKey};
@@ -62,24 +78,6 @@ pub use self::store::offline::{
 };
 pub use self::store::salvage::{expected_messages, recover_salvaging};
 pub use self::usage::Tally;
-
-use std::collections::BTreeMap;
-
-use comb_storage::engine::Impossible;
-use comb_storage::format::attribute::{FirstOffset, Owner};
-use comb_storage::format::subscription::Subscription;
-use comb_storage::index::{Index, RunsFrom};
-use comb_storage::sorted::SortedMap;
-use comb_storage::types::{GroupId, LogId, LogTime, Offset, PartitionId, QueueId, WallTime};
-use hashbrown::{DefaultHashBuilder, HashMap};
-use indexmap::IndexMap;
-
-use self::age::AgeClock;
-pub(crate) use self::attributes::Attributes;
-use self::cursors::Cursors;
-use self::dropped::DroppedSegments;
-use self::graveyard::Grave;
-use self::leases::Leases;
 use crate::traces::store::Traces;
 
 /// A table that a checkpoint can be taken of in slices while it changes. Entries have positions: a new one goes on
@@ -129,7 +127,7 @@ pub struct State {
     seeds: HashMap<(PartitionId, GroupId), Offset>,
     dropped: DroppedSegments,
     /// The key of the last timer that was examined for the first contract of a queue with many timers. It is not stored.
-    pub(super) examined_timers: SortedMap<QueueId, Vec<u8>>,
+    pub(super) examined_timers: BTreeMap<QueueId, Vec<u8>>,
     next_queue: QueueId,
     next_partition: PartitionId,
     next_group: GroupId,
@@ -168,7 +166,7 @@ impl Default for State {
             subscriptions: BTreeMap::new(),
             seeds: HashMap::new(),
             dropped: DroppedSegments::default(),
-            examined_timers: SortedMap::new(),
+            examined_timers: BTreeMap::new(),
             // Ids start at 1, because some clients treat 0 as absent.
             next_queue: QueueId(1),
             next_partition: PartitionId(1),

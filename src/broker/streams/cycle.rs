@@ -1,11 +1,12 @@
 //! A cycle: a transaction whose acks are given by position, with the state changes as its rider.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::attribute::Gate;
 use comb_storage::format::delta::{Cause, CursorState};
 use comb_storage::format::row::Space;
 use comb_storage::format::stream::StateId;
 use comb_storage::index::IdQuery;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, IdHash, LeaseId, Offset, PartitionId};
 
 use super::gate::GateChange;
@@ -66,7 +67,7 @@ pub struct Change {
     pub needs_row: bool,
 }
 
-pub type Changes = SortedMap<String, Change>;
+pub type Changes = BTreeMap<String, Change>;
 
 pub struct Committed {
     pub queue: String,

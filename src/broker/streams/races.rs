@@ -9,7 +9,8 @@
 //! Reads are anonymous, so a new read is taken to be that of the next cycle. A runner that reads before each cycle is
 //! therefore never rejected. The records are hints: they are bounded, and a restart forgets them.
 
-use comb_storage::sorted::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_storage::types::{LeaseId, PartitionId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -28,7 +29,7 @@ pub(super) type Scope = (u128, PartitionId);
 
 /// Hashes of state keys.
 #[derive(Default)]
-struct Keys(SortedSet<u64>);
+struct Keys(BTreeSet<u64>);
 
 impl Keys {
     fn add<'a>(&mut self, keys: impl Iterator<Item = &'a String>) {
@@ -73,7 +74,7 @@ impl Record {
 
 #[derive(Default)]
 pub struct Races {
-    records: SortedMap<Scope, Record>,
+    records: BTreeMap<Scope, Record>,
     units: usize,
 }
 

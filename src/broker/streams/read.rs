@@ -1,8 +1,9 @@
 //! Reads the state of a query in slices. An unknown query or partition has no state.
 
+use std::collections::BTreeSet;
+
 use comb_storage::format::row::Space;
 use comb_storage::format::stream::StateId;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{PartitionId, WallTime};
 
 use super::gate::note_whole_read;
@@ -19,7 +20,7 @@ pub struct Selection {
     pub query: u128,
     pub partition: PartitionId,
     /// `None` selects all keys.
-    pub keys: Option<SortedSet<String>>,
+    pub keys: Option<BTreeSet<String>>,
     pub prefix: String,
     pub after: Option<String>,
     pub limit: usize,

@@ -7,10 +7,11 @@
 //! A timer may repeat a stored id in two cases: its transaction acknowledges that message in order to receive it again
 //! later, or it replaces a timer with that id, which has already passed these checks.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::entry::{self, peek_transaction_text};
 use comb_storage::format::timer::Timer;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{IdHash, MessageId, Offset, PartitionId};
 use hashbrown::{HashMap, HashSet};
 use smol_str::SmolStr;
@@ -78,7 +79,7 @@ pub(super) struct Collisions<'a> {
     /// The row versions of the timers that were cancelled or replaced.
     removed: HashSet<u64>,
     /// The new timers by row key, and their messages.
-    added: SortedMap<Vec<u8>, (MessageKey<'a>, &'a [u8])>,
+    added: BTreeMap<Vec<u8>, (MessageKey<'a>, &'a [u8])>,
     added_ids: HashMap<MessageKey<'a>, &'a [u8]>,
     /// The index lookups that the checks still need. Their results are final only if there are none.
     pub(super) lookups: Vec<Lookup>,

@@ -1,11 +1,11 @@
 //! Turns due timers into messages, a bounded number per step.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::Quota;
 use comb_storage::format::entry;
 use comb_storage::format::row::Space;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{MessageId, WallTime};
 use hashbrown::{HashMap, HashSet};
 
@@ -164,7 +164,7 @@ pub(super) struct Batch {
     /// The size of the records that change the rows.
     pub record_bytes: u64,
     /// The indexes of the partitions with a timer that may also have fired in an interval that a restore lost.
-    pub restored: SortedSet<usize>,
+    pub restored: BTreeSet<usize>,
     /// The results of `append`.
     pub duplicates: Vec<MessageId>,
     pub is_backlog_full: bool,

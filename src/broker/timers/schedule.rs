@@ -5,7 +5,6 @@ use comb_storage::format::id_hash;
 use comb_storage::format::row::Space;
 use comb_storage::format::run::RUN_HEADER_BYTES;
 use comb_storage::format::timer::{DELAYED_PREFIX, Timer, delayed_key, row_key, split_delayed_key};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{DEFAULT_PARTITION, Offset, WallTime};
 use hashbrown::HashSet;
 
@@ -158,7 +157,7 @@ impl Rider for TimerRider<'_> {
         // An operation that names several timers is rejected.
         let first = |op: &TimerOp| op.rows(cx.state, &row_key(&op.queue, &op.key)).next().map(Row::version);
         let mut versions: Vec<u64> = ops.filter_map(first).collect();
-        versions.shared_sort();
+        versions.sort();
         versions
     }
 

@@ -7,7 +7,7 @@
 //!
 //! Must not: decide when a trace goes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -15,7 +15,6 @@ use comb_storage::engine::{Impossible, SnapshotCursor};
 use comb_storage::format::delta::Delta;
 use comb_storage::format::id_hash;
 use comb_storage::format::trace::TraceDef;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{IdHash, LogId, LogTime, PartitionId, WallTime};
 use hashbrown::HashMap;
 
@@ -90,11 +89,11 @@ pub struct NameRow {
 /// All traces.
 #[derive(Debug, Default)]
 pub struct Traces {
-    kept: SortedMap<WallTime, Kept>,
-    messages: SortedMap<Message, VecDeque<WallTime>>,
+    kept: BTreeMap<WallTime, Kept>,
+    messages: BTreeMap<Message, VecDeque<WallTime>>,
     names: HashMap<Arc<str>, Name>,
     /// Names by their newest trace.
-    recent: SortedSet<(WallTime, Arc<str>)>,
+    recent: BTreeSet<(WallTime, Arc<str>)>,
     /// Traces of a name about one message, so that its messages can be counted.
     pairs: HashMap<(Arc<str>, Message), u64>,
     bytes: u64,
@@ -244,7 +243,7 @@ impl Traces {
     pub(crate) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
         let messages = self.messages.range((partition, IdHash(0))..=(partition, IdHash(u128::MAX)));
         let mut times: Vec<_> = messages.flat_map(|(_, times)| times).copied().collect();
-        times.shared_sort();
+        times.sort();
         times
     }
 

@@ -1,5 +1,6 @@
 //! The copies of segments that tiering makes, as snapshots, restores and retention use them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use comb_storage::io::{
     AlignedBuf, Fs as _, FsFile as _, OpenMode, OsFs, ReadAt as _, Unavailable, remove_if_there,
 };
 use comb_storage::problems::{Code, Problem};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::FileNumber;
 
 use super::store::Store;
@@ -19,13 +19,13 @@ use super::{ArchiveError, Result};
 
 impl Store {
     /// The names of the complete copies.
-    pub(super) fn receipts(&self) -> Result<SortedSet<String>> {
+    pub(super) fn receipts(&self) -> Result<BTreeSet<String>> {
         let is_receipt = |name: &String| segment_in(name).is_some() && !name.contains('.');
         self.names(FOLDER, None).filter(|name| name.as_ref().map_or(true, is_receipt)).collect()
     }
 
     /// The size of each object of the copies, by name.
-    pub(super) fn copy_sizes(&self) -> Result<SortedMap<String, u64>> {
+    pub(super) fn copy_sizes(&self) -> Result<BTreeMap<String, u64>> {
         self.list(FOLDER, None).map(|object| object.map(|it| (it.name, it.bytes))).collect()
     }
 
@@ -76,7 +76,7 @@ impl Store {
         let prefix = format!("{name}.{}.", if half == Half::Index { "idx" } else { "seg" });
         let number = |object: &str| object.strip_prefix(&prefix)?.split_once('.')?.0.parse::<usize>().ok();
         let listed = self.names(FOLDER, Some(name)).collect::<Result<Vec<_>>>()?;
-        let objects: SortedSet<_> = listed.into_iter().filter_map(|it| Some((number(&it)?, it))).collect();
+        let objects: BTreeSet<_> = listed.into_iter().filter_map(|it| Some((number(&it)?, it))).collect();
         // Two nodes can have uploaded different objects with one number.
         if objects.is_empty() || !objects.iter().map(|it| it.0).eq(0..objects.len()) {
             return Err(ArchiveError::Missing(name.to_owned()));
@@ -99,7 +99,7 @@ impl Store {
         let is_unused = |name: &String| segment_in(name).is_some_and(|segment| !is_needed(segment));
         let unused = self.names(FOLDER, None).filter(|name| name.as_ref().map_or(true, is_unused));
         // In this order a receipt goes before its objects.
-        let mut unused = unused.collect::<Result<SortedSet<String>>>()?;
+        let mut unused = unused.collect::<Result<BTreeSet<String>>>()?;
         if unused.is_empty() {
             return Ok(Vec::new());
         }

@@ -1,5 +1,6 @@
 //! Lists, checks and downloads an archive.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
 use std::path::Path;
 
@@ -10,7 +11,6 @@ use comb_storage::engine::{Layout, Receipt, STUB_BYTES_MAX, write_stub};
 use comb_storage::format::stub::{FOLDER, Half, segment_in};
 use comb_storage::io::background::link_new;
 use comb_storage::io::{Fs as _, OsFs, create_data_dir};
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{Epoch, FileNumber, Seq, WallTime};
 
 use super::object::{self, Entry, FILES, LOG, Manifest, Part, SNAPSHOTS, SnapshotId, StoredFile};
@@ -34,7 +34,7 @@ impl Store {
     ) -> Result<Vec<T>> {
         let parsed = self.names(folder, after).filter_map(|name| name.map(|name| parse(&name)).transpose());
         let mut parsed = parsed.collect::<Result<Vec<T>>>()?;
-        parsed.shared_sort();
+        parsed.sort();
         Ok(parsed)
     }
 
@@ -240,7 +240,7 @@ impl Archive {
         let manifest = readable(self.store.manifest(id))?.map(|(manifest, _)| manifest);
         let files = manifest.iter().flat_map(|manifest| &manifest.files);
         let parts = |file: &StoredFile| file.parts().map(|(name, _)| name).collect::<Vec<_>>();
-        let mut missing: SortedSet<_> =
+        let mut missing: BTreeSet<_> =
             files.clone().flat_map(parts).chain((id.entry..end).map(Entry::name)).collect();
         missing.extend(manifest.is_none().then(|| id.name()));
         let before = Entry::name(id.entry.saturating_sub(1));
@@ -282,8 +282,8 @@ impl Archive {
     /// There is no archive, or the store cannot be read.
     pub fn audit(&self, progress: Progress<'_>) -> Result<Audit> {
         let (snapshots, _, end) = self.survey()?;
-        let (mut audit, mut parts) = (Audit::default(), SortedSet::new());
-        let (mut segments, mut stubs, mut last_segment) = (SortedSet::new(), SortedSet::new(), 0);
+        let (mut audit, mut parts) = (Audit::default(), BTreeSet::new());
+        let (mut segments, mut stubs, mut last_segment) = (BTreeSet::new(), BTreeSet::new(), 0);
         for (name, data) in self.store.get_all(snapshots.iter().map(SnapshotId::name)) {
             let manifest = audit.check(&name, data, "this snapshot", |manifest: Manifest, _| Ok(manifest))?;
             let files = manifest.iter().flat_map(|manifest| &manifest.files);
@@ -418,7 +418,7 @@ impl Archive {
     /// The number of the newest snapshots that refer to a damaged copy of an offloaded segment, if an older one and the log
     /// after it still have that segment. Otherwise 0.
     fn since_offloading_damaged(&self, snapshots: &[SnapshotId], head: Option<Entry>) -> Result<usize> {
-        let mut damaged = SortedSet::new();
+        let mut damaged = BTreeSet::new();
         let without_gap =
             snapshots.iter().rev().take_while(|id| head.is_some_and(|head| id.entry > head.base));
         for (newer, id) in without_gap.enumerate() {
@@ -467,7 +467,7 @@ impl Archive {
         let copied =
             manifest.files.iter().filter(|file| file.is_finished_in(&manifest) && !kept(file).is_file());
         let copied: Vec<_> = copied.filter_map(|file| Some((file, file.copy.as_ref()?))).collect();
-        let mut stubs = SortedMap::new();
+        let mut stubs = BTreeMap::new();
         for ((file, name), done) in copied.iter().zip(1..) {
             let half = if file.is_index() { Half::Index } else { Half::Messages };
             match self.store.download_copy(name, half, &fs, &kept(file)) {

@@ -1,8 +1,7 @@
 //! Deletes expired objects. An expiry reads only the manifests that are new, and does not list the log that it keeps.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::FileNumber;
 
 use super::Result;
@@ -19,7 +18,7 @@ const TEMPORARY_SECONDS: i64 = 3600;
 #[derive(Default)]
 pub(super) struct Retention {
     /// The snapshots whose files are in `files`, each with the segment of its last messages.
-    known: SortedMap<SnapshotId, u64>,
+    known: BTreeMap<SnapshotId, u64>,
     /// Each file by its stem, with the newest snapshot that contains it.
     files: HashMap<String, (StoredFile, SnapshotId)>,
     swept_us: Option<u64>,
@@ -65,7 +64,7 @@ impl Retention {
     /// The segments that a restore can need: those in the set, and all from the second value on.
     ///
     /// Any other segment was dropped before the oldest snapshot. That never changes, so a former leader may act on it too.
-    pub(super) fn segments(&mut self, store: &Store) -> Result<(SortedSet<FileNumber>, FileNumber)> {
+    pub(super) fn segments(&mut self, store: &Store) -> Result<(BTreeSet<FileNumber>, FileNumber)> {
         let snapshots = store.snapshots()?;
         self.learn(store, &snapshots, &snapshots)?;
         let listed = self.files.values().filter_map(|(file, _)| file.segment()).collect();

@@ -10,7 +10,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use comb_storage::format::sha256;
-use comb_storage::sorted::SharedSort as _;
 
 /// Maximum fingerprints per setting.
 const VALUES_MAX: usize = u8::MAX as usize;
@@ -58,7 +57,7 @@ impl Profile {
     pub fn add(&mut self, name: &str, rule: Rule, values: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let mut fingerprints: Vec<u32> =
             values.into_iter().map(|value| fingerprint(value.as_ref())).collect();
-        fingerprints.shared_sort();
+        fingerprints.sort();
         fingerprints.dedup();
         fingerprints.truncate(VALUES_MAX);
         self.settings.push(Setting { name: name.to_owned(), rule, fingerprints });
@@ -132,7 +131,7 @@ impl Profile {
             };
             let rank = |member: &Profile| {
                 let mut shares: Vec<usize> = member.values(name).into_iter().flatten().map(holders).collect();
-                shares.shared_sort_by_key(|share| Reverse(*share));
+                shares.sort_by_key(|share| Reverse(*share));
                 Some((Reverse(if *rule == Rule::Exempt { shares.len() } else { 0 }), shares))
             };
             let best = candidates.iter().filter_map(|member| rank(member)).max();

@@ -23,7 +23,6 @@ use comb_storage::engine::{Layout, Suspect};
 use comb_storage::io::background::sleep;
 use comb_storage::io::{Clock, release_idle_memory};
 use comb_storage::meters::{Finding, ScrubMeters};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{FileNumber, LogId, Seq};
 
 use self::check::{Position, check};
@@ -340,7 +339,7 @@ impl Scrub {
             self.files.status.suspects.note(Suspect::of(&file.path(&self.files.layout)));
         }
         self.progress.corrupt.push(CorruptFile { file, position, finding });
-        self.progress.corrupt.shared_sort_by_key(|known| known.finding.found_us);
+        self.progress.corrupt.sort_by_key(|known| known.finding.found_us);
         self.progress.corrupt.truncate(MAX_FINDINGS);
         self.save();
         self.publish();

@@ -3,7 +3,7 @@
 //! A replay takes two tasks. The first locates the copy, which is read and encoded again here. The second stores the
 //! message and removes the dead letter atomically. If two replays of one dead letter overlap, the first to finish wins.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use comb_broker::delivery::controls::status::{GroupName, ReadStatuses};
@@ -15,7 +15,6 @@ use comb_storage::format::entry::Entry;
 use comb_storage::format::headers::join_headers;
 use comb_storage::format::id_hash;
 use comb_storage::format::lost::is_marker_message;
-use comb_storage::sorted::SortedSet;
 
 use super::evidence::admission::asked_before;
 use super::json::put_text;
@@ -141,7 +140,7 @@ pub(crate) async fn replay_one(
 pub(crate) async fn warn_of_absent_group(
     service: &Service,
     destination: &Destination,
-    recipients: SortedSet<GroupName>,
+    recipients: BTreeSet<GroupName>,
 ) -> Option<String> {
     destination.scope?;
     let recipients = Some(Vec::from_iter(recipients)).filter(|it| !it.is_empty())?;
@@ -163,7 +162,7 @@ pub(crate) async fn warn_of_absent_group(
 pub(crate) async fn warn_of_conflation(
     service: &Service,
     queue: &str,
-    only: &SortedSet<GroupName>,
+    only: &BTreeSet<GroupName>,
 ) -> Option<String> {
     let groups = service.run(ListGroups(queue.to_owned())).await.ok()?;
     let receives = |name: &str| only.is_empty() || only.iter().any(|(_, it)| **it == *name);
@@ -188,7 +187,7 @@ pub(crate) struct Progress {
     /// The first dead letter that was skipped because its message cannot be read.
     pub(crate) unreadable: Option<Error>,
     /// The queues and groups that got a message for themselves alone.
-    pub(crate) recipients: SortedSet<GroupName>,
+    pub(crate) recipients: BTreeSet<GroupName>,
 }
 
 /// Moves a batch from the front of `keys`.

@@ -8,7 +8,6 @@ use comb_broker::config::Config;
 use comb_broker::query::{QueueRow, Survey, SurveyQuery, SurveySlice};
 use comb_broker::state::is_limited;
 use comb_storage::problems::{Code, Problem};
-use comb_storage::sorted::SharedSort as _;
 use tokio::time::sleep;
 
 use super::Service;
@@ -68,7 +67,7 @@ impl ConsumedWarning {
     pub(crate) fn largest(self, survey: &Survey) -> Vec<String> {
         let mut queues: Vec<_> =
             survey.queues.iter().filter_map(|queue| Some((self.bytes(queue)?, queue))).collect();
-        queues.shared_sort_by_key(|(bytes, _)| Reverse(*bytes));
+        queues.sort_by_key(|(bytes, _)| Reverse(*bytes));
         queues.iter().take(WARNINGS_MAX).filter_map(|(_, queue)| self.text(queue)).collect()
     }
 

@@ -10,7 +10,6 @@ use comb_broker::state::Row;
 use comb_storage::format::entry::Entry;
 use comb_storage::format::headers::split_headers;
 use comb_storage::format::timer::Timer;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::MessageId;
 use hashbrown::HashMap;
 use tokio::time::Instant;
@@ -130,7 +129,7 @@ impl Service {
         }
         // In this order, each run is read once.
         let mut keys: Vec<_> = by_original.keys().copied().collect();
-        keys.shared_sort();
+        keys.sort();
         let wanted = keys.iter().filter_map(|key| Some(by_original.get(key)?.first()?.verdict)).collect();
         let deadline = Instant::now() + self.patience();
         let Ok(Originals { pieces, timers }) = self.run(FindOriginals::new(wanted)).await else { return };

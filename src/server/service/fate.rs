@@ -6,9 +6,9 @@
 //!
 //! Seeks and the history of deleted groups are not stored, so they cannot be considered.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::Offset;
 
 use super::evidence::lookup::Standing as OperationState;
@@ -193,7 +193,7 @@ impl Fate {
 
     /// The reasons why the status is not certain.
     pub(crate) fn caveats(&self) -> Vec<&'static str> {
-        self.outcomes().filter_map(|outcome| outcome.caveat).collect::<SortedSet<_>>().into_iter().collect()
+        self.outcomes().filter_map(|outcome| outcome.caveat).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Where the message is now for a group, and its outcome there. In a queue without that group, all groups count.

@@ -1,5 +1,6 @@
 //! Changes consumer groups and their subscriptions.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -15,7 +16,6 @@ use comb_broker::protocol::GroupReply;
 pub(crate) use comb_broker::protocol::{GroupChange, SeekTo};
 use comb_broker::query::{FindGroup, FoundGroup};
 pub(crate) use comb_storage::format::attribute::FormerName;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{Offset, WallTime};
 
 use super::ignored::{hint, warn};
@@ -155,7 +155,7 @@ impl Service {
     pub(crate) async fn count_subscriptions(
         &self,
         selection: Selection,
-    ) -> Result<SortedMap<Arc<str>, (TableUsage, WallTime)>, Error> {
+    ) -> Result<BTreeMap<Arc<str>, (TableUsage, WallTime)>, Error> {
         self.run(CountSubscriptions::new(selection)).await
     }
 

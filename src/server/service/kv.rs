@@ -1,6 +1,8 @@
 //! Key-value calls: the wire form and validation of their operations, their limits, the caller's scope, and running
 //! them.
 
+use std::collections::BTreeSet;
+
 use comb_broker::kv::{
     Action, Batch, Decimal, Increment, Key, LOCK_NAMESPACE, ListNamespaces, Precondition, Rejection,
 };
@@ -9,7 +11,6 @@ use comb_broker::staging::TableFull;
 use comb_broker::state::Usage;
 use comb_storage::format::row::Space;
 use comb_storage::shards::tag;
-use comb_storage::sorted::SortedSet;
 use serde_json::value::RawValue;
 
 use super::error::clip;
@@ -106,7 +107,7 @@ impl Service {
 }
 
 fn check_distinct_writes(ops: &[Op]) -> Result<(), Error> {
-    let mut written = SortedSet::new();
+    let mut written = BTreeSet::new();
     let mut writes = ops.iter().filter(|op| {
         matches!(
             op.action,
@@ -270,7 +271,7 @@ impl<'a> KvOperation<'a> {
         let Some(Some(Items(names))) = &self.keys else {
             return Err(invalid("kv_bad_request", "getMany needs keys, an array of strings"));
         };
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let names = names.iter().map(Text::as_str).filter(|name| seen.insert(*name));
         let keys =
             names.map(|name| checked_key(namespace, "an element of keys", name)).collect::<Result<_, _>>()?;

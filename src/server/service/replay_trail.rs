@@ -8,11 +8,11 @@
 //! that one has begun starts early enough for all later ones. A message is not read at all if its queue has no contract,
 //! and no dead letter that is as new as the message can have been removed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use comb_broker::query::{RemovedLetter, RemovedLetters, Suspect};
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{DeadLetterId, PartitionId, WallTime};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
@@ -61,7 +61,7 @@ impl Identity {
     }
 
     /// Whether one of a set may equal it. `None` sorts before the other names of a payload.
-    fn is_among(&self, all: &SortedSet<Identity>) -> bool {
+    fn is_among(&self, all: &BTreeSet<Identity>) -> bool {
         all.contains(self)
             || all.range(Identity { original: None, ..*self }..).next().is_some_and(|it| it.may_equal(self))
     }
@@ -146,10 +146,10 @@ pub(crate) struct Tracker<'a> {
     /// The searches that have met a limit or an unreadable message.
     missed: usize,
     /// The messages that are being followed, and the first failure of the current one.
-    wanted: SortedSet<Identity>,
+    wanted: BTreeSet<Identity>,
     since: WallTime,
     /// The scans of single partitions, and under `None` that of all queues.
-    scans: SortedMap<Option<PartitionId>, Scan>,
+    scans: BTreeMap<Option<PartitionId>, Scan>,
     candidates: usize,
 }
 
@@ -160,9 +160,9 @@ impl Tracker<'_> {
             deadline: Instant::now() + TIME_MAX.min(service.patience() / 2),
             stages_left: usize::MAX,
             missed: 0,
-            wanted: SortedSet::new(),
+            wanted: BTreeSet::new(),
             since: WallTime(0),
-            scans: SortedMap::new(),
+            scans: BTreeMap::new(),
             candidates: 0,
         }
     }
@@ -188,7 +188,7 @@ impl Tracker<'_> {
             scan.has_gaps |= scan.advance(self.service, &|it| it.original == original).await.is_err();
         }
         self.missed += usize::from(scan.next.is_some() || scan.has_gaps);
-        scan.found.shared_sort_by_key(|it| it.letter.failure_time());
+        scan.found.sort_by_key(|it| it.letter.failure_time());
         scan.found.into_iter().map(|it| it.at).collect()
     }
 
@@ -198,9 +198,9 @@ impl Tracker<'_> {
         let mut failed: Vec<_> = (leads.into_iter())
             .filter_map(|(index, leads)| Some((leads.since(hops.get(index)?)?, index, leads)))
             .collect();
-        failed.shared_sort_by_key(|(since, index, _)| (*since, *index));
+        failed.sort_by_key(|(since, index, _)| (*since, *index));
         self.wanted = failed.iter().filter_map(|(.., leads)| leads.identity).collect();
-        (self.scans, self.candidates) = (SortedMap::new(), 0);
+        (self.scans, self.candidates) = (BTreeMap::new(), 0);
         let mut fates: Vec<_> =
             hops.into_iter().map(|message| Fate { message, replays: Vec::new() }).collect();
         for (since, index, leads) in failed {
@@ -376,7 +376,7 @@ impl Tracker<'_> {
             while let Some(unseen) = self.scan(home, seen).await {
                 seen += unseen.len();
                 let mut candidates: Vec<_> = unseen.iter().copied().filter(matches).collect();
-                candidates.shared_sort_by_key(|it| it.letter.failure_time().0.abs_diff(since.0));
+                candidates.sort_by_key(|it| it.letter.failure_time().0.abs_diff(since.0));
                 for Candidate { at, .. } in candidates {
                     let replay = self.service.message_at(at.partition, at.offset).await;
                     self.missed += usize::from(replay.is_err());

@@ -1,5 +1,6 @@
 //! Gets the numbers that a scrape needs from the storage thread, at a bounded cost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,6 @@ pub(crate) use comb_broker::delivery::GroupHealth;
 use comb_broker::delivery::ListGroupHealth;
 use comb_broker::delivery::controls::status::{GroupName, Holdups, ListControlled};
 use comb_broker::query::{Survey, TakeSurvey};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::LogTime;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -31,7 +31,7 @@ pub(crate) struct Scrapes {
 pub(crate) struct Counted {
     pub(crate) survey: Option<Arc<Survey>>,
     pub(crate) groups: Option<(Vec<GroupHealth>, LogTime)>,
-    pub(crate) holdups: SortedMap<GroupName, Holdups>,
+    pub(crate) holdups: BTreeMap<GroupName, Holdups>,
     _turn: OwnedMutexGuard<bool>,
 }
 

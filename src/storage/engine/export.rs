@@ -29,7 +29,6 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if
 use crate::log::content::Content;
 use crate::log::files::{Layout, fill};
 use crate::log::walk::{Found, OpenError, Walk};
-use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, LogId, LogTime, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -274,7 +273,7 @@ impl<F: Fs> ImageBuilder<'_, F> {
         self.seq = self.seq.max(start.info.until);
         self.add(&self.layout.checkpoint(start.info.seq), bytes, bytes);
         // Sort the tables, because the caller releases pinned files in the order of their numbers.
-        start.tables.shared_sort_by_key(|table| table.number);
+        start.tables.sort_by_key(|table| table.number);
         for table in &start.tables {
             self.add(&self.layout.table(table.number)[0], table.bytes, table.bytes);
         }
@@ -379,7 +378,7 @@ impl<F: Fs> ImageBuilder<'_, F> {
         let segments = self.files.iter().filter(|file| file.name.ends_with(".seg"));
         let listed = segments.filter_map(|file| file.identity()).map(|(_, number)| number..=number);
         let mut ranges: Vec<_> = listed.chain(start.dropped.iter().cloned()).collect();
-        ranges.shared_sort_by_key(|range| range.start().0);
+        ranges.sort_by_key(|range| range.start().0);
         let covered = |next: FileNumber, range: &RangeInclusive<FileNumber>| {
             if range.contains(&next) { range.end().next() } else { next }
         };

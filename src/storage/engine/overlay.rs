@@ -9,7 +9,7 @@
 //! - A compressed file appears uncompressed, so a daemon may compress it at any time.
 //! - If a daemon is writing to the directory, a [`Horizon`] limits the view to what was durable when it was opened.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
@@ -22,7 +22,6 @@ use crate::format::file_header::FileHeader;
 use crate::io::remote::Scratch;
 use crate::io::{AlignedBuf, BLOCK_BYTES, DirectFile, Entry, Fs, FsFile, OpenMode, OsFs, ReadAt, with_path};
 use crate::log::content::Content;
-use crate::sorted::{SharedSort as _, SortedMap};
 use crate::sync::Mutex;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -117,7 +116,7 @@ struct OverlayFile {
 struct FileChanges {
     bytes: u64,
     /// The changed blocks, by block number.
-    blocks: SortedMap<u64, ChangedBlock>,
+    blocks: BTreeMap<u64, ChangedBlock>,
 }
 
 impl View {
@@ -131,13 +130,13 @@ impl View {
     #[must_use]
     pub fn new(horizon: Horizon) -> View {
         let made_up = horizon.made_up.iter().map(|(path, header)| {
-            let blocks = SortedMap::from([(0, ChangedBlock::InMemory(Bytes::from(header.encode())))]);
+            let blocks = BTreeMap::from([(0, ChangedBlock::InMemory(Bytes::from(header.encode())))]);
             let changes = Mutex::new(FileChanges { bytes: header.file_bytes, blocks });
             let on_disk = path.is_file().then(|| path.clone());
             (path.clone(), Some(Arc::new(OverlayFile { on_disk, changes })))
         });
         let replaced = horizon.replaced.iter().map(|(path, bytes)| {
-            let changes = Mutex::new(FileChanges { bytes: *bytes, blocks: SortedMap::new() });
+            let changes = Mutex::new(FileChanges { bytes: *bytes, blocks: BTreeMap::new() });
             (path.clone(), Some(Arc::new(OverlayFile { on_disk: None, changes })))
         });
         let nodes = Mutex::new(made_up.chain(replaced).collect());
@@ -239,7 +238,7 @@ impl View {
             Some(None) => Err(not_there("opening", path)),
             None => {
                 let bytes = self.on_disk(path, OpenMode::Cached)?.bytes()?;
-                let changes = Mutex::new(FileChanges { bytes, blocks: SortedMap::new() });
+                let changes = Mutex::new(FileChanges { bytes, blocks: BTreeMap::new() });
                 let node = Arc::new(OverlayFile { on_disk: Some(path.to_owned()), changes });
                 self.shared.nodes.lock().insert(path.to_owned(), Some(Arc::clone(&node)));
                 Ok(node)
@@ -408,7 +407,7 @@ impl Fs for View {
                 entries.push(Entry { name, bytes: node.changes.lock().bytes, directory: false });
             }
         }
-        entries.shared_sort_by(|one, other| one.name.cmp(&other.name));
+        entries.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(entries)
     }
 

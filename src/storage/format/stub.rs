@@ -5,13 +5,13 @@
 //! form one *object* of the archive. *Logical* positions refer to the uncompressed file, and *stored* positions to the
 //! bytes as they are stored.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::wire::{FieldReader, put_varint, put_varint_text};
 use super::{BLOCK_BYTES, DecodeError, FORMAT_VERSION};
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId, Seq};
 
 pub(crate) const MAGIC: [u8; 4] = *b"CbRm";
@@ -154,7 +154,7 @@ impl RemoteCopy {
 
     /// Returns the names of this copy's objects that are missing from `listing` or have another size in it. `listing`
     /// maps object names to sizes.
-    pub fn absent_from(&self, listing: &SortedMap<String, u64>) -> Vec<String> {
+    pub fn absent_from(&self, listing: &BTreeMap<String, u64>) -> Vec<String> {
         let absent = self.objects().filter_map(|(half, chunks)| {
             let (name, range) = (self.object_name(half, chunks.start), self.file(half).range(&chunks));
             (listing.get(&name) != Some(&(range.end - range.start))).then_some(name)

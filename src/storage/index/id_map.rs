@@ -12,7 +12,6 @@ use super::Found;
 use super::tiers::{Candidates, mix};
 use crate::format::id_map::key_of;
 use crate::format::index::place_of;
-use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, LogTime};
 
 /// A sealed segment with an index file, which an id map covers or can cover.
@@ -42,7 +41,7 @@ pub(crate) struct IdMap {
 
 impl IdMap {
     pub(crate) fn new(number: u64, mut members: Vec<MapMember>) -> IdMap {
-        members.shared_sort_by_key(|member| member.segment);
+        members.sort_by_key(|member| member.segment);
         let ids = members.iter().map(|member| member.ids).sum();
         let last_logged = members.iter().map(|member| member.last_logged).max().unwrap_or_default();
         IdMap { number, members: members.into(), ids, last_logged, stored_ids: ids, ..IdMap::default() }

@@ -47,6 +47,13 @@ pub(crate) mod sizes;
 pub(crate) mod spans;
 pub(crate) mod tiers;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use cold::{ColdReader, ColdRows};
+use smallvec::SmallVec;
+use tiers::Tiers;
+
 pub use self::memory::unindexed_bytes;
 pub use self::rows::SegmentRows;
 pub use self::runs::{Place, Run};
@@ -54,16 +61,8 @@ pub use self::runs::{Place, Run};
 pub use self::search::EXAMINED;
 pub use self::search::IdQuery;
 pub use self::spans::{Span, Spans};
-
-use std::sync::Arc;
-
-use cold::{ColdReader, ColdRows};
-use smallvec::SmallVec;
-use tiers::Tiers;
-
 use crate::format::index::IndexInfo;
 use crate::format::run::{BARE_BYTES, RUN_HEADER_BYTES, RunForm, RunHeader};
-use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, WallTime};
 
 /// Maximum runs that one `Lookup::Runs` returns.
@@ -319,13 +318,13 @@ impl Segment {
 /// The index of all segments. The spans are stored with their partitions and passed to the methods that need them.
 #[derive(Debug, Default)]
 pub struct Index {
-    segments: SortedMap<FileNumber, Segment>,
+    segments: BTreeMap<FileNumber, Segment>,
     /// Segments whose rows are in memory.
-    with_rows: SortedSet<FileNumber>,
+    with_rows: BTreeSet<FileNumber>,
     /// The Bloom filters of the segments that have an index file.
     tiers: Arc<Tiers>,
     /// Segments with neither resident rows nor a filter, as after a start. They may hold any id.
-    unknown: SortedSet<FileNumber>,
+    unknown: BTreeSet<FileNumber>,
     /// An upper bound for the log time of the newest append to any segment in `unknown`.
     unknown_logged: LogTime,
     /// The cache of runs that were recently read from index files.

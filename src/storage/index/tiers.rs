@@ -11,6 +11,7 @@ mod build;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 
@@ -19,7 +20,6 @@ use smallvec::SmallVec;
 
 use super::id_map::{FilterProbe, IdMap};
 use crate::format::index::Filter;
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogTime};
 
 /// The segments that may hold an id. There is almost always at most one.
@@ -77,7 +77,7 @@ impl Leaf {
 /// The filters of all segments that have one.
 #[derive(Clone, Debug, Default)]
 pub struct Tiers {
-    pub(crate) leaves: SortedMap<FileNumber, Arc<Leaf>>,
+    pub(crate) leaves: BTreeMap<FileNumber, Arc<Leaf>>,
     /// The entries of `leaves`, sorted by their last append, newest first. Only `Builder::tiers` fills this in.
     by_age: Vec<(FileNumber, Arc<Leaf>)>,
     /// The id maps, oldest first. A segment belongs to at most one of them.

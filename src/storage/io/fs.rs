@@ -26,7 +26,6 @@ use super::reclaim::Reclaimer;
 use super::{
     AlignedBuf, BLOCK_BYTES, Entry, Fs, FsFile, OpenMode, ReadAt, SyncMode, shared_bytes, with_path,
 };
-use crate::sorted::SharedSort as _;
 
 /// The permissions of a new file, which give other users no access.
 const FILE_MODE: u32 = 0o640;
@@ -359,7 +358,7 @@ impl Fs for OsFs {
                 directory: meta.is_dir(),
             });
         }
-        entries.shared_sort_by(|a, b| a.name.cmp(&b.name));
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }
 

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use crate::format::file_header::{FileHeader, FileKind};
 use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode, OsFs, remove_if_there};
-use crate::sorted::SharedSort as _;
 use crate::types::{FileNumber, Seq};
 
 /// The start of the name of a directory that `combctl` keeps in a target while it restores an archive there.
@@ -162,7 +161,7 @@ impl Layout {
                 _ => unknown_names.push(entry.name),
             }
         }
-        numbers.shared_sort();
+        numbers.sort();
         Ok((numbers, unknown_names))
     }
 

@@ -10,7 +10,7 @@
 //!
 //! Must not: be used on the storage thread.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,6 @@ use hashbrown::{HashMap, HashSet};
 
 use super::{EVENTS, Event, Flow, Meters, Number, QueueMeter};
 use crate::io::{Clock, Usage};
-use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::WallTime;
 
 /// Microseconds of a minute.
@@ -357,7 +356,7 @@ impl History {
     /// The minutes of a window by bucket, oldest first. Buckets of which nothing was measured are left out.
     pub fn process(&mut self, window: Window) -> Vec<(WallTime, Vec<Minute>)> {
         self.tick();
-        let mut buckets: SortedMap<u64, Vec<Minute>> = SortedMap::new();
+        let mut buckets: BTreeMap<u64, Vec<Minute>> = BTreeMap::new();
         for minute in self.minutes.iter().copied().chain([self.measure().0]) {
             if let Some(bucket) = window.bucket(minute.number) {
                 buckets.entry(bucket).or_default().push(minute);
@@ -406,7 +405,7 @@ impl History {
         if let Some(bucket) = window.bucket(self.open.number) {
             self.queues.iter().filter_map(|queue| queue.measure().0).for_each(|row| add(bucket, &row));
         }
-        points.shared_sort_by(|a, b| (a.start, &a.queue).cmp(&(b.start, &b.queue)));
+        points.sort_by(|a, b| (a.start, &a.queue).cmp(&(b.start, &b.queue)));
         points
     }
 

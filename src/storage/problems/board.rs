@@ -1,8 +1,9 @@
 //! Problems that any thread can post. The board reads no clock, so deterministic code can use it.
 
+use std::collections::BTreeMap;
+
 use super::list::ROWS_PER_CODE;
 use super::{Affected, Code, Problem};
-use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 
 /// How long an event stays listed.
@@ -12,7 +13,7 @@ const EVENT_SECONDS: u64 = 300;
 const LOSS_SECONDS: u64 = 3600;
 
 /// Each problem with its remaining seconds.
-type Posts = SortedMap<Code, SortedMap<Affected, (Problem, u64)>>;
+type Posts = BTreeMap<Code, BTreeMap<Affected, (Problem, u64)>>;
 
 #[derive(Debug, Default)]
 pub struct Board(Mutex<Posts>);
@@ -70,7 +71,7 @@ impl Board {
     }
 
     pub fn current(&self) -> Vec<Problem> {
-        self.0.lock().values().flat_map(SortedMap::values).map(|(problem, _)| problem.clone()).collect()
+        self.0.lock().values().flat_map(BTreeMap::values).map(|(problem, _)| problem.clone()).collect()
     }
 }
 

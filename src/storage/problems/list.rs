@@ -1,9 +1,9 @@
 //! A bounded list that keeps the worst problems of each code, and counts the others.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use super::{Code, Problem, Severity};
-use crate::sorted::SortedMap;
 
 pub(super) const ROWS_PER_CODE: usize = 100;
 
@@ -14,7 +14,7 @@ struct Alike {
 }
 
 #[derive(Clone, Default)]
-pub struct List(SortedMap<(Severity, Code), Alike>);
+pub struct List(BTreeMap<(Severity, Code), Alike>);
 
 impl List {
     /// Adds a problem, unless one with the same code and the same affected things is listed.

@@ -14,9 +14,9 @@ pub mod status;
 mod throttle;
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use comb_storage::format::attribute::GroupControls;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{GroupId, LeaseId, LogTime, OperationId, PartitionId};
 use hashbrown::HashSet;
 
@@ -74,12 +74,12 @@ impl GroupActivity {
 
 #[derive(Debug, Default)]
 pub(super) struct Controls {
-    groups: SortedMap<GroupId, GroupActivity>,
+    groups: BTreeMap<GroupId, GroupActivity>,
     /// When each closed list is checked again, by group and by time.
-    check_of: SortedMap<GroupId, LogTime>,
-    checks: SortedSet<(LogTime, GroupId)>,
+    check_of: BTreeMap<GroupId, LogTime>,
+    checks: BTreeSet<(LogTime, GroupId)>,
     /// Groups whose list was reopened, and whose long polls have not been served yet.
-    reopened: SortedSet<GroupId>,
+    reopened: BTreeSet<GroupId>,
 }
 
 fn has_controls(state: &State) -> bool {
@@ -267,7 +267,7 @@ impl Dispatcher {
         });
         let mut polls: Vec<_> =
             polls.filter(|(_, partition)| self.ready.is_listed(*partition, group)).collect();
-        polls.shared_sort_by_key(|poll| Reverse(*poll));
+        polls.sort_by_key(|poll| Reverse(*poll));
         polls
     }
 
@@ -282,7 +282,7 @@ impl Dispatcher {
         if groups.is_empty() {
             return Err(Rejection::NotDelivered);
         }
-        groups.shared_sort();
+        groups.sort();
         groups.dedup();
         groups.into_iter().try_fold(false, |is_limited, group| Ok(self.start(cx, group)? || is_limited))
     }

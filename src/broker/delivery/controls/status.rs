@@ -2,13 +2,13 @@
 //!
 //! A [`Diagnosis`] explains why a group is, or is not, making progress in one partition.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{Attribute, FailureHistory, Gate, GroupControls, Key, Owner};
 use comb_storage::format::delta::CursorState;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{
     DEFAULT_PARTITION, GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, WallTime,
 };
@@ -343,7 +343,7 @@ pub struct ListControlled {
     queue: Option<String>,
     last_controls: Option<Key>,
     last_history: Option<Key>,
-    groups: SortedMap<GroupName, Holdups>,
+    groups: BTreeMap<GroupName, Holdups>,
 }
 
 /// Returns the next `ROWS_PER_STEP` attributes of type `A` after the key `last`, and advances `last`.
@@ -367,7 +367,7 @@ impl ListControlled {
 }
 
 impl Task for ListControlled {
-    type Output = SortedMap<GroupName, Holdups>;
+    type Output = BTreeMap<GroupName, Holdups>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 

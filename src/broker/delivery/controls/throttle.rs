@@ -1,7 +1,8 @@
 //! Decides whether the pause and limits of one consumer group allow a delivery, or the start of delivered work.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_storage::format::attribute::{GroupControls, Owner, RateUsed};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{GroupId, LogTime, PartitionId};
 
 use super::rate::RateLimit;
@@ -28,8 +29,8 @@ pub(super) struct Throttle {
     /// new leader initializes it from the record of the delivery limiter.
     start_rate: Option<RateLimit>,
     /// The expiry time of each leased partition. It is maintained only while the group has a concurrency limit.
-    leases: SortedMap<PartitionId, LogTime>,
-    lease_ends: SortedSet<(LogTime, PartitionId)>,
+    leases: BTreeMap<PartitionId, LogTime>,
+    lease_ends: BTreeSet<(LogTime, PartitionId)>,
 }
 
 impl Throttle {

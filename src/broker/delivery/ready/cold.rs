@@ -9,8 +9,9 @@
 //! all stored partitions with unread messages join a round, including those that are in memory and have a timer. Only
 //! an evaluation takes a partition out of the rounds, so a timer that was set under the old option cannot delay it.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::table::IdSet;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, LogTime, PartitionId};
 use smallvec::SmallVec;
 
@@ -50,7 +51,7 @@ pub(super) struct ColdList {
     current: ColdRound,
     next: ColdRound,
     /// The cold partitions that are not claimable yet, by the time at which to evaluate them again.
-    later: SortedMap<LogTime, IdSet>,
+    later: BTreeMap<LogTime, IdSet>,
     /// Partitions that were loaded for the next pops and are listed. They are not evicted.
     ahead: IdSet,
     /// The last partition of the current round whose load has been requested.

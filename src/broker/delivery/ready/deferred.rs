@@ -10,10 +10,10 @@
 //! There is at most one scan per group, and there are at most two fan-out entries per partition, regardless of the
 //! number of groups.
 
+use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use comb_storage::format::table::IdSet;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, PartitionId, QueueId};
 use smallvec::SmallVec;
 
@@ -76,11 +76,11 @@ struct GroupScan {
 /// to `round_end`, and those entries are then discarded.
 #[derive(Debug, Default)]
 struct FanOut {
-    changes: SortedMap<u64, PartitionId>,
+    changes: BTreeMap<u64, PartitionId>,
     /// The number of each partition's newest entry in `changes`.
-    newest: SortedMap<PartitionId, u64>,
+    newest: BTreeMap<PartitionId, u64>,
     /// The number of the last entry in `changes` that each consumer group has evaluated.
-    seen: SortedMap<GroupId, u64>,
+    seen: BTreeMap<GroupId, u64>,
     round_end: u64,
     /// The consumer groups that remain in this round. They are taken from the end.
     round: Vec<GroupId>,
@@ -116,8 +116,8 @@ impl FanOut {
 /// The scans, fan-outs and list deletions that are in progress.
 #[derive(Debug, Default)]
 pub(super) struct DeferredWork {
-    scans: SortedMap<GroupId, GroupScan>,
-    fan_outs: SortedMap<QueueId, FanOut>,
+    scans: BTreeMap<GroupId, GroupScan>,
+    fan_outs: BTreeMap<QueueId, FanOut>,
     /// Lists of deleted groups that are being freed.
     discarded: Vec<ReadyList>,
     /// This field and the next two record what was advanced last, so that groups and queues take turns.
@@ -177,7 +177,7 @@ pub(super) fn spend(units: &mut usize) -> bool {
 }
 
 /// Advances `last` to the next key of the map, wrapping around at the end, and returns that key.
-fn rotate<K: Ord + Copy, V>(map: &SortedMap<K, V>, last: &mut K) -> Option<K> {
+fn rotate<K: Ord + Copy, V>(map: &BTreeMap<K, V>, last: &mut K) -> Option<K> {
     let first = map.first_key_value()?;
     *last = *map.range((Excluded(*last), Unbounded)).next().unwrap_or(first).0;
     Some(*last)

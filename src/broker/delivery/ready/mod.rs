@@ -19,10 +19,9 @@ mod list;
 mod views;
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 
 use comb_storage::index::Lookup;
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 use hashbrown::HashMap;
 use smallvec::SmallVec;
@@ -130,12 +129,12 @@ pub(crate) fn evaluate(state: &State, now: LogTime, partition: PartitionId, grou
 #[derive(Debug, Default)]
 pub(crate) struct ReadyLists {
     /// The tables of groups and queues are sorted, because a hash table moves all its entries in the step in which it grows.
-    lists: SortedMap<GroupId, ReadyList>,
+    lists: BTreeMap<GroupId, ReadyList>,
     /// The earliest timer of each group's list.
-    timers: SortedSet<(LogTime, GroupId)>,
+    timers: BTreeSet<(LogTime, GroupId)>,
     deferred: DeferredWork,
     /// The groups whose oldest waiting partition must be loaded from disk before it can be listed.
-    unfilled: SortedSet<GroupId>,
+    unfilled: BTreeSet<GroupId>,
     last_position: u64,
     kept: super::remote::KeptPositions,
     /// The total number of entries in all lists, including timers and pending lookups.
@@ -464,7 +463,7 @@ impl Dispatcher {
     ) {
         let mut touched = std::mem::take(&mut cx.state.touched);
         let mut units = SLICE;
-        let mut fanned_out = SortedSet::new();
+        let mut fanned_out = BTreeSet::new();
         for touched in touched.drain(..) {
             match touched {
                 Touched::Cursor(partition, group) => {
@@ -511,7 +510,7 @@ impl Dispatcher {
         keeper: &mut EvidenceKeeper,
         partition: PartitionId,
         units: &mut usize,
-        fanned_out: &mut SortedSet<QueueId>,
+        fanned_out: &mut BTreeSet<QueueId>,
     ) {
         let Some(known) = cx.state.resident(partition) else { return };
         if known.dead_letters_of().is_some() {

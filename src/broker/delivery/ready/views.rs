@@ -7,9 +7,9 @@
 //! Views are derived from the state and are never stored. The first pop builds a view over several steps, and the view
 //! is dropped with its last member.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{GroupId, LogTime, QueueId};
 use smallvec::SmallVec;
 
@@ -71,14 +71,14 @@ struct DiscoveryView {
     /// position applies to every queue, even if a later pop continues the work.
     building: Option<(Arc<Pop>, QueueId)>,
     /// Matching queues that were created or changed since the last pop.
-    changed: SortedSet<QueueId>,
+    changed: BTreeSet<QueueId>,
     /// The member groups, each with its conflation flag, so that the conflating ones sort last.
-    members: SortedSet<(bool, GroupId)>,
+    members: BTreeSet<(bool, GroupId)>,
     /// The member groups whose ready lists may be out of date because of deferred work.
-    behind: SortedSet<GroupId>,
-    fronts: SortedSet<(u64, GroupId)>,
-    timers: SortedSet<(LogTime, GroupId)>,
-    unknown: SortedSet<GroupId>,
+    behind: BTreeSet<GroupId>,
+    fronts: BTreeSet<(u64, GroupId)>,
+    timers: BTreeSet<(LogTime, GroupId)>,
+    unknown: BTreeSet<GroupId>,
     claimable: usize,
     holders: usize,
     delivered: RateCounter,
@@ -86,7 +86,7 @@ struct DiscoveryView {
 }
 
 /// Replaces one optional element of a set with another.
-pub(super) fn replace<T: Ord>(set: &mut SortedSet<T>, old: Option<T>, new: Option<T>) {
+pub(super) fn replace<T: Ord>(set: &mut BTreeSet<T>, old: Option<T>, new: Option<T>) {
     if old != new {
         if let Some(old) = old {
             set.remove(&old);
@@ -108,9 +108,9 @@ impl DiscoveryView {
 /// All views of discovery pops, indexed by id, by filter and by member group.
 #[derive(Debug, Default)]
 pub(crate) struct DiscoveryViews {
-    by_id: SortedMap<ViewId, DiscoveryView>,
-    by_filter: SortedMap<Labels, SortedMap<Arc<str>, ViewId>>,
-    members: SortedMap<GroupId, ViewMember>,
+    by_id: BTreeMap<ViewId, DiscoveryView>,
+    by_filter: BTreeMap<Labels, BTreeMap<Arc<str>, ViewId>>,
+    members: BTreeMap<GroupId, ViewMember>,
     last_id: ViewId,
 }
 
@@ -358,7 +358,7 @@ impl Dispatcher {
         let selected = oldest.chain(unknown).chain(policies).chain(contracted.flatten());
         let mut groups: PopGroups =
             selected.filter_map(|group| Some((cx.state.groups().get(group)?.queue, *group))).collect();
-        groups.shared_sort();
+        groups.sort();
         groups.dedup();
         groups
     }

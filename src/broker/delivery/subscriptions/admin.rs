@@ -1,10 +1,10 @@
 //! Lets an operator count and delete subscriptions.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{Key, Subscriber};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::WallTime;
 
 use super::{RECORDS_PER_STEP, TableUsage};
@@ -54,17 +54,17 @@ impl Selection {
 /// Counts the selected subscriptions of each group, and finds their last use.
 pub struct CountSubscriptions {
     selection: Selection,
-    groups: SortedMap<Arc<str>, (TableUsage, WallTime)>,
+    groups: BTreeMap<Arc<str>, (TableUsage, WallTime)>,
 }
 
 impl CountSubscriptions {
     pub fn new(selection: Selection) -> CountSubscriptions {
-        CountSubscriptions { selection, groups: SortedMap::new() }
+        CountSubscriptions { selection, groups: BTreeMap::new() }
     }
 }
 
 impl Task for CountSubscriptions {
-    type Output = SortedMap<Arc<str>, (TableUsage, WallTime)>;
+    type Output = BTreeMap<Arc<str>, (TableUsage, WallTime)>;
     type Uses<'a> = ();
     const READ_ONLY: bool = true;
 

@@ -2,11 +2,11 @@
 //!
 //! A subscription is abandoned if no pop has used it for a fixed time and no existing queue keeps messages for it.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use comb_storage::format::attribute::{Key, Subscriber};
 use comb_storage::format::subscription::Subscription;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{LogTime, QueueId};
 
 use super::{DELETED_QUEUE_GROUPS_MAX, RECORDS_PER_STEP, SUBSCRIPTIONS_MAX, TableUsage};
@@ -40,7 +40,7 @@ struct ExpiryPass {
     /// The first queue that was created during the pass and has not been visited.
     next_new: QueueId,
     /// The subscriptions that apply to the visited queues.
-    in_effect: SortedSet<Subscription>,
+    in_effect: BTreeSet<Subscription>,
     after: Bound<Key>,
 }
 
@@ -93,7 +93,7 @@ impl Feature for SubscriptionExpiry {
             self.pass = is_crowded(cx.state).then(|| ExpiryPass {
                 below: usize::MAX,
                 next_new: cx.state.next_queue(),
-                in_effect: SortedSet::new(),
+                in_effect: BTreeSet::new(),
                 after: Bound::Unbounded,
             });
         }

@@ -21,7 +21,6 @@ pub(crate) mod expiry;
 use comb_storage::format::attribute::{FormerName, Subscriber};
 use comb_storage::format::delta::{Delta, StartPolicy};
 use comb_storage::format::subscription::{Subscription, Wanted, group_hash};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{QueueId, WallTime};
 
 use super::Dispatcher;
@@ -200,7 +199,7 @@ pub(crate) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<()
         .map(|group| (group.start == StartPolicy::All, group.id, key(&group.name), group.name.clone()))
         .filter(|(_, _, key, _)| cx.state.attributes().get::<Subscriber>(*key).is_none())
         .collect();
-    missing.shared_sort(); // the log must not depend on hash order
+    missing.sort(); // the log must not depend on hash order
     let (name, count) = (queue.name.clone(), missing.len());
     for (done, (starts_at_first, _, key, group)) in missing.into_iter().enumerate() {
         if TableUsage::of(cx.state).deleted_queues

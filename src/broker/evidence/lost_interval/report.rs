@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{LostInterval, PeriodPhase};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{GroupId, OperationId, WallTime};
 
 use super::count::UndeliveredCount;
@@ -107,7 +106,7 @@ fn held_groups(cx: &Staging<'_>, query: &ContractQuery) -> Vec<HeldGroup> {
         })
     };
     let mut groups: Vec<HeldGroup> = state.ledger().contracts.keys().filter_map(describe).collect();
-    groups.shared_sort_by_key(|group| group.id);
+    groups.sort_by_key(|group| group.id);
     groups
 }
 

@@ -21,7 +21,6 @@ use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use comb_storage::index::{Lookup, Run};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{GroupId, Offset, PartitionId, QUEUE_MODE_GROUP, QueueId, WallTime};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
@@ -159,7 +158,7 @@ pub struct BrowseWork {
     /// Messages that are still to be passed over, and to be taken.
     left: (u64, u64),
     /// Names of groups that were seen to read.
-    groups: SortedSet<Arc<str>>,
+    groups: BTreeSet<Arc<str>>,
     standings: HashMap<PartitionId, Arc<Standing>>,
     lookups: u64,
     bytes: u64,

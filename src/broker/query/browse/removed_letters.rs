@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use comb_storage::engine::Machine;
 use comb_storage::index::IdQuery;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{DeadLetterId, GroupId, IdHash, LogTime, MessageId, Offset, WallTime};
 
 use crate::protocol::step::{Interrupt, Wait};
@@ -136,8 +135,7 @@ impl Suspect {
             });
         }
         Wait::for_lookups(asked)?;
-        removed
-            .shared_sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
+        removed.sort_by_key(|letter| (letter.failed.is_none(), letter.failed, Arc::clone(&letter.group)));
         Ok(removed)
     }
 }

@@ -3,9 +3,10 @@
 //! The hash indexes are keyed by partition and id, so a search by id probes them once per partition. It reads only the
 //! partitions and index files that the filters name. A message that retention has removed is found in its dead letter.
 
+use std::collections::BTreeSet;
+
 use comb_storage::format::attribute::Audience;
 use comb_storage::index::{IdQuery, Lookup};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{IdHash, Offset, PartitionId, QueueId, WallTime};
 
 use super::BrowseQuery;
@@ -56,7 +57,7 @@ pub struct SearchStage {
     queues: Option<Vec<QueueId>>,
     letters: Walk,
     /// The first dead letters with the id, from the starting position on.
-    dead: SortedSet<(QueueId, PartitionId, Offset)>,
+    dead: BTreeSet<(QueueId, PartitionId, Offset)>,
     steps: u32,
     bytes: u64,
     stage: Stage,
@@ -128,7 +129,7 @@ impl SearchStage {
         }
         self.load(cx)?;
         let Some(partition) = cx.state.loaded(id) else { return Ok(None) };
-        let segments: SortedSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
+        let segments: BTreeSet<_> = partition.spans.from(offset).map(|span| span.segment()).collect();
         asked.retain(|lookup| lookup.segment().is_none_or(|segment| segments.contains(&segment)));
         Wait::for_lookups(asked)?;
         Ok(find(offset.max(partition.start), &mut Vec::new()).into_iter().chain(dead).min())

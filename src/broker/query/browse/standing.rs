@@ -13,7 +13,6 @@ use std::sync::Arc;
 use comb_storage::format::attribute::{DroppedUntil, Owner};
 use comb_storage::format::delta::StartPolicy;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{DeadLetterId, Offset, PartitionId, QUEUE_MODE_GROUP, WallTime};
 
 use super::removed_letters::last_removal;
@@ -231,8 +230,8 @@ pub(super) fn standing_of(
             standing.readers.push(Reader { group, next: cursor.next, lease, start, is_conflating });
         }
     }
-    standing.readers.shared_sort_by(|one, other| one.group.cmp(&other.group));
-    standing.unresolved.shared_sort_by_key(|message| (message.offset, message.operation));
+    standing.readers.sort_by(|one, other| one.group.cmp(&other.group));
+    standing.unresolved.sort_by_key(|message| (message.offset, message.operation));
     Ok(standing)
 }
 

@@ -13,12 +13,12 @@ pub(crate) mod list;
 pub(super) mod reasons;
 mod stored;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::reason;
 use comb_storage::format::table::{END, RowKey};
 use comb_storage::index::IdQuery;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
@@ -74,7 +74,7 @@ pub struct Walk {
     /// Partitions of copies that are still to be searched for the transaction id, each below an offset.
     unsearched: Vec<(PartitionId, Offset)>,
     /// The letters that were looked up by an id, in ascending order. Nothing: any letter may match.
-    named: Option<SortedSet<LetterKey>>,
+    named: Option<BTreeSet<LetterKey>>,
     /// There are no more.
     over: bool,
     /// The units of all its steps.
@@ -187,7 +187,7 @@ fn begin_walk(state: &State, walk: &mut Walk) {
             (None, Some(queue)) => state.queue_named(queue).map(|queue| queue.id),
             (None, None) => None,
         };
-        walk.named = Some(SortedSet::new());
+        walk.named = Some(BTreeSet::new());
         if queue.is_some() || (filter.place.is_none() && filter.queue.is_none()) {
             let groups = state.groups_with_letters(queue);
             walk.unsearched =

@@ -4,7 +4,6 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use comb_storage::format::table::{FIRST_LETTER, IdSet, RowKey};
-use comb_storage::sorted::SharedSort as _;
 
 use super::{LetterFilter, Walk};
 use crate::protocol::step::Wait;
@@ -85,6 +84,6 @@ pub(super) fn merge_stored(
     }
     let has_more = oldest > range.start && rest.next().is_some();
     keys.retain(|key| !has_more || *key >= oldest);
-    keys.shared_sort_by(|one, other| other.cmp(one));
+    keys.sort_by(|one, other| other.cmp(one));
     Ok(has_more)
 }

@@ -15,11 +15,11 @@
 //!
 //! `Waiting` never responds to a fetch. It wakes the fetch with its `FetchWork`, or with `()` if its client has left.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use comb_storage::format::attribute::{FirstOffset, Owner};
 use comb_storage::index::Lookup;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{LogTime, Offset, PartitionId, QueueId};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
@@ -170,13 +170,13 @@ struct Waiter {
 }
 
 /// Who waits, by partition.
-type Names = HashMap<SmolStr, SortedSet<PopTicket>>;
+type Names = HashMap<SmolStr, BTreeSet<PopTicket>>;
 
 /// The fetches that wait.
 #[derive(Debug, Default)]
 pub struct Waiting {
     fetches: HashMap<PopTicket, Waiter>,
-    due: SortedSet<(LogTime, PopTicket)>,
+    due: BTreeSet<(LogTime, PopTicket)>,
     queues: HashMap<QueueId, Names>,
     entries: usize,
 }
@@ -343,7 +343,7 @@ impl Waiting {
         if !cx.state.queues().contains_key(&queue)
             && let Some(names) = self.queues.get(&queue)
         {
-            let woken: SortedSet<PopTicket> = names.values().flatten().copied().collect();
+            let woken: BTreeSet<PopTicket> = names.values().flatten().copied().collect();
             woken.into_iter().for_each(|ticket| self.resume(cx, ticket, true));
         }
     }

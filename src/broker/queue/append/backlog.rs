@@ -4,10 +4,10 @@
 //! the request itself acknowledges, and compares the sum with the limit. Duplicates are subtracted only if the request
 //! would otherwise be rejected, because finding them takes time.
 
+use std::collections::BTreeMap;
 use std::ops::Add;
 
 use comb_storage::problems::Code;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{BacklogLimit, Offset, QueueId};
 
 use super::plan::plan_all;
@@ -78,10 +78,10 @@ pub(super) fn admit_backlog(
     moved: impl IntoIterator<Item = (CursorKey, Offset)>,
     are_timers: bool,
 ) -> Result<Option<Reservation>, Interrupt> {
-    let mut by_queue: SortedMap<&str, Vec<&PushGroup>> = SortedMap::new();
+    let mut by_queue: BTreeMap<&str, Vec<&PushGroup>> = BTreeMap::new();
     batches.iter().for_each(|batch| by_queue.entry(&batch.queue).or_default().push(batch));
-    let (moved, mut budget): (SortedMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
-    let mut admitted = SortedMap::new();
+    let (moved, mut budget): (BTreeMap<CursorKey, Offset>, _) = (moved.into_iter().collect(), STEP_BUDGET);
+    let mut admitted = BTreeMap::new();
     for (name, batches) in by_queue {
         let queue = cx.state.queue_named(name).map(|queue| queue.id);
         let limit = limit_of(cx, name);

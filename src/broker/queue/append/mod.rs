@@ -29,7 +29,8 @@ mod quotas;
 pub(crate) mod reserved;
 pub(super) mod stage;
 
-use comb_storage::sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use comb_storage::types::{DEFAULT_PARTITION, MessageId};
 
 use self::admission::{AppendAdmission, AppendOrigin};
@@ -77,7 +78,7 @@ pub(crate) fn need_partitions<'a>(
     cx: &Staging<'_>,
     batches: impl IntoIterator<Item = &'a PushGroup>,
 ) -> Result<(), Wait> {
-    let mut others = SortedSet::new();
+    let mut others = BTreeSet::new();
     // Without partition tables, `need_named` does not run this iterator.
     let own = cx.state.need_named(batches.into_iter().map(|batch| {
         if batch.partition.starts_with(DEFAULT_PARTITION)

@@ -9,8 +9,9 @@
 pub(crate) mod progress;
 pub(crate) mod search;
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::delta::{Cause, CursorState};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, IdHash, MessageId, Offset};
 use hashbrown::HashMap;
 
@@ -166,7 +167,7 @@ impl CopyMessages {
         }
         let passed = new.batches.iter().zip(&new.terms).map(|(batch, terms)| passed_by(cx, batch, terms));
         let passed = passed.collect::<Result<Vec<_>, _>>()?;
-        let cursors = passed.iter().map(SortedMap::len).sum::<usize>() as u64;
+        let cursors = passed.iter().map(BTreeMap::len).sum::<usize>() as u64;
         let mut record_bytes = cursors * DELTA_BYTES;
         for group in new.terms.iter().flatten().filter_map(|terms| terms.recipient.as_ref()) {
             cx.state.check_group_name(&self.queue, group)?;
@@ -236,10 +237,10 @@ fn passed_by(
     cx: &Staging<'_>,
     batch: &PushGroup,
     terms: &[&CopyTerms],
-) -> Result<SortedMap<GroupId, u64>, Interrupt> {
+) -> Result<BTreeMap<GroupId, u64>, Interrupt> {
     let queue = cx.state.queue_named(&batch.queue);
     let partition = queue.and_then(|queue| cx.state.loaded(cx.state.loaded_named(queue, &batch.partition)?));
-    let mut passed = SortedMap::new();
+    let mut passed = BTreeMap::new();
     for (position, name) in
         (0..).zip(terms).flat_map(|(at, it)| it.finished_by.iter().map(move |name| (at, name)))
     {

@@ -4,7 +4,8 @@
 //! queue has now, and then by the two new ones. Only the last two extensions are the effect of the change. The position
 //! is saved across index lookups, so no run is read twice.
 
-use comb_storage::sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use comb_storage::types::{LogTime, Offset, QueueId, QueueOptions};
 
 use super::sizes::Measurement;
@@ -22,9 +23,9 @@ const SECONDS_MAX: u64 = 5;
 #[derive(Debug, Default)]
 pub struct Forecast {
     /// The queues that lose messages.
-    pub messages: SortedMap<QueueId, u64>,
+    pub messages: BTreeMap<QueueId, u64>,
     /// Those among their messages that some group has not finished.
-    pub unread: SortedMap<QueueId, u64>,
+    pub unread: BTreeMap<QueueId, u64>,
     pub is_complete: bool,
 }
 

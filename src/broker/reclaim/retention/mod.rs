@@ -23,7 +23,7 @@ pub(crate) mod on_demand;
 mod settled;
 mod sizes;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use comb_storage::format::attribute::Owner;
 use comb_storage::format::delta::Delta;
@@ -31,7 +31,6 @@ use comb_storage::format::table::Ages;
 use comb_storage::index::Lookup;
 use comb_storage::meters::Event;
 use comb_storage::problems::Code;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use hashbrown::{HashMap, HashSet};
 use smallvec::SmallVec;
@@ -132,7 +131,7 @@ pub struct Retention {
     /// When an empty partition has to be looked at, as far as this sweep came.
     next_empty: Option<LogTime>,
     /// What this sweep took, by queue.
-    taken: SortedMap<QueueId, Expired>,
+    taken: BTreeMap<QueueId, Expired>,
     /// Empty partitions that this step removes.
     idle: Vec<PartitionId>,
     hurry: Hurry,

@@ -4,9 +4,8 @@
 //! It reads no index file. A span whose rows are not in memory counts at its first time, so an error always keeps more:
 //! up to the queue's messages in one segment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{LogTime, Offset, QueueId};
 
 use super::{PAUSE_PER_PARTITION_US, RUNS_PER_LOOK, RUNS_PER_UNIT, UNITS_PER_STEP};
@@ -127,7 +126,7 @@ impl Measurement {
 /// Measures the queues that have a size limit, one after another, and pauses in proportion to the work.
 #[derive(Debug, Default)]
 pub(super) struct Sizes {
-    queues: SortedSet<QueueId>,
+    queues: BTreeSet<QueueId>,
     current: Option<(QueueId, Measurement)>,
     is_waiting: bool,
     units: usize,
@@ -135,7 +134,7 @@ pub(super) struct Sizes {
 }
 
 impl Sizes {
-    pub(super) fn of(queues: SortedSet<QueueId>) -> Sizes {
+    pub(super) fn of(queues: BTreeSet<QueueId>) -> Sizes {
         Sizes { queues, ..Sizes::default() }
     }
 

@@ -14,14 +14,13 @@
 
 mod short_steps;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use comb_storage::engine::{Engine, HeldChunks, Machine, Need};
 use comb_storage::index::Lookup;
 use comb_storage::io::{Ring, Unavailable};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{LogTime, Offset, PartitionId, Seq};
 use hashbrown::HashMap;
 use tokio::sync::mpsc;
@@ -778,7 +777,7 @@ impl<R: Ring> Storage<R> {
         self.tasks.close();
         let suspended = self.blocked.drain(..).chain(self.yielded.drain(..)).chain(self.resumed.drain(..));
         let suspended = suspended.chain(self.pending.drain());
-        let started: SortedMap<_, _> =
+        let started: BTreeMap<_, _> =
             suspended.map(|active| (active.caller, active.entry)).chain(self.parked.drain()).collect();
         let queued = std::iter::from_fn(|| self.tasks.take());
         let unfinished =

@@ -5,10 +5,10 @@
 //! A rejection therefore names the group without visiting partitions.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::index::Lookup;
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::PartitionId;
 use smallvec::SmallVec;
 
@@ -25,12 +25,12 @@ pub(super) type Slowest = Arc<[Consumer]>;
 
 #[derive(Debug, Default)]
 pub(super) struct Holders {
-    slowest: SortedMap<Slowest, Size>,
+    slowest: BTreeMap<Slowest, Size>,
     /// The lag of each group in the partitions where another one is slower.
-    ahead: SortedMap<Consumer, Size>,
+    ahead: BTreeMap<Consumer, Size>,
 }
 
-fn release<K: Ord>(charges: &mut SortedMap<K, Size>, key: &K, amount: Size) {
+fn release<K: Ord>(charges: &mut BTreeMap<K, Size>, key: &K, amount: Size) {
     if let Some(size) = charges.get_mut(key) {
         *size = *size - amount;
         if size.messages == 0 {
@@ -62,7 +62,7 @@ impl Holders {
             }
         }
         window.ahead = ahead.into();
-        groups.shared_sort();
+        groups.sort();
         let known = self.slowest.get_key_value(groups.as_slice()).map(|(known, _)| Arc::clone(known));
         let slowest = known.unwrap_or_else(|| groups.as_slice().into());
         let size = self.slowest.entry(Arc::clone(&slowest)).or_default();
@@ -83,7 +83,7 @@ impl Holders {
     pub(super) fn largest(
         &self,
         state: &State,
-        mut held: SortedMap<Consumer, u64>,
+        mut held: BTreeMap<Consumer, u64>,
         amount: impl Fn(Size) -> u64,
     ) -> Option<Arc<str>> {
         for (groups, size) in self.slowest.iter().take(SETS_MAX) {

@@ -6,6 +6,7 @@
 mod holders;
 mod window;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Add, Sub};
 use std::sync::{Arc, Weak};
 
@@ -13,7 +14,6 @@ use comb_storage::format::delta::{Cause, Delta};
 use comb_storage::format::run::RUN_HEADER_BYTES;
 use comb_storage::format::table::IdSet;
 use comb_storage::index::Lookup;
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{LogTime, Offset, PartitionId, QueueId};
 
 use self::holders::Holders;
@@ -71,7 +71,7 @@ impl Sub for Size {
 }
 
 /// The capacity, by queue name, that an admitted push holds until this is dropped.
-pub(crate) type Reservation = Arc<SortedMap<String, Size>>;
+pub(crate) type Reservation = Arc<BTreeMap<String, Size>>;
 
 /// The backlog of one queue.
 #[derive(Debug, Default)]
@@ -79,7 +79,7 @@ struct Backlog {
     total: Size,
     holders: Holders,
     /// Partitions with a backlog.
-    windows: SortedMap<PartitionId, Window>,
+    windows: BTreeMap<PartitionId, Window>,
     stale: IdSet,
     /// Otherwise every partition is stale.
     is_scanned: bool,
@@ -203,8 +203,8 @@ impl Backlog {
     }
 
     /// How much the backlog shrinks if these cursors move.
-    fn freed_by(&self, state: &State, queue: &Queue, moved: &SortedMap<CursorKey, Offset>) -> Size {
-        let partitions: SortedSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
+    fn freed_by(&self, state: &State, queue: &Queue, moved: &BTreeMap<CursorKey, Offset>) -> Size {
+        let partitions: BTreeSet<PartitionId> = moved.keys().map(|(partition, _)| *partition).collect();
         let freed = partitions.iter().filter_map(|id| {
             let (window, partition) = (self.windows.get(id)?, state.loaded(*id)?);
             let positions = state.consumers(queue).map(|consumer| {
@@ -222,10 +222,10 @@ impl Backlog {
 pub(crate) struct Backlogs {
     /// Whether any queue has had a limit since the start.
     pub(crate) has_limits: bool,
-    queues: SortedMap<QueueId, Backlog>,
-    reservations: Vec<Weak<SortedMap<String, Size>>>,
+    queues: BTreeMap<QueueId, Backlog>,
+    reservations: Vec<Weak<BTreeMap<String, Size>>>,
     /// The size of the due timers that wait for capacity, by queue name.
-    due_timers: SortedMap<Arc<str>, Size>,
+    due_timers: BTreeMap<Arc<str>, Size>,
 }
 
 impl Backlogs {
@@ -234,7 +234,7 @@ impl Backlogs {
         &mut self,
         state: &mut State,
         queue: QueueId,
-        moved: &SortedMap<CursorKey, Offset>,
+        moved: &BTreeMap<CursorKey, Offset>,
         budget: &mut usize,
     ) -> Result<(Size, Size), Wait> {
         let backlog = self.queues.entry(queue).or_default();
@@ -256,7 +256,7 @@ impl Backlogs {
     }
 
     /// Counts admitted messages until the reservation is dropped.
-    pub(crate) fn reserve(&mut self, admitted: SortedMap<String, Size>) -> Option<Reservation> {
+    pub(crate) fn reserve(&mut self, admitted: BTreeMap<String, Size>) -> Option<Reservation> {
         let reservation = (!admitted.is_empty()).then(|| Arc::new(admitted));
         self.reservations.extend(reservation.as_ref().map(Arc::downgrade));
         reservation

@@ -1,11 +1,11 @@
 //! Checks the growth that a request asks for against the quotas of its teams.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use comb_storage::format::attribute::{ByQuota, Quota};
 use comb_storage::format::row::Space;
-use comb_storage::sorted::SortedMap;
 use smallvec::SmallVec;
 
 use super::{ActivePolicy, PolicyId, PolicyIds, owner_of};
@@ -122,7 +122,7 @@ impl Staging<'_> {
         if self.policies.is_empty() {
             return Ok(());
         }
-        let mut sums: SortedMap<(PolicyId, Quota), (u64, u64)> = SortedMap::new();
+        let mut sums: BTreeMap<(PolicyId, Quota), (u64, u64)> = BTreeMap::new();
         for (key, bytes) in writes {
             let Some((quota, name)) = owner_of(space, key) else { continue };
             for team in self.policies.matching(name) {

@@ -10,6 +10,7 @@ pub(crate) mod admission;
 
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -18,7 +19,6 @@ use comb_storage::format::delta::Delta;
 use comb_storage::format::row::Space;
 use comb_storage::format::timer;
 use comb_storage::meters::PolicyReport;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{BacklogLimit, LogTime, Offset, PartitionId, QueueId, QueueOptions};
 use smallvec::SmallVec;
 
@@ -55,13 +55,13 @@ impl Rule {
 }
 
 /// The forced options of one queue, each with the rule that decides it.
-pub(crate) struct Forcing<'a>(SortedMap<&'static str, (&'static Field, &'a Rule)>);
+pub(crate) struct Forcing<'a>(BTreeMap<&'static str, (&'static Field, &'a Rule)>);
 
 impl<'a> Forcing<'a> {
     pub(crate) fn new(rules: impl Iterator<Item = &'a Rule>, queue: &str) -> Forcing<'a> {
         let mut rules: Vec<_> = rules.filter(|rule| rule.scope.contains(queue)).collect();
-        rules.shared_sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
-        let mut fields = SortedMap::new();
+        rules.sort_by_key(|rule| (Reverse(rule.policy.priority), &rule.policy.name));
+        let mut fields = BTreeMap::new();
         for rule in rules {
             for field in rule.forced.fields() {
                 fields.entry(field.name).or_insert((field, rule));
@@ -164,11 +164,11 @@ struct Member {
 
 #[derive(Default)]
 pub(crate) struct Policies {
-    policies: SortedMap<PolicyId, ActivePolicy>,
-    members: SortedMap<QueueId, Member>,
+    policies: BTreeMap<PolicyId, ActivePolicy>,
+    members: BTreeMap<QueueId, Member>,
     /// Queues whose stored options may differ from the forced ones.
-    pub(crate) unenforced: SortedSet<QueueId>,
-    to_measure: SortedSet<QueueId>,
+    pub(crate) unenforced: BTreeSet<QueueId>,
+    to_measure: BTreeSet<QueueId>,
     measurement: Option<Measurement>,
 }
 
@@ -246,8 +246,8 @@ impl Policies {
         });
     }
 
-    fn contracts(&self, state: &State) -> SortedMap<PolicyId, u64> {
-        let mut counts = SortedMap::new();
+    fn contracts(&self, state: &State) -> BTreeMap<PolicyId, u64> {
+        let mut counts = BTreeMap::new();
         let groups = state.ledger().contracts.keys().filter_map(|group| state.groups().get(group));
         groups
             .flat_map(|group| self.of_queue(group.queue))
@@ -269,7 +269,7 @@ impl Policies {
             PolicyReport { policy, used, is_rejecting, rejections, is_measuring: team.is_measuring() }
         };
         let mut reports: Vec<_> = self.policies.iter().map(report).collect();
-        reports.shared_sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
+        reports.sort_by(|one, other| one.policy.name.cmp(&other.policy.name));
         reports
     }
 
@@ -399,7 +399,7 @@ impl Policies {
             (team.used[Quota::StoredBytes] > team.limit(Quota::StoredBytes)? / 4 * 3 || is_watched)
                 .then_some((id, is_watched))
         });
-        let wanting: SortedMap<_, _> = wanting.collect();
+        let wanting: BTreeMap<_, _> = wanting.collect();
         if wanting.is_empty() {
             return;
         }

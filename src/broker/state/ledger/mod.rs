@@ -23,7 +23,6 @@ use std::sync::Arc;
 
 use comb_storage::format::contract::Contract;
 use comb_storage::format::ledger::{ContractDef, Delivery, LeaseUse, Operation, Place, Settlement};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{
     GroupId, LeaseId, LogTime, Offset, OperationId, PartitionId, QueueId, QueueOptions, WallTime,
 };
@@ -399,7 +398,7 @@ impl Ledger {
     ) -> Vec<Arc<Operation>> {
         let all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
         let mut all: Vec<&Arc<Operation>> = all.map(|(_, operation)| operation).collect();
-        all.shared_sort_by_key(|operation| operation.id);
+        all.sort_by_key(|operation| operation.id);
         all.dedup_by_key(|operation| operation.id);
         all.into_iter().filter(|operation| steps::ends_with(operation, Some(lease))).cloned().collect()
     }

@@ -1,11 +1,11 @@
 //! What the summaries tell the features that would otherwise visit every partition.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use comb_storage::format::delta::StartPolicy;
 use comb_storage::format::envelope::KeyId;
 use comb_storage::format::table::{Ages, IdSet, Summary, Unread, Zone};
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::{GroupId, LogTime, PartitionId, QueueId, WallTime};
 
 use super::BATCH;
@@ -77,8 +77,8 @@ fn top_zones(
     })
 }
 
-fn detailed_zones(summary: &Summary, detail: &Detail) -> SortedSet<PartitionId> {
-    let (mut zones, mut refined) = (SortedSet::new(), 0);
+fn detailed_zones(summary: &Summary, detail: &Detail) -> BTreeSet<PartitionId> {
+    let (mut zones, mut refined) = (BTreeSet::new(), 0);
     for consumer in &detail.oldest {
         let of = selector(summary, Position::Of(*consumer));
         let ages = summary

@@ -1,5 +1,6 @@
 //! Writes changed partitions to a new table. They stay in memory until they are evicted.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use comb_storage::engine::{Rows, TableJob, TableWriter, Written};
@@ -8,7 +9,6 @@ use comb_storage::format::delta::{Cause, CursorDelta, Delta};
 use comb_storage::format::table::{IdSet, PartitionRow};
 use comb_storage::index::Span;
 use comb_storage::meters::Debt;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId};
 
 use super::{BATCH, OpenTable, RETRY_US, Store};
@@ -54,7 +54,7 @@ enum Obstacle {
 pub(super) struct Flush {
     pass: Option<Pass>,
     /// The failing partitions of each queue that the pass has kept in memory.
-    failing: SortedMap<QueueId, usize>,
+    failing: BTreeMap<QueueId, usize>,
     rows: Rows,
     /// The partitions in `rows`, or in the table that is being written, that have not changed since.
     pub(super) live: IdSet,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use comb_storage::engine::{TableJob, TableNews, TableWriter};
 use comb_storage::format::table::IdSet;
 use comb_storage::meters::Debt;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::LogTime;
 
 use super::{OpenTable, RETRY_US, Store};
@@ -102,7 +101,7 @@ impl Store {
         }
         self.release_empty_tables();
         // The largest first, because most searches end there.
-        self.tables.shared_sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
+        self.tables.sort_by_key(|open| std::cmp::Reverse(open.table.file.rows));
         let lost = self.lost_tables();
         if lost != self.merge.lost {
             self.jobs.push(TableJob::Lost(lost.clone()));
@@ -172,7 +171,7 @@ impl Store {
         if let Some(open) = usable.iter().find(|open| open.table.is_degraded()) {
             return vec![*open];
         }
-        usable.shared_sort_by_key(|open| open.live.len());
+        usable.sort_by_key(|open| open.live.len());
         let rows_max = self.merged_rows_max();
         let similar = usable.windows(FAN_IN).find(|tables| {
             let rows: u64 = tables.iter().map(|open| open.live.len()).sum();

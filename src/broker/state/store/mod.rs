@@ -21,6 +21,7 @@ mod residence;
 pub(crate) mod salvage;
 mod summary;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use comb_storage::chunked::ChunkedQueue;
@@ -28,7 +29,6 @@ use comb_storage::engine::tables::Directory;
 use comb_storage::engine::{Table, TableJob};
 use comb_storage::format::index::Filter;
 use comb_storage::format::table::IdSet;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{FileNumber, LogTime, PartitionId, QueueId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -135,7 +135,7 @@ pub(crate) struct Store {
     /// The seed of the hashes of names.
     seed: u64,
     tables: Vec<OpenTable>,
-    queues: SortedMap<QueueId, Stored>,
+    queues: BTreeMap<QueueId, Stored>,
     /// Includes internal partitions.
     pub(crate) changed: IdSet,
     /// Rises when the consumer groups of any queue may have changed.
@@ -155,7 +155,7 @@ pub(crate) struct Store {
     /// Recovery took the spans in earlier segments from the checkpoint.
     pub(super) spans_before: FileNumber,
     /// The messages that those segments had at that checkpoint.
-    sealed: SortedMap<FileNumber, u64>,
+    sealed: BTreeMap<FileNumber, u64>,
     /// Partitions that recovery stored before it had found all their messages.
     incomplete: IdSet,
     /// For the maintenance thread.

@@ -7,6 +7,7 @@
 //! loads and evictions, so a loaded partition looks as if it had always been in memory. In a state without tables,
 //! nothing is loaded or released. Every error is that of an unreadable table.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use comb_storage::format::ledger::Operation;
 use comb_storage::format::record::Record;
 use comb_storage::format::table::{IdSet, LetterRow, PartitionRow, TableFile, is_letter};
 use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode};
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::{FileNumber, LogId, Offset, PartitionId, QueueId, Seq};
 
 use crate::protocol::step::{Wait, Wanted};
@@ -115,7 +115,7 @@ impl TableFiles {
     /// The directory cannot be listed.
     pub fn present(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<TableFiles>> {
         let mut found = copies(fs, layout)?;
-        found.shared_sort_by(|one, other| other.cmp(one));
+        found.sort_by(|one, other| other.cmp(one));
         found.dedup_by_key(|(number, _)| *number);
         let open = |(number, bytes)| {
             TableFiles::new(fs, layout, TableFile { number, bytes, rows: 0 }, IdSet::default())
@@ -225,13 +225,13 @@ pub fn peek_partition(state: &State, id: PartitionId) -> io::Result<Option<(Queu
 
 /// For each segment, the partitions that have messages in it.
 #[derive(Debug)]
-pub struct PartitionsBySegment(SortedMap<FileNumber, IdSet>);
+pub struct PartitionsBySegment(BTreeMap<FileNumber, IdSet>);
 
 impl PartitionsBySegment {
     /// Reads all tables once. Unreadable rows are skipped.
     #[must_use]
     pub fn new(state: &State) -> PartitionsBySegment {
-        let mut all = SortedMap::<FileNumber, IdSet>::new();
+        let mut all = BTreeMap::<FileNumber, IdSet>::new();
         state.all_spans().for_each(|(id, span)| _ = all.entry(span.segment).or_default().insert(id));
         PartitionsBySegment(all)
     }

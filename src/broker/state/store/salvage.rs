@@ -20,7 +20,6 @@ use comb_storage::format::delta::Delta;
 use comb_storage::format::index::{IndexInfo, SpanRow};
 use comb_storage::format::run::{RunForm, RunHeader};
 use comb_storage::index::Place;
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
 
 use crate::state::State;
@@ -55,7 +54,7 @@ struct Clues {
 
 #[derive(Default)]
 struct Survey {
-    lost: SortedMap<PartitionId, Clues>,
+    lost: BTreeMap<PartitionId, Clues>,
     dropped: Vec<RangeInclusive<FileNumber>>,
 }
 
@@ -74,7 +73,7 @@ impl Survey {
             .iter()
             .filter(|(segment, _)| !clues.is_deleted && !self.is_dropped(*segment))
             .collect();
-        kept.shared_sort_by_key(|(_, offsets)| offsets.end);
+        kept.sort_by_key(|(_, offsets)| offsets.end);
         let start =
             kept.iter().rfold(
                 next,

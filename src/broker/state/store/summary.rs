@@ -4,10 +4,11 @@
 //! When a change of the groups makes the sums of a zone unknown, its members become *uncounted*. Walks then visit them
 //! one by one, and each is counted again when it is evicted.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::delta::StartPolicy;
 use comb_storage::format::envelope::KeyId;
 use comb_storage::format::table::{Ages, GroupWork, IdSet, Summary, Unread, Zone};
-use comb_storage::sorted::{SharedSort as _, SortedMap};
 use comb_storage::types::{GroupId, LogTime, Offset, PartitionId, QueueId};
 use smallvec::SmallVec;
 
@@ -90,7 +91,7 @@ fn apply(
     zone.readers.iter_mut().zip(readers).for_each(|(sum, part)| change(sum, part));
 }
 
-fn subtract<K: Ord>(counts: &mut SortedMap<K, u64>, key: K, amount: u64) {
+fn subtract<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, amount: u64) {
     if let Some(count) = counts.get_mut(&key) {
         *count -= amount;
         if *count == 0 {
@@ -184,7 +185,7 @@ impl State {
         let Some(queue) = (!is_current).then(|| self.queues.get(&id)).flatten() else { return };
         let describe = |consumer| Some((self.describe(consumer)?.1, consumer));
         let mut wanted: Vec<_> = self.consumers(queue).filter_map(describe).collect();
-        wanted.shared_sort_by_key(|(_, consumer)| *consumer);
+        wanted.sort_by_key(|(_, consumer)| *consumer);
         let wanted: Vec<_> =
             wanted.into_iter().map(|(start, consumer)| (consumer.id().unwrap_or_default(), start)).collect();
         let Some(stored) = self.store.queues.get_mut(&id) else { return };
@@ -267,7 +268,14 @@ impl Stored {
     }
 
     fn count(&mut self, id: PartitionId, share: &Share) {
-        for zone in self.summary.zones.floor_mut(&id).map(|(_, zone)| zone).into_iter().chain(&mut self.total)
+        for zone in self
+            .summary
+            .zones
+            .range_mut(..=id)
+            .next_back()
+            .map(|(_, zone)| zone)
+            .into_iter()
+            .chain(&mut self.total)
         {
             (zone.counted, zone.spans) = (zone.counted + 1, zone.spans + share.spans);
             apply(zone, [&share.retained, &share.slowest], &share.readers, add_unread);
@@ -298,7 +306,8 @@ impl Stored {
             .iter()
             .for_each(|span| subtract(&mut summary.segments, span.segment(), span.messages()));
         share.keys.iter().for_each(|(key, messages)| subtract(&mut summary.keys, *key, *messages));
-        let (&first, zone) = summary.zones.floor_mut(&id).expect("a stored partition is in a zone");
+        let (&first, zone) =
+            summary.zones.range_mut(..=id).next_back().expect("a stored partition is in a zone");
         zone.members -= 1;
         let is_last = zone.members == 0;
         if !summary.uncounted.remove(id) {

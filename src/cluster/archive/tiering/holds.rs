@@ -1,10 +1,10 @@
 //! Holds: objects with which a copy of a data directory keeps an archive's retention from deleting its segments.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use comb_storage::engine::Objects;
-use comb_storage::sorted::SortedSet;
 use comb_storage::types::LogId;
 use serde::{Deserialize, Serialize};
 
@@ -16,11 +16,11 @@ use crate::archive::store::Store;
 pub(in crate::archive) struct Hold {
     /// The host and the path of the copy when it was made.
     pub(in crate::archive) holder: String,
-    pub(in crate::archive) segments: SortedSet<u64>,
+    pub(in crate::archive) segments: BTreeSet<u64>,
 }
 
 impl Hold {
-    pub(super) fn new(directory: &Path, segments: SortedSet<u64>) -> Hold {
+    pub(super) fn new(directory: &Path, segments: BTreeSet<u64>) -> Hold {
         Hold { holder: Hold::holder(directory), segments }
     }
 

@@ -4,6 +4,7 @@
 //! archive get a hold, because another daemon runs the retention there. The file `TIERING` remembers the holds and the
 //! suspect chunks, so that a restart neither leaves a hold behind nor makes a known corruption look healthy.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use comb_storage::io::Fs;
 use comb_storage::io::volumes::inode;
 use comb_storage::meters::Meters;
 use comb_storage::problems::{Code, Problem};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -51,8 +51,8 @@ struct Memory {
     /// Whether the hold that `combctl restore` has placed may belong to another directory.
     is_copy: bool,
     /// The name of this node's hold in each archive.
-    holds: SortedMap<String, String>,
-    suspects: SortedSet<Spot>,
+    holds: BTreeMap<String, String>,
+    suspects: BTreeSet<Spot>,
 }
 
 /// Records that the hold of a restore belongs to this directory, and not to a later copy of it.
@@ -72,7 +72,7 @@ pub(super) struct Keeper<F> {
     sampled_us: u64,
     memory: Memory,
     /// The archives in which the hold was seen or placed since the last check.
-    held: SortedSet<String>,
+    held: BTreeSet<String>,
     /// The last failure of a hold, and when to try again.
     hold_failure: Option<(String, u64)>,
 }
@@ -90,7 +90,7 @@ impl<F: Fs> Keeper<F> {
             memo::read(&node.fs, &node.layout.root().join(FILE)).unwrap_or_default()
         };
         if ![0, directory].contains(&std::mem::replace(&mut memory.directory, directory)) {
-            (memory.holds, memory.is_copy) = (SortedMap::new(), true);
+            (memory.holds, memory.is_copy) = (BTreeMap::new(), true);
         }
         Keeper {
             offloader: Offloader::new(node.clone(), policy),
@@ -101,7 +101,7 @@ impl<F: Fs> Keeper<F> {
             interval_us,
             checked: None,
             memory,
-            held: SortedSet::new(),
+            held: BTreeSet::new(),
             hold_failure: None,
         }
     }
@@ -226,7 +226,7 @@ impl<F: Fs> Keeper<F> {
         if self.is_replaced() {
             return Ok(());
         }
-        let mut needed = SortedMap::<String, SortedSet<u64>>::new();
+        let mut needed = BTreeMap::<String, BTreeSet<u64>>::new();
         for copy in self.node.tier.fetcher.copies() {
             let is_foreign = match standing {
                 _ if objects.own() != Some(&copy.archive) => true,

@@ -3,6 +3,7 @@
 //! An object is lost if an archive that has other objects lacks it or returns other bytes, twice in a row. Every other
 //! failure is an outage, including an absent or empty archive, which is what an unmounted volume looks like.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -10,7 +11,6 @@ use std::path::Path;
 use bytes::Bytes;
 use comb_storage::engine::Objects as _;
 use comb_storage::format::stub::{CHUNK_BYTES, FOLDER, Half, RemoteCopy};
-use comb_storage::sorted::SortedMap;
 
 use super::Stores;
 use crate::archive::object::{LOG, SNAPSHOTS};
@@ -46,12 +46,12 @@ pub(super) struct Examiner {
     pub(super) stores: Stores,
     /// The operator has said that an absent or empty archive will not come back.
     accepts_empty: bool,
-    listings: SortedMap<String, SortedMap<String, u64>>,
+    listings: BTreeMap<String, BTreeMap<String, u64>>,
 }
 
 impl Examiner {
     pub(super) fn new(stores: Stores, accepts_empty: bool) -> Examiner {
-        Examiner { stores, accepts_empty, listings: SortedMap::new() }
+        Examiner { stores, accepts_empty, listings: BTreeMap::new() }
     }
 
     /// A directory without the folders of an archive cannot be opened, but counts as empty.
@@ -77,7 +77,7 @@ impl Examiner {
         )))
     }
 
-    fn listing(&mut self, url: &str) -> io::Result<&SortedMap<String, u64>> {
+    fn listing(&mut self, url: &str) -> io::Result<&BTreeMap<String, u64>> {
         if !self.listings.contains_key(url) && !Self::is_absent(url) {
             self.listings.insert(url.to_owned(), self.stores.list(url)?);
         }

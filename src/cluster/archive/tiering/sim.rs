@@ -80,7 +80,7 @@ impl Objects for Link<'_> {
         self.request(|_| (!self.0.is_replaced.get()).then_some(()))?.ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn list(&self, _: &str) -> io::Result<comb_storage::sorted::SortedMap<String, u64>> {
+    fn list(&self, _: &str) -> io::Result<std::collections::BTreeMap<String, u64>> {
         self.request(|objects| objects.iter().map(|(name, data)| (name.clone(), data.len() as u64)).collect())
     }
 

@@ -1,13 +1,12 @@
 //! The archives that one thread reads offloaded segments from, by URL.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
 use comb_storage::engine::Objects;
-use comb_storage::sorted::SortedMap;
 
 use crate::archive::object::PROBE;
 use crate::archive::store::{Store, check_present};
@@ -73,7 +72,7 @@ impl Objects for Stores {
         self.with(archive, false, |store| store.get_range(name, range))
     }
 
-    fn list(&self, archive: &str) -> io::Result<SortedMap<String, u64>> {
+    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>> {
         self.with(archive, false, Store::copy_sizes)
     }
 

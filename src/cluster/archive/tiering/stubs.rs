@@ -4,6 +4,7 @@
 //! be found by the segment's number. A clone, or the source of a restore, stores other messages under the same numbers,
 //! so such a receipt is used only with evidence that it belongs to this directory's history.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
 
@@ -17,7 +18,6 @@ use comb_storage::format::stub::{Half, RemoteCopy, Stub, segment_in};
 use comb_storage::io::{Fs as _, FsFile, OpenMode, OsFs};
 use comb_storage::log::walk::Walk;
 use comb_storage::log::{Sealed, copy_of, read_stub};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{FileNumber, LogId, Seq};
 
 use super::Stores;
@@ -55,9 +55,9 @@ pub(super) fn check(
 }
 
 /// The sealed segments that a start from this checkpoint needs.
-fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<SortedSet<FileNumber>, Box<dyn Error>> {
+fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<BTreeSet<FileNumber>, Box<dyn Error>> {
     let mut decoder = open_checkpoint(&OsFs::buffered(), layout, log, seq)?;
-    let mut dropped = SortedMap::new();
+    let mut dropped = BTreeMap::new();
     decoder.for_each(|delta| {
         if let Delta::SegmentsDropped { first, last } = delta {
             dropped.insert(*first, *last);
@@ -72,11 +72,11 @@ fn needed(layout: &Layout, log: LogId, seq: Seq) -> Result<SortedSet<FileNumber>
 /// An archive that may have the receipts of a directory.
 struct Source {
     url: String,
-    receipts: SortedMap<FileNumber, Vec<String>>,
+    receipts: BTreeMap<FileNumber, Vec<String>>,
     /// Its log is this directory's history.
     is_same_history: bool,
     /// The segments that were held when this directory was restored from it.
-    held: SortedSet<u64>,
+    held: BTreeSet<u64>,
     /// The newest segment whose stub refers to it. The histories agree at least up to there.
     shared: FileNumber,
 }
@@ -84,7 +84,7 @@ struct Source {
 impl Source {
     fn all(stores: &Stores, layout: &Layout, log: LogId) -> io::Result<Vec<io::Result<Source>>> {
         let files = LogFiles { fs: OsFs::buffered(), layout: layout.clone(), log, pins: Default::default() };
-        let mut urls: SortedMap<_, _> =
+        let mut urls: BTreeMap<_, _> =
             stores.own().map(|url| (url.to_owned(), FileNumber(0))).into_iter().collect();
         for copy in stubs_in(&files.fs, layout)? {
             let shared = urls.entry(copy.archive).or_default();
@@ -108,7 +108,7 @@ impl Source {
             };
             let mut holds = store.holds().unwrap_or_default().into_iter();
             let held = holds.find(|it| it.0 == Hold::name_of(files.log)).map(|it| it.1.segments);
-            let mut receipts = SortedMap::<_, Vec<_>>::new();
+            let mut receipts = BTreeMap::<_, Vec<_>>::new();
             for name in store.receipts()? {
                 receipts.entry(segment_in(&name).unwrap_or_default()).or_default().push(name);
             }

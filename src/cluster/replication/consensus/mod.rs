@@ -15,6 +15,7 @@ mod reports;
 mod status;
 mod upgrade;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ use bytes::Bytes;
 use comb_storage::engine::replicated::Space;
 use comb_storage::engine::{EngineSettings, Flaw, may_have_lost_power};
 use comb_storage::io::{Clock, DurableEndWriter, Fs};
-use comb_storage::sorted::SortedSet;
 
 use self::changes::Changes;
 use self::completeness::Completeness;
@@ -58,7 +58,7 @@ struct Identity<F: Fs> {
     /// The members as of the last step.
     known: Members,
     /// The nodes whose history differs from this one's.
-    diverged: SortedSet<NodeId>,
+    diverged: BTreeSet<NodeId>,
     leader_time: LeaderTime,
     completeness: Completeness,
     power_cut: Option<PowerCut>,
@@ -74,7 +74,7 @@ impl<F: Fs> Identity<F> {
             power_cut: None,
             tenure: None,
             is_removed: false,
-            diverged: SortedSet::new(),
+            diverged: BTreeSet::new(),
             leader_time: LeaderTime::default(),
         }
     }

@@ -1,8 +1,7 @@
 //! What this node last heard from the others.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use comb_storage::sorted::SortedMap;
 
 use crate::replication::agreement::Profile;
 use crate::replication::api::NodeId;
@@ -23,11 +22,11 @@ struct Reported {
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    reported: SortedMap<NodeId, Reported>,
+    reported: BTreeMap<NodeId, Reported>,
     /// The last Raft message of each node, and its tick.
-    heard: SortedMap<NodeId, (Sender, u64)>,
+    heard: BTreeMap<NodeId, (Sender, u64)>,
     /// The newest format version that each node has announced within the election timeout, and the tick.
-    announced: SortedMap<NodeId, (u16, u64)>,
+    announced: BTreeMap<NodeId, (u16, u64)>,
     /// The election timeout, in ticks.
     timeout: u64,
     now: u64,
@@ -64,7 +63,7 @@ impl Peers {
     }
 
     pub(super) fn forget_heard(&mut self) {
-        self.heard = SortedMap::new();
+        self.heard = BTreeMap::new();
     }
 
     pub(super) fn note_report(&mut self, sender: Sender, health: Health) {

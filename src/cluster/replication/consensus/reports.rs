@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use comb_storage::engine::replicated::{Allowance, Space};
 use comb_storage::io::Fs;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::FileNumber;
 
 use super::Consensus;
@@ -221,7 +220,7 @@ fn follower_allowances(raft: &Raft<impl Fs>, peers: &Peers) -> Vec<Allowance> {
     let mut all: Vec<_> = followers
         .map(|voter| peers.health(voter.id).map_or(Allowance::UNLIMITED, |health| health.allowance))
         .collect();
-    all.shared_sort_by_key(|allowance| (std::cmp::Reverse(allowance.pushes), allowance.full_free_bytes));
+    all.sort_by_key(|allowance| (std::cmp::Reverse(allowance.pushes), allowance.full_free_bytes));
     all
 }
 
@@ -231,7 +230,7 @@ fn majority_allowance(raft: &Raft<impl Fs>, peers: &Peers) -> Allowance {
     let last_needed =
         |all: &[Allowance]| all.iter().take(needed).next_back().copied().unwrap_or(Allowance::UNLIMITED);
     let mut allowance = last_needed(&followers);
-    followers.shared_sort_by_key(|allowance| std::cmp::Reverse(allowance.moves));
+    followers.sort_by_key(|allowance| std::cmp::Reverse(allowance.moves));
     allowance.moves = last_needed(&followers).moves;
     if raft.log().is_low_on_space() {
         (allowance.pushes, allowance.full_free_bytes) = (FileNumber(0), Some(raft.log().free_bytes()));

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use comb_broker::memory::mib;
 use comb_storage::io::Fs;
 use comb_storage::problems::{ARCHIVE_NOT_BEGUN, Code, Problem};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::sync::Mutex;
 
 use super::divergence::REMEDY;
@@ -112,7 +111,7 @@ impl<F: Fs> Consensus<F> {
                 } / TICKS_PER_HEARTBEAT,
             })
             .collect();
-        members.shared_sort_by(|a, b| a.address.cmp(&b.address));
+        members.sort_by(|a, b| a.address.cmp(&b.address));
         let leader_commit =
             leader.as_ref().map(|(id, _)| self.peers.recent(*id).map_or(0, |sender| sender.commit));
         let base = raft.log().entries.base();

@@ -1,11 +1,11 @@
 //! Repairs the segments of an open data directory, one at a time, while the node keeps its role.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use comb_storage::engine::{Mend, Suspect, index_file};
 use comb_storage::io::Fs;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{FileNumber, LogId};
 
 use super::session::{Progress, Repair};
@@ -21,7 +21,7 @@ pub(in crate::replication) struct Job {
     pub(in crate::replication) donors: Donors,
     pub(in crate::replication) log: LogId,
     /// Each with its number of runs.
-    pub(in crate::replication) segments: SortedMap<FileNumber, u64>,
+    pub(in crate::replication) segments: BTreeMap<FileNumber, u64>,
 }
 
 pub(in crate::replication) enum MenderInput {
@@ -33,14 +33,14 @@ pub(in crate::replication) struct Mender<F> {
     cx: Context<F>,
     current: Option<(Repair<F>, Arc<OpenData>)>,
     /// After a failed attempt: the pause in election timeouts, and its end.
-    pauses: SortedMap<FileNumber, (u64, u64)>,
+    pauses: BTreeMap<FileNumber, (u64, u64)>,
     /// The number of reachable members in the last job.
     donors: usize,
 }
 
 impl<F: Fs> Mender<F> {
     pub(in crate::replication) fn new(cx: Context<F>) -> Mender<F> {
-        Mender { cx, current: None, pauses: SortedMap::new(), donors: 0 }
+        Mender { cx, current: None, pauses: BTreeMap::new(), donors: 0 }
     }
 
     pub(in crate::replication) fn handle(&mut self, input: MenderInput) {

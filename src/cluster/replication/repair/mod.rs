@@ -6,13 +6,13 @@
 mod mender;
 mod session;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_broker::query::LiveSegment;
 use comb_broker::state::State;
 use comb_storage::engine::{Engine, Suspect};
 use comb_storage::io::Ring;
-use comb_storage::sorted::SortedMap;
 
 use self::mender::Job;
 pub(super) use self::mender::{Mender, MenderInput};
@@ -28,7 +28,7 @@ pub(super) fn begin<F>(
     data: &Arc<OpenData>,
     donors: Donors,
 ) {
-    let (suspects, mut segments) = (&data.status.suspects, SortedMap::new());
+    let (suspects, mut segments) = (&data.status.suspects, BTreeMap::new());
     for suspect in suspects.list() {
         match suspect {
             Suspect::State if engine.renew_state_files() => {

@@ -1,5 +1,6 @@
 //! Serves images of the data directory, and parts of segments.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,6 @@ use comb_storage::engine::export::{Export, Invalid};
 use comb_storage::engine::{Content, Suspect};
 use comb_storage::format::file_header::FileKind;
 use comb_storage::io::{Fs, FsFile, OpenMode, ReadAt};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::FileNumber;
 
 use super::{CHUNK_BYTES, IDLE_TIMEOUTS};
@@ -27,12 +27,12 @@ struct Session {
 pub(in crate::replication) struct Donor<F> {
     cx: Context<F>,
     /// One per receiver.
-    sessions: SortedMap<NodeId, Session>,
+    sessions: BTreeMap<NodeId, Session>,
 }
 
 impl<F: Fs> Donor<F> {
     pub(in crate::replication) fn new(cx: Context<F>) -> Self {
-        Donor { cx, sessions: SortedMap::new() }
+        Donor { cx, sessions: BTreeMap::new() }
     }
 
     /// Releases the files of abandoned transfers.

@@ -1,11 +1,11 @@
 //! Fetches an image from one of the other members. Verified segments are kept when it changes to another donor.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use comb_storage::engine::export::ImageFile;
 use comb_storage::engine::{FrameId, STUB_BYTES_MAX};
 use comb_storage::io::{BLOCK_BYTES, Fs};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{FileNumber, Seq};
 
 use super::IDLE_TIMEOUTS;
@@ -36,9 +36,9 @@ pub(in crate::replication) struct Fetcher<F: Fs> {
     seq: Seq,
     is_thorough: bool,
     phase: Phase<F>,
-    kept: SortedMap<FileNumber, Kept>,
+    kept: BTreeMap<FileNumber, Kept>,
     /// How often each segment arrived corrupt.
-    corrupt: SortedMap<FileNumber, usize>,
+    corrupt: BTreeMap<FileNumber, usize>,
     session: u64,
     retry_at_us: u64,
     retries: u64,
@@ -62,8 +62,8 @@ impl<F: Fs> Fetcher<F> {
             seq,
             is_thorough,
             phase: Phase::Listing,
-            kept: SortedMap::new(),
-            corrupt: SortedMap::new(),
+            kept: BTreeMap::new(),
+            corrupt: BTreeMap::new(),
             retry_at_us: 0,
             retries: 0,
             listing_retries: 2,
@@ -146,7 +146,7 @@ impl<F: Fs> Fetcher<F> {
                 Phase::Listing
             }
             (Image::Listing { image, superblock, files }, Phase::Listing) => {
-                let finished: SortedSet<_> = files.iter().filter_map(finished_segment).collect();
+                let finished: BTreeSet<_> = files.iter().filter_map(finished_segment).collect();
                 self.kept.retain(|segment, _| finished.contains(segment));
                 let manifest = Manifest { superblock, files };
                 Phase::Examining(Plan::new(self.cx.clone(), image, manifest, self.is_thorough)?, 0)

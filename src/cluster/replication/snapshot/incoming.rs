@@ -3,6 +3,7 @@
 //! The exchange begins when all files are verified and durable. It writes a manifest and then removes the superblock.
 //! From then on, every start continues it, until the new superblock is written.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -10,7 +11,6 @@ use bytes::Bytes;
 use comb_storage::engine::export::{ImageFile, directories, log_files};
 use comb_storage::engine::{Layout, history, superblock};
 use comb_storage::io::{AlignedBuf, Fs, FsFile, OpenMode, ReadAt, remove_if_there, write_new};
-use comb_storage::sorted::SortedSet;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::replication::init::has_data;
@@ -83,7 +83,7 @@ fn exchange(fs: &impl Fs, layout: &Layout, manifest: &Manifest) -> io::Result<()
     fs.sync_dir(layout.root())?;
     // The history continues the old cursor files, not the new ones.
     history::list(fs, layout)?.iter().try_for_each(|retired| remove_if_there(fs, &retired.path))?;
-    let listed: SortedSet<PathBuf> = manifest.files.iter().flat_map(|file| file.paths(layout)).collect();
+    let listed: BTreeSet<PathBuf> = manifest.files.iter().flat_map(|file| file.paths(layout)).collect();
     for (path, _) in log_files(fs, layout)?.iter().filter(|(path, _)| !listed.contains(path)) {
         fs.remove(path)?;
     }

@@ -1,6 +1,7 @@
 //! Compares an image with the local files: which segments can stay, whether the rest fits, and whether a received
 //! file may replace the local one.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
@@ -12,7 +13,6 @@ use comb_storage::engine::{
 use comb_storage::format::file_header::FileKind;
 use comb_storage::format::superblock::Superblock;
 use comb_storage::io::{BLOCK_BYTES, Fs, FsFile, OpenMode, ReadAt, remove_if_there};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{FileNumber, Seq};
 
 use super::incoming::{Manifest, incoming};
@@ -49,7 +49,7 @@ pub(super) struct Plan<F> {
     is_own: bool,
     /// Local segments below this one are kept without being read, if the image has an index for them.
     trusted_below: FileNumber,
-    indexed: SortedSet<FileNumber>,
+    indexed: BTreeSet<FileNumber>,
     /// Whether the donor lacks a frame that this node has.
     pub(super) is_contradicted: bool,
 }
@@ -78,7 +78,7 @@ impl<F: Fs> Plan<F> {
         let block = Superblock::decode(&manifest.superblock).map_err(io::Error::other)?;
         let own = superblock::read(&cx.fs, &cx.layout).ok().flatten();
         let is_own = own.is_some_and(|(own, _)| own.log == block.log);
-        let indexed: SortedSet<_> =
+        let indexed: BTreeSet<_> =
             manifest.files.iter().filter(|file| is_index(file)).filter_map(segment_of).collect();
         // The newest common one is compared with the donor's, which shows whether the histories are the same.
         let common = cx.layout.indexes(&cx.fs)?.into_iter().filter(|segment| indexed.contains(segment));
@@ -127,7 +127,7 @@ impl<F: Fs> Plan<F> {
     }
 
     /// The files to receive, each with its index in the donor's list.
-    pub(super) fn missing(&self, kept: &SortedMap<FileNumber, Kept>) -> Vec<(u32, ImageFile)> {
+    pub(super) fn missing(&self, kept: &BTreeMap<FileNumber, Kept>) -> Vec<(u32, ImageFile)> {
         let is_missing = |file: &ImageFile| match segment_of(file).and_then(|segment| kept.get(&segment)) {
             Some(kept) => is_index(file) && *kept != Kept::InPlace { has_index: true },
             None => true,
@@ -139,11 +139,11 @@ impl<F: Fs> Plan<F> {
     pub(super) fn begin(
         &self,
         files: Vec<ImageFile>,
-        kept: &SortedMap<FileNumber, Kept>,
+        kept: &BTreeMap<FileNumber, Kept>,
     ) -> io::Result<Import<F>> {
         let incoming = incoming(&self.cx.layout);
         let received = kept.iter().filter(|(_, kept)| **kept == Kept::Incoming);
-        let received: SortedSet<_> =
+        let received: BTreeSet<_> =
             received.map(|(segment, _)| incoming.path(FileKind::Segment, *segment)).collect();
         let bytes = files.iter().fold(0, |sum, file| {
             file.file_bytes.saturating_mul(file.paths(&incoming).len() as u64).saturating_add(sum)
@@ -175,7 +175,7 @@ impl<F: Fs> Plan<F> {
         }
         let segments =
             self.manifest.files.iter().filter(|file| file.bytes > BLOCK_BYTES as u64).filter_map(segment_of);
-        let needed: SortedSet<PathBuf> = segments
+        let needed: BTreeSet<PathBuf> = segments
             .flat_map(|segment| [layout.path(FileKind::Segment, segment), layout.index(segment)])
             .collect();
         let mut obsolete = log_files(fs, layout)?;

@@ -1,6 +1,7 @@
 //! Time series. A value that was not measured is null.
 
-use comb_storage::sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use super::resources::MessageCounts;
@@ -273,7 +274,7 @@ pub(crate) struct QueueHistory<'a> {
     #[serde(flatten)]
     pub(crate) buckets: Buckets,
     pub(crate) series: Vec<QueueHistoryPoint<'a>>,
-    pub(crate) queues: SortedSet<&'a str>,
+    pub(crate) queues: BTreeSet<&'a str>,
 }
 
 /// The activity of a queue in one bucket.

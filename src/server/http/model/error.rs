@@ -1,6 +1,7 @@
 //! The body of an error response.
 
-use comb_storage::sorted::SortedMap;
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::Value;
 
@@ -25,5 +26,5 @@ pub(crate) struct ErrorResponse<'a> {
     pub(crate) success: Option<bool>,
     #[serde(flatten)]
     #[cfg_attr(test, schemars(with = "ErrorDetails"))]
-    pub(crate) details: SortedMap<&'static str, &'a Value>,
+    pub(crate) details: BTreeMap<&'static str, &'a Value>,
 }

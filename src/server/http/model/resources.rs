@@ -1,7 +1,6 @@
 //! Queues, partitions, namespaces and tasks.
 
 use comb_broker::query::{Counts, QueueRow};
-use comb_storage::sorted::SharedSort as _;
 use serde::Serialize;
 
 use super::Pagination;
@@ -268,7 +267,7 @@ pub(crate) struct Distribution {
 
 impl From<Vec<u64>> for Distribution {
     fn from(mut values: Vec<u64>) -> Self {
-        values.shared_sort();
+        values.sort();
         Distribution {
             avg: values.iter().sum::<u64>().checked_div(values.len() as u64),
             median: values.get(values.len() / 2).copied(),

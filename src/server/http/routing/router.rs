@@ -2,9 +2,9 @@
 //!
 //! A path is split and matched raw; each matched segment is decoded afterwards, once.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 
-use comb_storage::sorted::SortedSet;
 use hashbrown::HashMap;
 use hyper::Method;
 use hyper::header::{ALLOW, HeaderValue};
@@ -36,7 +36,7 @@ pub(crate) struct Router {
 impl Router {
     pub(crate) fn new(routes: Vec<Route>) -> Router {
         let (mut paths, mut literal) = (matchit::Router::new(), HashMap::new());
-        for path in routes.iter().map(|route| route.path).collect::<SortedSet<_>>() {
+        for path in routes.iter().map(|route| route.path).collect::<BTreeSet<_>>() {
             let (indexes, same_path): (Vec<_>, Vec<_>) =
                 routes.iter().enumerate().filter(|(_, route)| route.path == path).unzip();
             let mut allow: Vec<&str> = same_path.iter().map(|route| route.method).collect();
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn every_route_is_declared_once_and_has_a_summary() {
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for Route { method, path, signature, .. } in ROUTER.routes() {
             assert!(seen.insert((method, path)) && !signature.summary.is_empty(), "{method} {path}");
         }

@@ -1,11 +1,12 @@
 //! Describes a change of the configuration: the differences in its JSON form, and what it does to queues and their
 //! messages.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_broker::policies::PolicyEffect;
 use comb_broker::queue::QueueChange;
 use comb_broker::reclaim::{CountExpiring, Forecast};
 use comb_broker::state::is_limited;
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::{QueueId, QueueOptions};
 use serde::Serialize;
 use serde_json::Value;
@@ -34,7 +35,7 @@ pub(crate) struct QueueEffect {
     pub(crate) queue: String,
     pub(crate) exists: bool,
     /// The name of the policy for each forced option.
-    forced: SortedMap<&'static str, String>,
+    forced: BTreeMap<&'static str, String>,
     /// Forced options for which the request has another value.
     ignored: Vec<&'static str>,
     /// The changes of the effective options. A new queue is compared with the defaults.
@@ -79,7 +80,7 @@ pub(crate) struct Effect {
     /// Those among them whose retention changes, which can expire messages.
     retention_changed: u64,
     /// The changes in up to 20 of these queues, by name.
-    examples: SortedMap<String, Vec<ValueChange>>,
+    examples: BTreeMap<String, Vec<ValueChange>>,
     /// Only in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     expiring: Option<Expiring>,
@@ -161,7 +162,7 @@ impl ValueChange {
 }
 
 pub(crate) fn changes(from: &Value, to: &Value) -> Vec<ValueChange> {
-    let keys: SortedSet<_> =
+    let keys: BTreeSet<_> =
         [from, to].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
     let mut all = Vec::new();
     for key in keys {

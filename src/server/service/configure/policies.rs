@@ -2,13 +2,14 @@
 //!
 //! Policies and queues are changed together in a batch. A request for one policy is a batch of one.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_broker::auth::QueueScope;
 use comb_broker::config::parse::size;
 use comb_broker::policies::{ChangePolicies, CheckPartitionQuotas, ListPolicies, POLICIES_MAX};
 use comb_broker::protocol::Configure;
 use comb_storage::format::attribute::{ByQuota, Forced, PolicyDefinition, Quota};
 use comb_storage::meters::PolicyReport;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::QueueOptions;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -54,7 +55,7 @@ envelope!(
         /// team can still dead-letter, change options, resend a stored push and overwrite a key with a value that is
         /// no larger. Stream cycles and replays that finish one of its messages get the same 10% allowance as
         /// transactions. `timerBytes` leaves out the timers' index.
-        "quotas" quotas: Option<Object> as Option<SortedMap<String, Option<Scalar<'a>>>>,
+        "quotas" quotas: Option<Object> as Option<BTreeMap<String, Option<Scalar<'a>>>>,
     }
 );
 
@@ -67,7 +68,7 @@ pub(crate) struct Policy {
     priority: i64,
     #[cfg_attr(test, schemars(with = "QueueSettingsPatch"))]
     options: Map<String, Value>,
-    quotas: SortedMap<&'static str, u64>,
+    quotas: BTreeMap<&'static str, u64>,
 }
 
 impl From<&PolicyDefinition> for Policy {
@@ -107,7 +108,7 @@ pub(crate) struct PolicyStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     shared: Option<bool>,
     /// By quota. A size appears only if its quota is set.
-    usage: SortedMap<&'static str, u64>,
+    usage: BTreeMap<&'static str, u64>,
     /// The first count is not finished, so sizes are too low. Sizes are counted again after a restart, a failover or
     /// a new policy. Pushes wait up to 2 seconds for that, and are then checked against the count so far. Freed bytes
     /// can take a second or more to show.
@@ -126,7 +127,7 @@ impl PolicyStatus {
             return (!policy.queues.is_empty()).then(|| PolicyStatus {
                 policy,
                 shared: Some(true),
-                usage: SortedMap::new(),
+                usage: BTreeMap::new(),
                 measuring: false,
                 rejections: None,
             });
@@ -147,7 +148,7 @@ envelope!(
     /// Changes that take effect together.
     strict ConfigureBatchRequest {
         /// Policies by name. Null deletes one, and policies that are not listed stay.
-        "policies" policies: Option<Members<'a>> as Option<SortedMap<String, Option<PolicyRequest<'a>>>>,
+        "policies" policies: Option<Members<'a>> as Option<BTreeMap<String, Option<PolicyRequest<'a>>>>,
         /// Configure requests, decided under the new policies. A queue that does not exist is previewed, not created.
         "queues" queues: Option<Items<&'a RawValue>> as Option<Vec<ConfigureRequest<'a>>> => {"maxItems": QUEUES_MAX},
     }
@@ -166,7 +167,7 @@ pub(crate) struct PolicyChange {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct BatchConfigured {
-    pub(crate) policies: SortedMap<String, PolicyChange>,
+    pub(crate) policies: BTreeMap<String, PolicyChange>,
     /// Sorted by name.
     pub(crate) queues: Vec<QueueEffect>,
     #[serde(flatten)]
@@ -236,7 +237,7 @@ impl Service {
             )));
         }
         charge(given_policies.len() * DOCUMENT_BYTES + given_queues.len() * QUEUE_BYTES)?;
-        let (mut policies, mut queues) = (SortedMap::new(), SortedMap::new());
+        let (mut policies, mut queues) = (BTreeMap::new(), BTreeMap::new());
         for (name, raw) in &given_policies {
             let (name, text) = (name.as_str(), raw.get());
             let policy = (text != "null").then(|| self.read_policy(name, text.as_bytes())).transpose();
@@ -274,7 +275,7 @@ impl Service {
         is_dry_run: bool,
     ) -> Result<(PolicyChange, Effect), Error> {
         let BatchConfigured { policies, mut effect, .. } =
-            self.change_policies([(name, policy)].into(), SortedMap::new(), is_dry_run).await?;
+            self.change_policies([(name, policy)].into(), BTreeMap::new(), is_dry_run).await?;
         let mut change = policies.into_values().next().unwrap_or_default();
         effect.warnings.append(&mut change.warnings);
         Ok((change, effect))
@@ -282,8 +283,8 @@ impl Service {
 
     async fn change_policies(
         &self,
-        policies: SortedMap<String, Option<PolicyDefinition>>,
-        queues: SortedMap<String, Configure>,
+        policies: BTreeMap<String, Option<PolicyDefinition>>,
+        queues: BTreeMap<String, Configure>,
         is_dry_run: bool,
     ) -> Result<BatchConfigured, Error> {
         let mut done = self.change(ChangePolicies::new(policies.clone(), queues, is_dry_run)).await?;
@@ -295,7 +296,7 @@ impl Service {
         let check = CheckPartitionQuotas::new(policies.clone(), counts.collect());
         effect.warnings.extend(self.run(check).await?);
         let forced = |policy: &PolicyDefinition| warnings(&policy.forced.with_implied().values);
-        let mut said: SortedSet<_> = policies.values().flatten().flat_map(forced).collect();
+        let mut said: BTreeSet<_> = policies.values().flatten().flat_map(forced).collect();
         for (queue, [old, new]) in &done.distinct {
             let known = warnings(old);
             let caused =
@@ -339,7 +340,7 @@ fn patterns(given: &[Text<'_>]) -> Result<Vec<String>, Error> {
         return Err(Error::bad_option("queues", text));
     }
     let mut patterns: Vec<_> = given.iter().map(|text| text.as_str().to_owned()).collect();
-    patterns.shared_sort();
+    patterns.sort();
     patterns.dedup();
     Ok(patterns)
 }

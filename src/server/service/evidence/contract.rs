@@ -13,7 +13,6 @@ use comb_broker::config::parse::duration_in;
 use comb_broker::protocol::StartRequest;
 use comb_broker::state::RetainedVersion;
 use comb_storage::format::contract::{Attempts, Boundary, Contract, Order, Route};
-use comb_storage::sorted::SharedSort as _;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -558,7 +557,7 @@ fn list(field: &'static str, Items(texts): Items<Text<'_>>) -> Result<Vec<String
     }
     let texts = texts.iter().map(|text| bounded(field, text.as_str(), NAME_BYTES));
     let mut texts: Vec<String> = texts.collect::<Result<_, _>>()?;
-    texts.shared_sort();
+    texts.sort();
     texts.dedup();
     Ok(texts)
 }

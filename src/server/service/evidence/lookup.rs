@@ -2,6 +2,7 @@
 //!
 //! A key is hashed here exactly as at admission. It never reaches the broker or the ledger.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub(crate) use comb_broker::evidence::{Audit, AuditCursor, Awaiting, Filter};
@@ -14,7 +15,6 @@ use comb_broker::query::{Describe, Located, WithTransactionId};
 use comb_broker::state::{OperationReport, RetainedVersion};
 use comb_storage::format::entry::Entry;
 use comb_storage::format::id_hash;
-use comb_storage::sorted::{SharedSort as _, SortedSet};
 use comb_storage::types::{Offset, PartitionId, QueueId};
 
 use super::identity::{Asker, Asking, Fields, scalar_at};
@@ -83,10 +83,10 @@ pub(crate) fn message_probes<'a>(
 
 /// Removes repeated operations and orders the rest by the time at which they were received.
 pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     let mut views: Vec<_> =
         found.into_iter().flatten().filter(|view| seen.insert(view.operation.id)).collect();
-    views.shared_sort_by_key(|view| (view.operation.times.received, view.operation.id));
+    views.sort_by_key(|view| (view.operation.times.received, view.operation.id));
     views
 }
 
@@ -94,7 +94,7 @@ impl Service {
     /// One contract version for each way in which operations were identified, newest first.
     pub(crate) async fn identities(&self, names: ContractQuery) -> Result<Vec<RetainedVersion>, Error> {
         let versions = self.run(Versions(names)).await?;
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let identities = versions.iter().rev().filter(|&version| {
             let contract = &*version.def.contract;
             let fingerprint = (contract.fingerprint_version, &contract.fingerprint_fields);
@@ -127,7 +127,7 @@ impl Service {
     ) -> Result<Found, Error> {
         let (handle, versions) = (self.handle()?, self.identities(names).await?);
         let (Lookup::Key(text) | Lookup::TransactionId(text)) = lookup;
-        let (mut probes, mut searched) = (Vec::new(), SortedSet::<QueueId>::new());
+        let (mut probes, mut searched) = (Vec::new(), BTreeSet::<QueueId>::new());
         for version in &versions {
             if matches!(lookup, Lookup::Key(_)) || version.def.contract.key.is_none() {
                 probes.extend(Asker::new(version).ids_of_key(text).map(Probe::Key));

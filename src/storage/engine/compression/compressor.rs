@@ -3,7 +3,7 @@
 //! It does the I/O and takes the locks at normal priority. Only pure computation runs at idle priority, so a busy
 //! machine delays neither the other threads nor a shutdown.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
@@ -21,7 +21,6 @@ use crate::log::content::{CompressionRunner, Replacement};
 use crate::log::files::numbered;
 use crate::meters::Meters;
 use crate::problems::Code;
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId};
 
 const SECOND_US: u64 = 1_000_000;
@@ -72,7 +71,7 @@ pub struct Compressor<F: Fs> {
     clock: Clock,
     mode: Mode,
     /// The sealed segments and their index files, with their sizes on disk.
-    files: SortedMap<SealedFileId, (u64, FileState)>,
+    files: BTreeMap<SealedFileId, (u64, FileState)>,
     next_listing_us: u64,
     asked: Vec<SealedFileId>,
     /// The files that the storage thread has approved for compression, each with its segment's number of live messages.
@@ -101,7 +100,7 @@ impl<F: Fs> Compressor<F> {
             meters: Arc::clone(meters),
             clock,
             mode,
-            files: SortedMap::new(),
+            files: BTreeMap::new(),
             next_listing_us: 0,
             asked: Vec::new(),
             approved: VecDeque::new(),
@@ -201,7 +200,7 @@ impl<F: Fs> Compressor<F> {
 
     /// Updates `files` from the directory, in which other threads add, remove, rebuild and repair files.
     fn list(&mut self) -> io::Result<()> {
-        let mut sizes = SortedMap::new();
+        let mut sizes = BTreeMap::new();
         for entry in self.fs.list(&self.layout.dir(FileKind::Segment))? {
             for (extension, is_index) in [("seg", false), ("idx", true)] {
                 sizes.extend(
@@ -275,7 +274,7 @@ impl<F: Fs> Compressor<F> {
     }
 
     fn publish(&self) {
-        let (mut totals, mut stored) = (Totals::default(), SortedMap::new());
+        let (mut totals, mut stored) = (Totals::default(), BTreeMap::new());
         let mut last_pending = None;
         for (id, (bytes, form)) in &self.files {
             match form {

@@ -3,12 +3,12 @@
 //! Only the storage thread knows whether a segment is worth compressing. The compression thread posts a list of
 //! segments, the *question*, and the storage thread responds with an [`Outlook`] for each.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::engine::pins::{Closer, Pins};
-use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, Seq};
 
@@ -49,7 +49,7 @@ struct Mailbox {
     /// The response, and the commit that must be written before the compression thread may act on it.
     answer: Option<(Seq, Outlooks)>,
     totals: Totals,
-    stored_bytes: SortedMap<FileNumber, u64>,
+    stored_bytes: BTreeMap<FileNumber, u64>,
 }
 
 impl Shared {
@@ -57,7 +57,7 @@ impl Shared {
         self.inner.lock().totals
     }
 
-    pub(super) fn publish(&self, totals: Totals, mut stored_bytes: SortedMap<FileNumber, u64>) {
+    pub(super) fn publish(&self, totals: Totals, mut stored_bytes: BTreeMap<FileNumber, u64>) {
         let mut inner = self.inner.lock();
         inner.totals = totals;
         std::mem::swap(&mut inner.stored_bytes, &mut stored_bytes);

@@ -14,6 +14,7 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +30,6 @@ use crate::index::tiers::{Builder, Due, Leaf, Tiers};
 use crate::io::{Fs, FsFile, OpenMode, remove_if_there};
 use crate::log::files::{Layout, numbered};
 use crate::log::sealed::{IndexError, Sealed};
-use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::{FileNumber, LogId, LogTime};
 
 /// The maximum number of segment filters that a start loads before it serves requests. `START_BYTES_MAX` limits their
@@ -95,7 +95,7 @@ enum IndexSource {
     Failed,
 }
 
-type SegmentCatalog = SortedMap<FileNumber, (MapMember, IndexSource)>;
+type SegmentCatalog = BTreeMap<FileNumber, (MapMember, IndexSource)>;
 
 /// Access to the data directory for reading and writing id maps.
 pub(crate) struct Disk<'a, F> {
@@ -150,13 +150,13 @@ impl<File: FsFile> IdMapManager<File> {
         segments: impl Iterator<Item = (MapMember, u64)>,
         filters: &mut Builder,
     ) -> IdMapManager<File> {
-        let mut unclaimed: SortedMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
+        let mut unclaimed: BTreeMap<_, _> = segments.map(|(it, stamp)| ((it.segment, stamp), it)).collect();
         let catalog =
             unclaimed.values().map(|member| (member.segment, (*member, IndexSource::Local))).collect();
         let entries = disk.fs.list(&disk.layout.id_maps_dir()).unwrap_or_default();
         let mut numbers: Vec<_> =
             entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
-        numbers.shared_sort();
+        numbers.sort();
         // Open the newest maps first. If a crash left the inputs of a merge, the merged map claims their segments and
         // they are deleted as empty.
         for number in numbers.iter().rev() {
@@ -269,7 +269,7 @@ impl<File: FsFile> IdMapManager<File> {
     /// plan.
     fn review(&mut self, disk: &Disk<'_, impl Fs<File = File>>, filters: &mut Builder) -> MapPlan {
         let tiers = &mut filters.tiers;
-        tiers.maps.shared_sort_by_key(|map| map.members.first().map(|member| member.segment));
+        tiers.maps.sort_by_key(|map| map.members.first().map(|member| member.segment));
         let plan = loop {
             for map in tiers.maps.extract_if(.., |map| map.ids == 0 || map.is_broken.load(Relaxed)) {
                 if map.ids > 0 {

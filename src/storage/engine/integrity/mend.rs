@@ -8,6 +8,7 @@
 //! - A valid body is never overwritten, and a replacement is verified before it is written.
 //! - A repair that was interrupted can be repeated.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
@@ -25,7 +26,6 @@ use crate::io::{AlignedBuf, BLOCK_BYTES, Fs, FsFile, OpenMode};
 use crate::log::content::{Content, expand};
 use crate::log::files::{Blank, prepare, scrub};
 use crate::log::walk::Window;
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, LogId, Offset, PartitionId, Seq};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -98,7 +98,7 @@ pub struct Mend<F> {
     pub segment: FileNumber,
     end: SegmentEnd,
     /// The partition and offset of each frame's first run, by the frame's position. They come from the index file.
-    first_runs: Option<SortedMap<u64, (PartitionId, Offset)>>,
+    first_runs: Option<BTreeMap<u64, (PartitionId, Offset)>>,
     /// The position of the next frame. The next three fields are its chain value, and the run count and watermark
     /// before it.
     position: u64,
@@ -115,7 +115,7 @@ impl<F: Fs> Mend<F> {
     pub fn sealed(fs: &F, layout: &Layout, log: LogId, segment: FileNumber, runs: u64) -> Mend<F> {
         let first_runs = || {
             let index = open_index(fs, layout, log, segment)?;
-            let mut runs = SortedMap::new();
+            let mut runs = BTreeMap::new();
             let listed = index.each_run(&mut |run| {
                 let frame = u64::from(run.position).saturating_sub(FRAME_HEADER_BYTES as u64);
                 runs.extend(frame.is_multiple_of(BLOCK).then_some((frame, (run.partition, run.base))));

@@ -1,10 +1,10 @@
 //! The files in which a read or the scrub has found corruption.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::sorted::SortedSet;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -43,7 +43,7 @@ impl fmt::Display for Suspect {
 /// The files of an open data directory in which corruption was found. Only a cluster member repairs them.
 #[derive(Debug, Default)]
 pub struct Suspects {
-    files: Mutex<SortedSet<Suspect>>,
+    files: Mutex<BTreeSet<Suspect>>,
     cleared: AtomicU64,
 }
 

@@ -11,7 +11,6 @@ use crate::engine::tables::Directory;
 use crate::format::file_header::FileKind;
 use crate::format::reason;
 use crate::io::{ReadAt, with_path};
-use crate::sorted::SharedSort as _;
 
 /// A batch is full at this size or count.
 const BATCH_BYTES: usize = 256 << 10;
@@ -112,7 +111,7 @@ impl ReasonRead {
 
     fn run(&self, files: &dyn ReasonFiles) -> Vec<Text> {
         let mut sorted: Vec<(usize, &StoredReason)> = self.wanted.iter().enumerate().collect();
-        sorted.shared_sort_by_key(|(_, reason)| reason.place);
+        sorted.sort_by_key(|(_, reason)| reason.place);
         let are_close = |(_, a): &(usize, &StoredReason), (_, b): &(usize, &StoredReason)| {
             a.place.file == b.place.file && start(b, b.place) <= a.place.end + GAP_BYTES
         };
@@ -129,7 +128,7 @@ impl ReasonRead {
                 texts.push((*index, text.map_or_else(|| read_alone(files, reason), Ok)));
             }
         }
-        texts.shared_sort_by_key(|(index, _)| *index);
+        texts.sort_by_key(|(index, _)| *index);
         let mut errors = texts.iter().filter_map(|(_, text)| text.as_ref().err());
         if let Some(error) = errors.next() {
             tracing::error!(

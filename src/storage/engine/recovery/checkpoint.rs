@@ -4,6 +4,7 @@
 //! tables supplies the spans itself, and only records how many messages each segment has. An outdated copy of a segment
 //! can have as many, from writes that were later discarded. Its rebuilt index is therefore checked span by span.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::error::LoadError;
@@ -20,7 +21,6 @@ use crate::format::table::manifest::EncodedManifest;
 use crate::format::table::row::StoredSpan;
 use crate::io::{Fs, FsFile, OpenMode, ReadAt};
 use crate::log::sealed::{IndexError, Sealed};
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, Offset, PartitionId, Seq};
 
 /// The maximum number of index files that the check keeps open.
@@ -137,7 +137,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         if !self.has_spans || self.rebuilt.is_empty() {
             return Ok(());
         }
-        let mut open = SortedMap::new();
+        let mut open = BTreeMap::new();
         let mut first_missing = |partition: PartitionId,
                                  span: &StoredSpan|
          -> Result<Option<Offset>, IndexError> {

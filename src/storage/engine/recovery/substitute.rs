@@ -17,7 +17,6 @@ use crate::index::runs::Place;
 use crate::io::{BLOCK_BYTES, Fs, OpenMode};
 use crate::log::files::Layout;
 use crate::log::sealed::Sealed;
-use crate::sorted::SharedSort as _;
 use crate::types::FileNumber;
 
 /// The path at which recovery looks for the substitute of a segment or cursor file.
@@ -47,7 +46,7 @@ impl<M: Machine + Default, F: Fs> Recovery<'_, M, F> {
         Sealed::open(file, self.superblock.0.log, segment)
             .and_then(|index| index.contents(&mut collect))
             .map_err(|error| RecoveryError::index(path, error))?;
-        runs.shared_sort_by_key(|(row, _)| (row.partition, row.base));
+        runs.sort_by_key(|(row, _)| (row.partition, row.base));
         for (row, ids) in runs {
             let applied = self.machine.apply_run(
                 &header_of(&row),

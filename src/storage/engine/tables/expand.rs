@@ -1,5 +1,6 @@
 //! Presents a checkpoint that refers to partition tables as one that holds all partitions itself.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -13,7 +14,6 @@ use crate::format::table::letters::{END, FIRST_LETTER, LetterRow, is_letter};
 use crate::format::table::manifest::{EncodedManifest, SpanList, TableFile};
 use crate::format::table::row::PartitionRow;
 use crate::format::table::summary::Summary;
-use crate::sorted::SortedMap;
 use crate::types::{LogTime, Offset, PartitionId, QueueId, WallTime};
 
 /// What salvage can infer from the log about a partition whose table row is lost.
@@ -25,7 +25,7 @@ pub struct Remnant {
     pub last_logged: LogTime,
 }
 
-pub type Remnants = Arc<SortedMap<PartitionId, Remnant>>;
+pub type Remnants = Arc<BTreeMap<PartitionId, Remnant>>;
 
 impl Remnant {
     pub fn name(id: PartitionId) -> String {
@@ -89,7 +89,7 @@ impl Expander {
     ) -> Result<(), E> {
         self.partitions(each)?;
         let letters = std::mem::take(&mut self.letters);
-        self.rows(letters, &SortedMap::new(), each)
+        self.rows(letters, &BTreeMap::new(), each)
     }
 
     /// Emits the partitions that are stored in tables. Only the first call after the manifest does anything.
@@ -113,7 +113,7 @@ impl Expander {
     fn rows<E: From<io::Error>>(
         &self,
         tables: Vec<(TableFile, IdSet)>,
-        summaries: &SortedMap<QueueId, Summary>,
+        summaries: &BTreeMap<QueueId, Summary>,
         each: &mut impl FnMut(&Record<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         for (file, mut live) in tables.into_iter().filter(|(_, live)| !live.is_empty()) {

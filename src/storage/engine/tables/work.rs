@@ -10,6 +10,7 @@
 //! if any is incomplete. A running daemon that finds such a table writes no checkpoint, because that would delete the
 //! older one.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, mpsc};
 
@@ -25,7 +26,6 @@ use crate::format::table::manifest::TableFile;
 use crate::io::{Fs, OpenMode};
 use crate::log::files::Layout;
 use crate::log::walk::Walk;
-use crate::sorted::{SharedSort as _, SortedMap};
 use crate::types::{FileNumber, Seq};
 
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl<File> TableBacklog<File> {
 pub(in crate::engine) struct TableWork {
     writers: Vec<TableWriter>,
     released: Vec<u64>,
-    listed: SortedMap<Seq, Vec<TableFile>>,
+    listed: BTreeMap<Seq, Vec<TableFile>>,
     lost: Vec<u64>,
 }
 
@@ -110,7 +110,7 @@ impl TableWork {
 
     fn step(&mut self, make_space: impl FnOnce(u64, &TableWork) -> io::Result<()>) -> Option<TableNews> {
         // Write new rows before merges, because requests can be waiting for the memory that those rows take.
-        self.writers.shared_sort_by_key(|writer| !writer.is_merge());
+        self.writers.sort_by_key(|writer| !writer.is_merge());
         let mut writer = self.writers.pop()?;
         let space = if writer.has_begun() { Ok(()) } else { make_space(2 * writer.file.bytes, self) };
         let Some(result) = space.and_then(|()| writer.step()).transpose() else {

@@ -6,6 +6,7 @@
 //! A chunk is not evicted while a reader holds its `Arc`. If the disk has no space, a few chunks are kept in memory, so
 //! that a backlog on a full disk can still be consumed.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -13,7 +14,6 @@ use bytes::Bytes;
 
 use crate::format::stub::{CHUNK_BYTES, Half};
 use crate::io::remote::Scratch;
-use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -86,8 +86,8 @@ struct CachedChunk {
 
 #[derive(Default)]
 pub(super) struct ChunkCache {
-    entries: SortedMap<ChunkKey, CachedChunk>,
-    by_use: SortedMap<u64, ChunkKey>,
+    entries: BTreeMap<ChunkKey, CachedChunk>,
+    by_use: BTreeMap<u64, ChunkKey>,
     uses: u64,
     pub(super) disk_bytes: u64,
     pub(super) memory_bytes: u64,

@@ -9,6 +9,7 @@
 //! The name of an object depends on its contents, and the stub has its checksums. Any node can therefore replace a lost
 //! object with matching bytes from its files or its cache, without coordination.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use super::copies::{Objects, Receipt, download, is_damage, read_chunks};
 use super::offload::TierNode;
 use crate::format::stub::{Half, RemoteCopy};
 use crate::io::{Fs, ReadAt as _};
-use crate::sorted::{SortedMap, SortedSet};
 
 /// The maximum number of bytes that the sampling pass reads in one check.
 const SAMPLE_BYTES: u64 = 8 << 20;
@@ -34,7 +34,7 @@ pub type Spot = (u64, Half, usize);
 #[derive(Default)]
 pub struct ArchiveFaults {
     /// The segments with a missing or corrupt object, each with the name of one such object.
-    pub lost: SortedMap<u64, String>,
+    pub lost: BTreeMap<u64, String>,
     /// Why the archive could not be listed or read.
     pub failure: Option<String>,
     /// The number of this node's segments that are stored in the archive.
@@ -44,9 +44,9 @@ pub struct ArchiveFaults {
 pub struct ArchiveCheck {
     /// The last chunk that the sampling pass has read.
     cursor: Option<Spot>,
-    pub suspects: SortedSet<Spot>,
+    pub suspects: BTreeSet<Spot>,
     /// The result of the last check, by the URL of the archive.
-    pub archives: SortedMap<String, ArchiveFaults>,
+    pub archives: BTreeMap<String, ArchiveFaults>,
     /// The number of objects that the last check listed.
     pub listed: usize,
     /// The number of segments that the last check repaired.
@@ -59,8 +59,8 @@ fn spots(copy: &RemoteCopy) -> impl Iterator<Item = Spot> {
 }
 
 impl ArchiveCheck {
-    pub fn new(suspects: SortedSet<Spot>) -> ArchiveCheck {
-        ArchiveCheck { cursor: None, suspects, archives: SortedMap::new(), listed: 0, repaired: 0 }
+    pub fn new(suspects: BTreeSet<Spot>) -> ArchiveCheck {
+        ArchiveCheck { cursor: None, suspects, archives: BTreeMap::new(), listed: 0, repaired: 0 }
     }
 
     /// Checks all archived copies. If `samples` is set, it continues the sampling pass. If `is_owner` is set, it
@@ -68,11 +68,11 @@ impl ArchiveCheck {
     pub fn run(&mut self, node: &TierNode<impl Fs>, objects: &dyn Objects, samples: bool, is_owner: bool) {
         // Get the copies before listing, so that an upload in progress is not reported as lost.
         let copies = node.tier.fetcher.copies();
-        let urls: SortedSet<&str> =
+        let urls: BTreeSet<&str> =
             copies.iter().flat_map(|it| objects.own().into_iter().chain([&*it.archive])).collect();
-        let listings: SortedMap<_, _> = urls.into_iter().map(|url| (url, objects.list(url))).collect();
+        let listings: BTreeMap<_, _> = urls.into_iter().map(|url| (url, objects.list(url))).collect();
         let own = objects.own().and_then(|url| listings.get(url)?.as_ref().ok());
-        (self.listed, self.repaired) = (listings.values().flatten().map(SortedMap::len).sum(), 0);
+        (self.listed, self.repaired) = (listings.values().flatten().map(BTreeMap::len).sum(), 0);
         self.archives.clear();
         self.suspects.extend(node.tier.fetcher.take_suspects());
         if samples {

@@ -4,6 +4,7 @@
 //! when its *receipt* exists: one object that holds the stubs of both files, and is created only after all other
 //! objects were read back.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -25,7 +26,6 @@ use crate::log::content::Content;
 use crate::log::offloaded::read_stub;
 use crate::log::sealed::Sealed;
 use crate::log::walk::Walk;
-use crate::sorted::SortedMap;
 use crate::sync::Mutex;
 use crate::types::{FileNumber, LogId, Seq};
 
@@ -43,7 +43,7 @@ pub trait Objects {
     fn read(&self, archive: &str, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
 
     /// The size of each object under `segments/`, by name.
-    fn list(&self, archive: &str) -> io::Result<SortedMap<String, u64>>;
+    fn list(&self, archive: &str) -> io::Result<BTreeMap<String, u64>>;
 
     /// Fails if the archive was emptied or replaced, and the node that writes it has not noticed that yet.
     fn check_in_place(&self, archive: &str) -> io::Result<()>;

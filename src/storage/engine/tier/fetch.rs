@@ -4,6 +4,7 @@
 //! threads call `Fetcher::fetch`, which downloads the most urgent request, verifies and caches it, and wakes the
 //! readers. One mutex protects the queue and the cache, and it is never held during I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Condvar, MutexGuard, OnceLock, PoisonError};
@@ -20,7 +21,6 @@ use crate::io::remote::Scratch;
 use crate::io::{Clock, Unavailable, Waker};
 use crate::meters::Meters;
 use crate::problems::Code;
-use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -92,21 +92,21 @@ struct FetchState {
     slots: Option<Arc<ScratchSlots>>,
     /// The disk space that the cache may currently use, given the free space.
     disk_limit: u64,
-    copies: SortedMap<FileNumber, Arc<RemoteCopy>>,
+    copies: BTreeMap<FileNumber, Arc<RemoteCopy>>,
     stored_bytes: u64,
     cache: ChunkCache,
-    wanted: SortedMap<ChunkKey, ChunkRequest>,
+    wanted: BTreeMap<ChunkKey, ChunkRequest>,
     requests: u64,
     /// The segments that were read recently, each with the time until which it counts as being read.
-    reading: SortedMap<FileNumber, u64>,
+    reading: BTreeMap<FileNumber, u64>,
     /// The chunks whose fetch failed recently, each with the time of the next attempt and the error.
-    failed: SortedMap<ChunkKey, (u64, Unavailable)>,
+    failed: BTreeMap<ChunkKey, (u64, Unavailable)>,
     /// Whether the last fetch could not reach the object store.
     is_down: bool,
     /// Segments with a missing or corrupt object.
-    damaged: SortedSet<FileNumber>,
+    damaged: BTreeSet<FileNumber>,
     /// The chunks whose fetch has failed since the last archive check.
-    suspects: SortedSet<Spot>,
+    suspects: BTreeSet<Spot>,
     /// The time of the last successful fetch, or of the first request after the queue was empty. It detects stalls.
     progress_us: u64,
     finished: u64,
@@ -375,7 +375,7 @@ impl Fetcher {
         !self.state.lock().suspects.is_empty()
     }
 
-    pub(super) fn take_suspects(&self) -> SortedSet<Spot> {
+    pub(super) fn take_suspects(&self) -> BTreeSet<Spot> {
         std::mem::take(&mut self.state.lock().suspects)
     }
 

@@ -18,9 +18,7 @@ mod fetch;
 pub(crate) mod offload;
 mod reader;
 
-pub use self::fetch::{FetchLimits, Fetcher, HeldChunks, Need};
-pub use self::reader::Wait;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,7 +26,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::{fmt, io};
 
+pub use self::fetch::{FetchLimits, Fetcher, HeldChunks, Need};
 use self::offload::SegmentSurvey;
+pub use self::reader::Wait;
 use self::reader::{OpenFiles, RemoteReader};
 use super::Layout;
 use super::readers::Readers;
@@ -39,7 +39,6 @@ use crate::io::{Clock, Fs, FsFile, OpenMode, ReadAt, Unavailable, Waker};
 use crate::log::content::Content;
 use crate::log::offloaded::copy_of;
 use crate::meters::Meters;
-use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Mutex;
 use crate::types::FileNumber;
 
@@ -74,7 +73,7 @@ struct Exchange {
     verified: Vec<RemoteCopy>,
     survey: Option<SegmentSurvey>,
     /// Remote segments with a corrupt stub or local index.
-    corrupt: SortedSet<FileNumber>,
+    corrupt: BTreeSet<FileNumber>,
 }
 
 /// The remote segments of one open data directory.
@@ -82,7 +81,7 @@ struct Exchange {
 pub struct Tier {
     pub fetcher: Arc<Fetcher>,
     files: Arc<OpenFiles>,
-    readers: Mutex<SortedMap<FileNumber, Arc<RemoteReader>>>,
+    readers: Mutex<BTreeMap<FileNumber, Arc<RemoteReader>>>,
     /// An upper bound for the numbers of remote segments, which lets reads of newer segments skip the lock.
     highest: AtomicU64,
     exchange: Mutex<Exchange>,

@@ -8,6 +8,7 @@
 //!
 //! Hours can pass between the steps, so the last two first confirm that the archive still has the file.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -22,7 +23,6 @@ use crate::format::stub::{Half, RemoteCopy, Stub};
 use crate::io::{AlignedBuf, Clock, Fs, OpenMode, write_new};
 use crate::log::offloaded::{copy_of, read_stub};
 use crate::log::sealed::Sealed;
-use crate::sorted::{SortedMap, SortedSet};
 use crate::types::{FileNumber, LogId, PartitionId, Seq};
 
 /// The maximum number of segments that are uploaded but still local. One step also makes at most twice as many other
@@ -84,7 +84,7 @@ pub struct SegmentSurvey {
     /// The longest deduplication window of any queue.
     pub dedup_seconds: u64,
     /// The partitions of the cold ledger, which every new operation searches.
-    pub ledger: SortedSet<PartitionId>,
+    pub ledger: BTreeSet<PartitionId>,
 }
 
 /// What the offloader remembers of a segment.
@@ -134,7 +134,7 @@ pub type Uploader<'a> = Option<&'a dyn Fn(FileNumber)>;
 pub struct Offloader<F> {
     node: TierNode<F>,
     policy: OffloadPolicy,
-    known: SortedMap<FileNumber, OffloadState>,
+    known: BTreeMap<FileNumber, OffloadState>,
     /// The seq of the older retained checkpoint, and the segment in which its replay starts.
     replay: (Seq, FileNumber),
     /// The number of transfers that the current step may still make.
@@ -143,7 +143,7 @@ pub struct Offloader<F> {
 
 impl<F: Fs> Offloader<F> {
     pub fn new(node: TierNode<F>, policy: OffloadPolicy) -> Offloader<F> {
-        Offloader { node, policy, known: SortedMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
+        Offloader { node, policy, known: BTreeMap::new(), replay: (Seq(0), FileNumber(0)), budget: 0 }
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -260,7 +260,7 @@ impl<F: Fs> Offloader<F> {
             OffloadPolicy { local_bytes: 0, local_seconds: 0, ..policy }
         };
         let directory = layout.dir(FileKind::Segment);
-        let sizes: SortedMap<_, _> =
+        let sizes: BTreeMap<_, _> =
             fs.list(&directory)?.into_iter().map(|it| (directory.join(it.name), it.bytes)).collect();
         let size = |seen: &SurveyedSegment, half| {
             sizes.get(&path_of(layout, seen.number, half)).copied().unwrap_or(0)

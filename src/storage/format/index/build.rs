@@ -1,12 +1,13 @@
 //! Builds the index file of a segment. All rows are collected in memory, and the file is then written page by page.
 
+use std::collections::BTreeMap;
+
 use super::{
     FILTER_BLOCK_BYTES, Filter, IdRow, IndexInfo, PAGE_ROW_BYTES, Row, RunRow, Section, SlotRow, SpanRow,
     id_key, place_of, print_of, span_key, store_page_hash,
 };
 use crate::format::BLOCK_BYTES;
 use crate::format::run::Packing;
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, IdHash, LogId, LogTime, MessageId, Offset, PartitionId};
 
 /// Collects the runs of a segment in commit order, and encodes their index file.
@@ -43,7 +44,7 @@ impl Builder {
     /// corruption.
     pub(crate) fn fill_gaps(&mut self, spans: &[SpanRow]) {
         let known = self.runs.iter().filter(|run| !run.bare);
-        let known: SortedMap<_, _> = known
+        let known: BTreeMap<_, _> = known
             .map(|run| ((run.partition, run.base), (Offset(run.base.0 + u64::from(run.count)), run.created)))
             .collect();
         for span in spans.iter().filter(|span| !span.bare) {

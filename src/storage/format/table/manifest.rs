@@ -2,6 +2,8 @@
 //!
 //! They are encoded as attributes of the log, but occur only in checkpoints and are never applied to the state.
 
+use std::collections::BTreeMap;
+
 use super::ids::IdSet;
 use super::row::StoredSpan;
 use super::summary::{LetterSummary, Pairs, Summary, put_map};
@@ -10,7 +12,6 @@ use crate::format::attribute::{Attribute, AttributeRecord, Key, Owner, attribute
 use crate::format::field::Field;
 use crate::format::record::Record;
 use crate::format::wire::FieldReader;
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, PartitionId, QueueId};
 
 const PART_BYTES: usize = 256 << 10;
@@ -80,13 +81,13 @@ pub struct Manifest {
     pub tables: Vec<(TableFile, IdSet)>,
     /// The seed for the hashes of partition names in the tables.
     pub seed: u64,
-    pub summaries: SortedMap<QueueId, Summary>,
+    pub summaries: BTreeMap<QueueId, Summary>,
     pub letters: LetterSummary,
     /// The stored dead letters of the partitions that are in the checkpoint instead of a table.
-    pub origins: SortedMap<PartitionId, Vec<Pairs>>,
+    pub origins: BTreeMap<PartitionId, Vec<Pairs>>,
     /// The number of messages in each sealed segment. Startup does not read the spans of these segments, so only this
     /// count reveals that one was truncated.
-    pub sealed: SortedMap<FileNumber, u64>,
+    pub sealed: BTreeMap<FileNumber, u64>,
 }
 
 /// A manifest in the encoded form in which the first records of a checkpoint hold it.
@@ -120,7 +121,7 @@ impl EncodedManifest {
         mut self,
         letters: &LetterSummary,
         origins: Vec<(&PartitionId, &Vec<Pairs>)>,
-        sealed: &SortedMap<FileNumber, u64>,
+        sealed: &BTreeMap<FileNumber, u64>,
     ) -> EncodedManifest {
         letters.put(&mut self.bytes);
         put_map(origins.into_iter(), &mut self.bytes);

@@ -4,6 +4,8 @@
 //! The stored partitions of a queue are divided by id into *zones*, and each zone has totals for its partitions. A
 //! partition is *uncounted* while it is left out of those totals, for example because its size is unknown.
 
+use std::collections::BTreeMap;
+
 use roaring::RoaringTreemap;
 
 use super::ids::IdSet;
@@ -12,7 +14,6 @@ use crate::format::delta::StartPolicy;
 use crate::format::envelope::KeyId;
 use crate::format::field::Field;
 use crate::format::wire::{FieldReader, put_varint};
-use crate::sorted::SortedMap;
 use crate::types::{FileNumber, GroupId, LogTime, PartitionId, QueueId, WallTime};
 
 /// Declares structs that are encoded as their fields in order.
@@ -104,10 +105,10 @@ fields! {
         uncounted: IdSet,
         readers: Vec<GroupWork>,
         /// The zones, keyed by their first partition id.
-        zones: SortedMap<PartitionId, Zone>,
+        zones: BTreeMap<PartitionId, Zone>,
         /// The number of retained messages in each segment. `keys` has the number for each encryption key.
-        segments: SortedMap<FileNumber, u64>,
-        keys: SortedMap<KeyId, u64>,
+        segments: BTreeMap<FileNumber, u64>,
+        keys: BTreeMap<KeyId, u64>,
     }
 
     /// Maps message offsets to the row keys of their dead letters. Both sets ascend together, so the nth offset belongs
@@ -127,10 +128,10 @@ fields! {
         newest: WallTime,
         live: IdSet,
         /// A sparse index from failure time to row key.
-        marks: SortedMap<WallTime, PartitionId>,
+        marks: BTreeMap<WallTime, PartitionId>,
         /// For each queue and consumer group, the offsets of the dead letters' copies in the group's internal
         /// partition.
-        copies: SortedMap<QueueId, SortedMap<GroupId, Pairs>>,
+        copies: BTreeMap<QueueId, BTreeMap<GroupId, Pairs>>,
     }
 }
 
@@ -145,12 +146,12 @@ pub(super) fn put_map<'a, K: Field + 'a, V: Field + 'a>(
     }
 }
 
-impl<K: Field + Ord, V: Field> Field for SortedMap<K, V> {
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
     fn put(&self, out: &mut Vec<u8>) {
         put_map(self.iter(), out);
     }
 
-    fn get(reader: &mut FieldReader<'_>) -> Result<SortedMap<K, V>, DecodeError> {
+    fn get(reader: &mut FieldReader<'_>) -> Result<BTreeMap<K, V>, DecodeError> {
         (0..reader.varint_len()?).map(|_| Ok((K::get(reader)?, V::get(reader)?))).collect()
     }
 }

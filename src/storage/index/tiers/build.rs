@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::{Leaf, Tiers};
-use crate::sorted::SharedSort as _;
 use crate::types::FileNumber;
 
 /// What to read from a segment's index file.
@@ -28,7 +27,7 @@ impl Builder {
     /// Returns an immutable copy of the tiers for the storage thread.
     pub(crate) fn tiers(&self) -> Arc<Tiers> {
         let mut by_age = Vec::from_iter(self.tiers.leaves.clone());
-        by_age.shared_sort_by_key(|(_, leaf)| Reverse(leaf.last_logged));
+        by_age.sort_by_key(|(_, leaf)| Reverse(leaf.last_logged));
         Arc::new(Tiers { by_age, ..self.tiers.clone() })
     }
 

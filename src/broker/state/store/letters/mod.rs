@@ -12,13 +12,12 @@
 
 mod flush;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 
 use comb_storage::engine::Impossible;
 use comb_storage::format::table::{END, IdSet, LetterRow, LetterSummary, Pairs, RowKey};
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{DeadLetterId, GroupId, LogTime, Offset, PartitionId, QueueId, WallTime};
 use hashbrown::HashMap;
 use smol_str::SmolStr;
@@ -52,9 +51,9 @@ pub(crate) struct Letters {
     pub(super) summary: LetterSummary,
     /// Their offsets in the partitions that they came from. A partition needs more than one `Pairs` if its messages
     /// failed out of order or in several groups.
-    origins: SortedMap<PartitionId, Vec<Pairs>>,
+    origins: BTreeMap<PartitionId, Vec<Pairs>>,
     pub(in crate::state) origin_bytes: u64,
-    cache: SortedMap<RowKey, Cached>,
+    cache: BTreeMap<RowKey, Cached>,
     cached_ids: HashMap<DeadLetterId, RowKey>,
     /// Candidates for eviction, oldest first.
     queued: VecDeque<RowKey>,
@@ -350,7 +349,7 @@ impl State {
         let stored = self.store.letters.rows_at(partition, offset).map(|row| self.store.letters.in_row(row));
         let mut letters: Vec<_> =
             unstored.map(|(_, id)| self.letter_with_id(id)).chain(stored).flatten().collect();
-        letters.shared_sort_by_key(|letter| letter.id);
+        letters.sort_by_key(|letter| letter.id);
         letters.into_iter()
     }
 
@@ -372,7 +371,7 @@ impl State {
     }
 
     /// The offsets in a range that have a dead letter.
-    pub(crate) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> SortedSet<Offset> {
+    pub(crate) fn dead_offsets(&self, id: PartitionId, range: Range<Offset>) -> BTreeSet<Offset> {
         let stored = self.store.letters.of_partition(id).iter().flat_map(|pairs| pairs.offsets_in(&range));
 
         self.dead_letters.of_messages(id, &range).map(|(offset, _)| offset).chain(stored).collect()

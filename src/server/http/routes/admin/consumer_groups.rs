@@ -1,7 +1,8 @@
 //! Consumer groups: lists, lag, subscriptions and deletion.
 
+use std::collections::BTreeMap;
+
 use comb_storage::format::delta::StartPolicy;
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::{QUEUE_MODE_GROUP, WallTime};
 use serde_json::Value;
 
@@ -44,7 +45,7 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getConsumerGroup")
             .summary("A consumer group's cursors, by queue")
-            .returns::<SortedMap<String, GroupCursors>>(),
+            .returns::<BTreeMap<String, GroupCursors>>(),
         Route::delete("/api/v1/consumer-groups/{group}", delete)
             .rules(Level::Admin, Scope::Filtered, Audit::As("group.delete"), Limit::Drain)
             .id("deleteConsumerGroup")
@@ -176,7 +177,7 @@ async fn detail(request: &mut Request) -> Reply {
     let survey = app.survey(query).await?;
     let statuses = app.group_statuses(&survey.groups).await?;
     let diagnoses = app.diagnose_pairs(&survey.pairs).await?;
-    let mut partitions: SortedMap<&str, Vec<_>> = SortedMap::new();
+    let mut partitions: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (row, delivery) in survey.pairs.iter().zip(&diagnoses) {
         partitions.entry(&row.queue).or_default().push(GroupCursor {
             partition: &row.partition,
@@ -189,7 +190,7 @@ async fn detail(request: &mut Request) -> Reply {
             delivery,
         });
     }
-    let mut queues = SortedMap::new();
+    let mut queues = BTreeMap::new();
     for (row, status) in survey.groups.iter().zip(&statuses) {
         let partitions = partitions.remove(&*row.queue).unwrap_or_default();
         queues.insert(&*row.queue, GroupCursors { conflation: row.conflating, status, partitions });

@@ -1,6 +1,5 @@
 //! Renames a consumer group in all queues or in one, and lists and frees the old names.
 
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{QUEUE_MODE_GROUP, SALVAGED_PREFIX};
 use serde::Serialize;
 
@@ -173,7 +172,7 @@ async fn list(request: &mut Request) -> Reply {
         renamed_to: to,
     };
     let mut names: Vec<_> = names.into_iter().map(row).collect();
-    names.shared_sort();
+    names.sort();
     Ok(json_value(&FormerNames { names, truncated }))
 }
 

@@ -5,8 +5,9 @@
 //! Lists of partitions are bounded by `limits.list_rows`; an answer that left some out carries the header
 //! `x-comb-truncated: true`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_storage::meters::Event;
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::{QueueId, WallTime};
 use hyper::Response;
 use hyper::header::HeaderValue;
@@ -171,7 +172,7 @@ async fn one(app: &App, queue: String) -> Result<Survey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), partitions: rows(app), ..SurveyQuery::default() };
     let mut survey = app.survey(query).await?;
-    survey.partitions.shared_sort_by_key(|row| row.id);
+    survey.partitions.sort_by_key(|row| row.id);
     Ok(survey)
 }
 
@@ -286,7 +287,7 @@ async fn overview(request: &mut Request) -> Reply {
         partitions += row.partitions;
     }
     let distinct = |label: fn(&QueueRow) -> &String| {
-        let labels: SortedSet<&String> =
+        let labels: BTreeSet<&String> =
             survey.queues.iter().map(label).filter(|label| !label.is_empty()).collect();
         labels.len()
     };
@@ -325,7 +326,7 @@ async fn tasks(request: &mut Request) -> Reply {
 
 /// The totals for each non-empty value of a label.
 fn totals_by(survey: &Survey, label: fn(&QueueRow) -> &str) -> impl Iterator<Item = (&str, LabelTotals)> {
-    let mut sums: SortedMap<&str, LabelTotals> = SortedMap::new();
+    let mut sums: BTreeMap<&str, LabelTotals> = BTreeMap::new();
     for row in survey.queues.iter().filter(|row| !label(row).is_empty()) {
         let sum = sums.entry(label(row)).or_default();
         sum.queues += 1;

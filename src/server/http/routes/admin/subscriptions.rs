@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use comb_storage::sorted::SharedSort as _;
 use serde::Serialize;
 
 use crate::http::codec::parameters::{Time, parameters};
@@ -94,7 +93,7 @@ async fn list(request: &mut Request) -> Reply {
     let (app, query) = (&*request.app, SubscriptionQuery::read(&request.query()?)?);
     let selection = Selection::new(query.consumer_group, query.unused_since.0);
     let mut groups: Vec<_> = app.count_subscriptions(selection).await?.into_iter().collect();
-    groups.shared_sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
+    groups.sort_by_key(|(_, (usage, _))| Reverse(usage.subscriptions + usage.deleted_queues));
     let rows = groups.iter().take(GROUPS_MAX).map(|(name, (usage, last_used))| GroupSubscriptions {
         consumer_group: name.to_string(),
         subscriptions: usage.subscriptions,

@@ -1,10 +1,10 @@
 //! Time series for the charts: node-wide samples of the last 15 minutes, or else the per-minute history.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use comb_storage::io::Clock;
 use comb_storage::meters::{History, Sums, Window};
-use comb_storage::sorted::SortedMap;
 use comb_storage::types::WallTime;
 use serde::Serialize;
 
@@ -69,7 +69,7 @@ fn from_history(
 ) -> Vec<ActivityPoint> {
     let now = history.now();
     let mut window = Window::new(WallTime(now.0.saturating_sub(minutes.saturating_mul(MINUTE_US))), now);
-    let mut by_queue: SortedMap<WallTime, Sums> = SortedMap::new();
+    let mut by_queue: BTreeMap<WallTime, Sums> = BTreeMap::new();
     if let Some(only) = &only {
         window.from = window.from.max(history.queues_since());
         history

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use comb_storage::sorted::SharedSort as _;
 use serde::Serialize;
 
 use super::backlog::{Backlog, GroupBacklog, QueueBacklog, add_statuses, keep_first};
@@ -127,7 +126,7 @@ pub(super) async fn queue(request: &mut Request) -> Reply {
         diagnosis,
     });
     let mut cursors: Vec<_> = cursors.collect();
-    cursors.shared_sort_by_key(|cursor| !cursor.diagnosis.stuck);
+    cursors.sort_by_key(|cursor| !cursor.diagnosis.stuck);
     Ok(json_value(&BacklogDetail {
         count_age_seconds: backlog.count_age(),
         queue,

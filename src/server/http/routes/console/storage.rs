@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 
 use comb_storage::io::{FileInfo, disk_space, list_files};
-use comb_storage::sorted::SharedSort as _;
 use serde::Serialize;
 
 use crate::http::App;
@@ -103,7 +102,7 @@ struct LatencyBucket {
 impl FileSet {
     fn new(kind: &'static str, mut files: Vec<FileInfo>) -> FileSet {
         let (count, bytes) = (files.len(), files.iter().map(|file| file.bytes).sum());
-        files.shared_sort_by(|a, b| b.name.cmp(&a.name));
+        files.sort_by(|a, b| b.name.cmp(&a.name));
         let show = |file: FileInfo| DataFile {
             name: file.name,
             bytes: file.bytes,

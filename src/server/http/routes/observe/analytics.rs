@@ -7,9 +7,10 @@
 //! - Series of single queues hold `limits.list_rows` rows at most, the newest; an answer that left some out carries
 //!   `x-comb-truncated: true`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comb_storage::io::host_name;
 use comb_storage::meters::{Event, Minute, QueuePoint, Sums, Window};
-use comb_storage::sorted::{SortedMap, SortedSet};
 use comb_storage::types::WallTime;
 use hashbrown::HashMap;
 
@@ -157,7 +158,7 @@ struct Asked {
     /// The queues that it is about, as the state knows them.
     filter: SurveyQuery,
     /// Their names; none for all of them.
-    queues: Option<SortedSet<String>>,
+    queues: Option<BTreeSet<String>>,
 }
 
 impl Asked {
@@ -168,7 +169,7 @@ impl Asked {
         let queues = match &filter {
             SurveyQuery { queue: None, namespace: None, task: None, .. } if app.scope().is_none() => None,
             SurveyQuery { queue: Some(queue), namespace: None, task: None, .. } => {
-                Some(SortedSet::from([queue.clone()]))
+                Some(BTreeSet::from([queue.clone()]))
             }
             _ => {
                 let survey = app.survey(filter.clone()).await?;
@@ -469,7 +470,7 @@ async fn queue_ops(request: &mut Request) -> Reply {
             parked_count: point.parked,
         })
         .collect();
-    let queues: SortedSet<&str> = points.iter().map(|point| &*point.queue).collect();
+    let queues: BTreeSet<&str> = points.iter().map(|point| &*point.queue).collect();
     let body = QueueHistory { buckets: asked.buckets(), series, queues };
     Ok(bounded(truncated, &body))
 }
@@ -531,7 +532,7 @@ async fn retention(request: &mut Request) -> Reply {
         let labels: HashMap<&str, &str> = survey.queues.iter().map(|row| (&*row.name, label(row))).collect();
         let (rows, more) = queue_points(app, &asked, whole(asked.window), Some(Event::Expirations)).await?;
         truncated = more;
-        let mut groups: SortedMap<&str, (SortedSet<&str>, Sums)> = SortedMap::new();
+        let mut groups: BTreeMap<&str, (BTreeSet<&str>, Sums)> = BTreeMap::new();
         for row in &rows {
             let Some(key) = labels.get(&*row.queue) else { continue };
             let (queues, sums) = groups.entry(key).or_default();

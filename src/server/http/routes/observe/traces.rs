@@ -1,6 +1,5 @@
 //! Traces: `POST /api/v1/traces` and the reads of them.
 
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::{PartitionId, QUEUE_MODE_GROUP, TraceId};
 use hyper::StatusCode;
 use serde_json::value::RawValue;
@@ -180,7 +179,7 @@ fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
         }
         check_key(&format!("traceNames[{index}]"), name)?;
     }
-    names.shared_sort();
+    names.sort();
     names.dedup();
     Ok(names)
 }

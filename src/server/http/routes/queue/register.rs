@@ -1,7 +1,6 @@
 //! Registers a consumer group without a pop: with a given start, or as the start-up of a worker library.
 
 use comb_storage::format::delta::StartPolicy;
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::QUEUE_MODE_GROUP;
 use serde::Serialize;
 
@@ -123,7 +122,7 @@ async fn register(request: &mut Request) -> Reply {
     };
     let Items(others) = options.other_groups.flatten().unwrap_or_default();
     let mut other_groups: Vec<String> = others.iter().map(|name| name.as_str().to_owned()).collect();
-    other_groups.shared_sort();
+    other_groups.sort();
     let effect = options.effect.flatten();
     let worker = WorkerGroup { queue, group, start, other_groups, is_effect: effect.is_some() };
     if is_dry_run {

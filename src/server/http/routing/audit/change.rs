@@ -1,9 +1,10 @@
 //! Describes a requested change. Only names that the route documents are copied, and text only from listed fields, so
 //! that payloads, tokens and free text stay out of the log.
 
+use std::collections::BTreeMap;
+
 use comb_broker::config::parse;
 use comb_broker::delivery::CursorPosition;
-use comb_storage::sorted::SortedMap;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
@@ -114,7 +115,7 @@ impl Change {
 
     /// One change per queue and consumer group.
     pub(super) fn of_positions(positions: &[CursorPosition]) -> impl Iterator<Item = Change> {
-        let mut counts: SortedMap<_, usize> = SortedMap::new();
+        let mut counts: BTreeMap<_, usize> = BTreeMap::new();
         positions
             .iter()
             .for_each(|position| *counts.entry((&position.queue, &position.group)).or_default() += 1);

@@ -1,9 +1,10 @@
 //! Metrics of a cluster node.
 
+use std::collections::BTreeMap;
+
 use comb_cluster::peers::Cluster;
 use comb_cluster::replication::{ClusterStatus, MemberStatus, Role};
 use comb_storage::format::FORMAT_VERSION;
-use comb_storage::sorted::SortedMap;
 
 use super::page::{Page, by};
 use crate::http::routes::cluster::{is_healthy, role_name};
@@ -13,7 +14,7 @@ fn flag(is: bool) -> f64 {
 }
 
 /// One value for each address, which two members share while one replaces the other.
-fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) -> SortedMap<&str, T> {
+fn per_member<T>(status: &ClusterStatus, value: fn(&MemberStatus) -> Option<T>) -> BTreeMap<&str, T> {
     status.members.iter().filter_map(|member| Some((&*member.address, value(member)?))).collect()
 }
 
@@ -34,7 +35,7 @@ fn write_health(page: &mut Page, status: &ClusterStatus) {
         "Free space on each member's disk.",
         by("member", per_member(status, |member| Some(member.free_bytes? as f64))),
     );
-    let mut versions: SortedMap<&str, f64> = SortedMap::new();
+    let mut versions: BTreeMap<&str, f64> = BTreeMap::new();
     for version in status.members.iter().filter_map(|member| member.version.as_deref()) {
         *versions.entry(version).or_default() += 1.0;
     }

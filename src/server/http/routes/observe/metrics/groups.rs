@@ -1,8 +1,8 @@
 //! Metrics by queue and consumer group, for at most `metrics.groups` groups.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use comb_storage::sorted::{SharedSort as _, SortedMap, SortedSet};
 use comb_storage::types::LogTime;
 
 use super::page::{Label, Page, by};
@@ -48,11 +48,11 @@ fn rank(groups: &[[u64; SYMPTOMS]]) -> Vec<usize> {
     for symptom in 0..SYMPTOMS {
         let severities = groups.iter().filter_map(|group| group.get(symptom)).zip(0_usize..);
         let mut affected: Vec<_> = severities.filter(|(severity, _)| **severity > 0).collect();
-        affected.shared_sort_by_key(|(severity, _)| Reverse(**severity));
+        affected.sort_by_key(|(severity, _)| Reverse(**severity));
         turns.extend(affected.iter().enumerate().map(|(turn, (_, group))| (turn, symptom, *group)));
     }
-    turns.shared_sort();
-    let mut seen = SortedSet::new();
+    turns.sort();
+    let mut seen = BTreeSet::new();
     turns.into_iter().map(|(.., group)| group).filter(|group| seen.insert(*group)).collect()
 }
 
@@ -60,7 +60,7 @@ fn rank(groups: &[[u64; SYMPTOMS]]) -> Vec<usize> {
 pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: impl Fn(&str) -> bool) {
     let now = counted.groups.as_ref().map_or(LogTime(0), |(_, now)| *now);
     let unregistered = GroupHealth::default();
-    let mut rows = SortedMap::new();
+    let mut rows = BTreeMap::new();
     for health in counted.groups.iter().flat_map(|(groups, _)| groups) {
         let (queue, group) = (&*health.queue, &*health.group);
         rows.insert((queue, group), Row { queue, group, health, lag: 0, age_us: 0 });
@@ -79,7 +79,7 @@ pub(super) fn write(page: &mut Page, counted: &Counted, limit: usize, includes: 
         }
     }
     let mut rows: Vec<Row<'_>> = rows.into_values().filter(|row| includes(row.queue)).collect();
-    rows.shared_sort_by_key(|row| Reverse(row.lag));
+    rows.sort_by_key(|row| Reverse(row.lag));
     let troubled = rank(&rows.iter().map(|row| row.symptoms(now)).collect::<Vec<_>>());
     let healthy = rows.iter().filter(|row| row.symptoms(now) == [0; SYMPTOMS]);
     let shown: Vec<_> =

@@ -1,14 +1,15 @@
 //! The list of problems as a metric, and the expiry of certificates.
 
+use std::collections::BTreeMap;
+
 use comb_storage::problems::{Code, List};
-use comb_storage::sorted::SortedMap;
 
 use super::page::{Page, by};
 use crate::http::App;
 
 /// Every code has a series without names, which counts the problems that no other series does.
 pub(super) fn write(page: &mut Page, app: &App, list: &List, shows_names: bool) {
-    let mut counts: SortedMap<_, _> =
+    let mut counts: BTreeMap<_, _> =
         Code::ALL.iter().map(|code| ((*code, None, None), list.omitted(*code))).collect();
     for problem in list.rows() {
         let [queue, group] = [&problem.affected.queue, &problem.affected.group]

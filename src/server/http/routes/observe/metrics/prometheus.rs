@@ -10,7 +10,6 @@ use comb_broker::auth::Rejection;
 use comb_broker::tasks;
 use comb_storage::io::{Fs as _, OsFs, Usage, disk_usage};
 use comb_storage::meters::{Event, History, Meters, QueueMeter, QueuePoint, Window};
-use comb_storage::sorted::SharedSort as _;
 use comb_storage::types::WallTime;
 use hashbrown::HashSet;
 use hyper::StatusCode;
@@ -409,7 +408,7 @@ fn recent(page: &mut Page, history: &mut History, most: usize) {
 /// The things for which a number is above 0, at most so many, those with the largest first.
 fn largest<T>(all: &[T], most: usize, number: impl Fn(&T) -> u64) -> Vec<&T> {
     let mut some: Vec<&T> = all.iter().filter(|thing| number(thing) > 0).collect();
-    some.shared_sort_by_key(|thing| std::cmp::Reverse(number(thing)));
+    some.sort_by_key(|thing| std::cmp::Reverse(number(thing)));
     some.truncate(most);
     some
 }
