@@ -26,6 +26,11 @@
 //! `docs/internals/ARCHITECTURE.md` follows a push, a pop and an ack through these modules. This crate's API can change in
 //! any release. Applications use the crate `comb`.
 
+#![allow(
+    missing_docs,
+    reason = "only this workspace uses the API, and a comment that repeats a name adds nothing"
+)]
+
 pub mod auth;
 pub mod config;
 pub mod deletion;

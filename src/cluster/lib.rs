@@ -17,6 +17,11 @@
 //!
 //! This crate's API can change in any release. Applications use the crate `comb`.
 
+#![allow(
+    missing_docs,
+    reason = "only this workspace uses the API, and a comment that repeats a name adds nothing"
+)]
+
 pub mod archive;
 pub mod peers;
 pub mod replication;

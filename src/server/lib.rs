@@ -20,7 +20,13 @@
 //!
 //! This crate's API can change in any release. Applications use the crate `comb`.
 
+#![allow(
+    missing_docs,
+    reason = "only this workspace uses the API, and a comment that repeats a name adds nothing"
+)]
+
 pub mod daemon;
+#[deny(missing_docs)]
 pub mod embedded;
 pub mod http;
 pub mod service;

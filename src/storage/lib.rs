@@ -46,6 +46,11 @@
 #![doc = include_str!("examples/append.rs")]
 //! ```
 
+#![allow(
+    missing_docs,
+    reason = "only this workspace uses the API, and a comment that repeats a name adds nothing"
+)]
+
 pub mod cache;
 pub mod chunked;
 pub mod cursor;

@@ -9,8 +9,8 @@ extract_release "$directory/source"
 
 # The build directory holds the dependencies that the tests have compiled. Selecting an example enables the same features.
 export CARGO_BUILD_BUILD_DIR="${CARGO_TARGET_DIR:-$root/target}" CARGO_TARGET_DIR="$directory" CARGO_INCREMENTAL=0
-export CARGO_PROFILE_DEV_LTO=off
 cd "$directory/source"
-# The profile `dev` optimizes the library, which takes several times as long.
-"${CARGO:-cargo}" build --locked --config profile.dev.package.comb.opt-level=0 \
-    --config 'profile.dev.package."*".debug-assertions=false' --workspace --example embedded --bin=combd --bin=combctl
+# Only equal profiles share those builds.
+sed -i '/^\[profile\./,$d' Cargo.toml
+sed -n '/^\[profile\./,$p' "$root/Cargo.toml" >>Cargo.toml
+"${CARGO:-cargo}" build --locked --workspace --example embedded --bin=combd --bin=combctl

@@ -30,7 +30,7 @@ cp "$target"/dist/{combctl,combload} "$work/bin"
 build_combd() {
     remove_libraries
     COMB_RUSTC_FLAG="$1" RUSTC_WORKSPACE_WRAPPER="$root/tools/packaging/rustc-with-flag.sh" \
-        "${build[@]}" --features comb/simd-sha256 --bin combd
+        "${build[@]}" --bin combd
 }
 build_combd "-Cprofile-generate=$work/counts"
 mv "$target/dist/combd" "$work/bin"

@@ -43,7 +43,7 @@ EOF
 shopt -s nullglob nocaseglob
 {
     cat src/server/http/routes/console/assets/licenses.txt
-    cargo tree --locked -p comb -p combctl -p combload --features comb/simd-sha256 --edges normal,no-proc-macro --no-dedupe \
+    cargo tree --locked -p comb -p combctl -p combload --edges normal,no-proc-macro --no-dedupe \
         --prefix none --format '{p} {l}' | grep -Ev '^(comb(ctl|load)? |$)' | sort -u |
         while read -r name version licence; do
             printf '\n==== %s %s: %s\n\n' "$name" "$version" "$licence"

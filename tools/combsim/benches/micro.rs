@@ -17,7 +17,7 @@ use comb_broker::sim;
 use comb_server::http::{JsonPush, render_pop};
 use comb_storage::io::sim::{Crash, Faults, SimDisk};
 use comb_storage::io::{Clock, ManualClock};
-use comb_storage::types::{LogId, MessageId};
+use comb_storage::types::MessageId;
 use combsim::process::Process;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 

@@ -17,7 +17,6 @@ use comb_storage::format::id_hash;
 use comb_storage::types::Offset;
 
 use super::canonical;
-use super::hashing::Admissions;
 use super::identity::Asking;
 use super::lookup::REPLAY_PREFIX;
 use super::reader::ActiveVersion;
@@ -192,7 +191,7 @@ fn admissions(
     versions: &[Arc<ActiveVersion>],
 ) -> Result<Vec<Admission>, Error> {
     let count: u64 = loaded.iter().map(|(piece, _)| piece.last.0 - piece.first.0 + 1).sum();
-    let mut admissions = Admissions::with_capacity(usize::try_from(count).unwrap_or(0));
+    let mut admissions = Vec::with_capacity(usize::try_from(count).unwrap_or(0));
     let (mut all_details, mut versions) = (Vec::new(), versions.iter());
     let mut loaded = loaded.iter();
     for claim in claims {
@@ -208,7 +207,8 @@ fn admissions(
                 let (transaction_id, payload) = (&entry.transaction_id, entry.payload);
                 let (message, index) =
                     (Asking { partition, offset, transaction_id, payload }, admissions.len());
-                let fields = admissions.add(&mut reader.asker, &message);
+                let (intent, fields) = reader.asker.examine(&message);
+                admissions.push(Admission::new(partition, offset, intent));
                 let mut details = reader.details(&message, fields);
                 if let Some(origin) = headers::pushed_again(entry.headers) {
                     details.get_or_insert_default().pushed_again = Some(origin);
@@ -224,7 +224,6 @@ fn admissions(
         }
         reader.note_delivery();
     }
-    let mut admissions = admissions.finish();
     for (index, details) in all_details {
         if let Some(admission) = admissions.get_mut(index) {
             admission.details = Some(details);

@@ -10,7 +10,6 @@
 //! - Nothing of a payload leaves this module but hashes.
 
 use std::borrow::Cow;
-use std::ops::Range;
 
 use comb_broker::protocol::Intent;
 use comb_broker::state::RetainedVersion;
@@ -52,20 +51,6 @@ pub(super) struct Fields {
     pub(super) are_lacking: bool,
 }
 
-/// Where a buffer has the inputs of a message's two hashes.
-pub(super) struct HashInputs {
-    pub(super) fingerprint: Range<usize>,
-    pub(super) operation: Range<usize>,
-    is_keyed: bool,
-}
-
-impl HashInputs {
-    /// The intent that follows from the hashes of these inputs.
-    pub(super) fn intent(&self, fingerprint: [u8; 32], operation: [u8; 32]) -> Intent {
-        Intent { operation: id_of(operation), is_keyed: self.is_keyed, fingerprint }
-    }
-}
-
 impl<'a> Asker<'a> {
     pub(super) fn new(version: &'a RetainedVersion) -> Asker<'a> {
         Asker::under(&version.origin, &version.queue, &version.def.contract)
@@ -87,18 +72,9 @@ impl<'a> Asker<'a> {
 
     /// Like `identify`, with the fields that the fingerprint covers.
     pub(super) fn examine(&mut self, message: &Asking<'_>) -> (Intent, Fields) {
-        let mut text = std::mem::take(&mut self.scratch.1);
+        let (mut key, mut buffer) = std::mem::take(&mut self.scratch);
+        let text = &mut buffer;
         text.clear();
-        let (inputs, fields) = self.put_inputs(message, &mut text);
-        let (canonical, input) = text.split_at(inputs.fingerprint.end);
-        let intent = inputs.intent(sha256(&[canonical]), sha256(&[input]));
-        self.scratch.1 = text;
-        (intent, fields)
-    }
-
-    /// Appends what is hashed for a message's fingerprint, and then for its operation's id.
-    pub(super) fn put_inputs(&mut self, message: &Asking<'_>, text: &mut Vec<u8>) -> (HashInputs, Fields) {
-        let (mut key, start) = (std::mem::take(&mut self.scratch.0), text.len());
         key.clear();
         let payload = simdutf8::basic::from_utf8(message.payload).unwrap_or_default();
         let payload = if payload.is_empty() { "null" } else { payload }; // as it is delivered
@@ -119,8 +95,11 @@ impl<'a> Asker<'a> {
                 self.put_input(text, &[b"message", &partition, &offset]);
             }
         }
-        self.scratch.0 = key;
-        (HashInputs { fingerprint: start..end, operation: end..text.len(), is_keyed }, fields)
+        let (canonical, input) = text.split_at(end);
+        let intent =
+            Intent { operation: id_of(sha256(&[input])), is_keyed, fingerprint: sha256(&[canonical]) };
+        self.scratch = (key, buffer);
+        (intent, fields)
     }
 
     fn coverage(&self, places: &[Place<'_>]) -> Fields {

@@ -14,7 +14,6 @@ pub(crate) mod contract;
 pub(crate) mod contracts;
 pub(crate) mod declaration;
 pub(crate) mod differing;
-mod hashing;
 mod identity;
 pub(super) mod late;
 pub(crate) mod links;
