@@ -161,7 +161,7 @@ impl Layout {
                 _ => unknown_names.push(entry.name),
             }
         }
-        numbers.sort();
+        numbers.sort_unstable();
         Ok((numbers, unknown_names))
     }
 

@@ -405,7 +405,7 @@ impl History {
         if let Some(bucket) = window.bucket(self.open.number) {
             self.queues.iter().filter_map(|queue| queue.measure().0).for_each(|row| add(bucket, &row));
         }
-        points.sort_by(|a, b| (a.start, &a.queue).cmp(&(b.start, &b.queue)));
+        points.sort_unstable_by(|a, b| (a.start, &a.queue).cmp(&(b.start, &b.queue)));
         points
     }
 
