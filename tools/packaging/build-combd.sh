@@ -19,7 +19,7 @@ build=(cargo build --locked --profile dist -p comb -p combctl -p combload)
 
 # Cargo does not see the wrapper's flags. The dependencies are therefore reused, and the libraries must be removed by hand.
 remove_libraries() {
-    cargo clean --quiet --profile dist -p comb -p comb-{storage,broker,cluster,server}
+    cargo clean --quiet --profile dist --package=comb{,-storage,-broker,-cluster,-server}
 }
 
 # The tools keep the plain libraries, because the training would mark their code as cold.
