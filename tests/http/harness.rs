@@ -327,7 +327,9 @@ impl Client {
             while self.rest.len() < bytes {
                 self.more().await?;
             }
-            answer.body = self.rest.drain(..bytes).collect();
+            // Copying a large body byte by byte would block the thread, which the server shares.
+            let following = self.rest.split_off(bytes);
+            answer.body = std::mem::replace(&mut self.rest, following);
         }
         Some(answer)
     }
