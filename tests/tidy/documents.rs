@@ -191,7 +191,7 @@ fn the_index_lists_every_page() {
             Some(("docs/releases", _)) => ("CHANGELOG.md", ""),
             Some(("docs/reference/commands", _)) => ("docs/reference/COMMANDS.md", "docs/reference/"),
             Some(("docs/reference/routes", _)) => ("docs/reference/ROUTES.md", "docs/reference/"),
-            Some(("docs/adr", _)) => continue,
+            Some(("docs/adr", name)) if name != "README.md" => ("docs/adr/README.md", "docs/adr/"),
             _ if page.is_below(&["docs"]) && page.path != "docs/README.md" => ("docs/README.md", "docs/"),
             _ => continue,
         };

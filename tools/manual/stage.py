@@ -37,9 +37,6 @@ def stage(directory: Path) -> None:
     shutil.copytree(ROOT / "docs", directory / "docs")
     for name in ("README.md", "CHANGELOG.md"):
         shutil.copy(ROOT / name, directory)
-    records = sorted((directory / "docs/adr").glob("*.md"))
-    listing = "".join(f"- [{title(record)}]({record.name})\n" for record in records)
-    (directory / "docs/adr/README.md").write_text(f"# Decision records\n\n{listing}")
     for page in directory.rglob("*.md"):
         detach(page, directory)
 

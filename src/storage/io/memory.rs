@@ -2,7 +2,7 @@
 //!
 //! The C library's allocator keeps freed memory for reuse, and after a burst that can be most of the process's memory.
 //! Large blocks are therefore mapped separately, so that freeing one unmaps it, and the heap is trimmed periodically.
-//! `docs/adr/0015-memory-comes-back.md` has the measurements.
+//! `docs/adr/0015-memory-comes-back.md` has the reasons.
 //!
 //! Correctness does not depend on this module. The heap settings and the trimming apply only to glibc.
 
