@@ -22,6 +22,10 @@ impl<T> Chunked<T> {
         self.len
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     #[inline]
     pub fn get(&self, position: usize) -> Option<&T> {
         self.chunks.get(position / CHUNK)?.get(position % CHUNK)
@@ -81,6 +85,10 @@ impl<T> Default for ChunkedQueue<T> {
 impl<T> ChunkedQueue<T> {
     pub fn len(&self) -> usize {
         self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
     }
 
     pub fn push_back(&mut self, value: T) {

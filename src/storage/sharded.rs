@@ -48,6 +48,10 @@ impl<T> ShardedTable<T> {
         self.len
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     pub fn find(&self, hash: u64, eq: impl FnMut(&T) -> bool) -> Option<&T> {
         self.shards.get(self.shard_of(hash))?.find(hash, eq)
     }

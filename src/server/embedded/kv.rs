@@ -15,7 +15,7 @@ use crate::service::kv::{KvOperation, Origin};
 /// A key-value write.
 ///
 /// ```
-/// # use comb::{Comb, Put};
+/// # use comb_server::embedded::{Comb, Put};
 /// # use serde_json::json;
 /// # let directory = tempfile::tempdir()?;
 /// # let comb = Comb::open(&directory)?;

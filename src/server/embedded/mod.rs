@@ -142,6 +142,7 @@ fn milliseconds(duration: Duration) -> i64 {
 ///
 /// ```
 /// # let directory = tempfile::tempdir()?;
+/// # use comb_server::embedded as comb;
 /// let comb = comb::Comb::builder(&directory)
 ///     .set("log.tail_cache_bytes", "16MiB")
 ///     .set("queues.defaults", r#"{"retryLimit": 5}"#)

@@ -14,7 +14,7 @@ use crate::service::{Error, ErrorKind};
 /// Changes that commit together or not at all.
 ///
 /// ```
-/// # use comb::{Ack, Comb, Pop, Push, Transaction};
+/// # use comb_server::embedded::{Ack, Comb, Pop, Push, Transaction};
 /// # use serde_json::json;
 /// # let directory = tempfile::tempdir()?;
 /// # let comb = Comb::open(&directory)?;

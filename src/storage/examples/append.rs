@@ -18,6 +18,8 @@ use comb_storage::index::{Index, Place, Run};
 use comb_storage::io::{AnyRing, Backend, Clock, LockGuard, OsFs, Ring as _, SyncMode, entropy, open_ring};
 use comb_storage::types::{FileNumber, IdHash, LogId, MessageId, Offset, PartitionId, WallTime};
 
+const PARTITION: PartitionId = PartitionId(1);
+
 /// The state that recovery rebuilds.
 #[derive(Default)]
 struct State {
@@ -113,7 +115,7 @@ fn main() -> Outcome {
             let run = RunHeader {
                 form: RunForm::Pushed,
                 packing: Packing::NONE,
-                partition: PartitionId(1),
+                partition: PARTITION,
                 base: Offset(offset),
                 count: 1,
                 bytes: entry.len().try_into()?,
@@ -135,7 +137,9 @@ fn main() -> Outcome {
                 Source::Memory(body) => body,
                 Source::File { file, position, bytes } => file.read_at(position, bytes as usize)?,
             };
-            assert_eq!(Entry::decode(&body)?.0.payload, payload);
+            // The checksum also covers the partition and the offset, so a misdirected write is detected.
+            let (entry, _) = Entry::decode_at(&body, PARTITION, run.base)?;
+            assert_eq!(entry.payload, payload);
         }
         Ok(())
     })

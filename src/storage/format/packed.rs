@@ -92,7 +92,7 @@ impl<'a> Packed<'a> {
     /// The zstd frame is invalid or does not decompress to its declared size.
     pub fn inflate(&self) -> Result<Inflated, DecodeError> {
         let mut frames = vec![0; self.inflated_bytes];
-        ZstdDecompressor::new().inflate(self.frame, &mut frames).map_err(compressed)?;
+        ZstdDecompressor::default().inflate(self.frame, &mut frames).map_err(compressed)?;
         Ok(Inflated { ids: self.ids.to_vec(), frames })
     }
 }

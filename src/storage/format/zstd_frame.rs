@@ -40,13 +40,10 @@ pub fn has_portable_window(frame: &[u8]) -> bool {
 }
 
 /// A zstd context that can be reused to decompress many frames.
+#[derive(Default)]
 pub struct ZstdDecompressor(Decompressor<'static>);
 
 impl ZstdDecompressor {
-    pub fn new() -> ZstdDecompressor {
-        ZstdDecompressor(Decompressor::default())
-    }
-
     /// Decompresses `frame`, which must fill `into` exactly.
     ///
     /// # Errors

@@ -45,7 +45,7 @@ impl<'l> Push<'l> {
                 }
                 room.inflate(u64::from(raw))?;
                 let mut inflated = vec![0; usize::try_from(raw).unwrap_or(usize::MAX)];
-                ZstdDecompressor::new()
+                ZstdDecompressor::default()
                     .inflate(frame, &mut inflated)
                     .map_err(|text| bad(&format!("its zstd frame {text}")))?;
                 Bytes::from(inflated)

@@ -193,7 +193,7 @@ fn measure(bytes: &[u8], form: Form) -> Result<Totals, String> {
 
 /// Inflates every group into its part of `into`, which is as long as they say they are together.
 fn inflate(bytes: &[u8], into: &mut [u8]) -> Result<(), String> {
-    let mut inflater = ZstdDecompressor::new();
+    let mut inflater = ZstdDecompressor::default();
     let mut reader = Reader::new(bytes);
     let mut rest = into;
     for group in 0..reader.u32().unwrap_or_default() {

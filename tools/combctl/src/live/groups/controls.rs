@@ -4,9 +4,9 @@ use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super as groups;
 use crate::failure::{Failure, failure};
 use crate::live::confirm::{Confirm, Plan};
+use crate::live::groups;
 use crate::live::input::{self, name};
 use crate::live::print::{self, Column, plain, rows, short};
 use crate::live::{Client, Route, Session};

@@ -5,10 +5,10 @@ use hyper::Method;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super as groups;
 use crate::failure::{Failure, bail};
 use crate::live::client::found;
 use crate::live::confirm::{Confirm, PREVIEW_ROWS, Plan, preview};
+use crate::live::groups;
 use crate::live::input::{name, time};
 use crate::live::messages::partitions::Partitions;
 use crate::live::print::{Column, count, number, plain, rows, text};

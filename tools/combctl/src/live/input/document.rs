@@ -6,8 +6,8 @@ use clap::Args;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super as input;
 use crate::failure::{Failure, failure};
+use crate::live::input;
 
 #[derive(Debug, Args)]
 pub(crate) struct Document {

@@ -12,8 +12,8 @@ use serde::de::{Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use super as input;
 use crate::failure::{Failure, failure};
+use crate::live::input;
 use crate::live::print;
 
 /// Keys whose value is a string even if it looks like a number.

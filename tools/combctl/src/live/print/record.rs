@@ -7,8 +7,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::{self as print, Column, Listing, PAGE_ROWS, Paging};
+use super::{Column, Listing, PAGE_ROWS, Paging};
 use crate::failure::Failure;
+use crate::live::print;
 use crate::live::{Client, Route, Session};
 use crate::output::Output;
 

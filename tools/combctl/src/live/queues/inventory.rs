@@ -3,12 +3,12 @@
 use comb_broker::state::{QueuePart, is_matched};
 use serde_json::{Value, json};
 
-use super as queues;
 use crate::export::Description;
 use crate::export::left_behind::report_parts;
 use crate::failure::Failure;
 use crate::live::print::record;
 use crate::live::print::{number, rows, text};
+use crate::live::queues;
 use crate::live::{Client, Route, contracts, groups, policies, schedules};
 use crate::output::warn;
 
