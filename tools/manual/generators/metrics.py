@@ -15,7 +15,7 @@ SECTIONS = {
     "Problems": ["problems.rs"],
     "Consumer groups": ["groups.rs"],
     "Requests, queues and the log": ["prometheus.rs"],
-    "Retries and backlog limits": ["../../../../meters/policies.rs"],
+    "Retries and backlog limits": ["../../../../../storage/meters/policies.rs"],
     "Memory": ["memory.rs"],
     "Background work": ["background.rs"],
     "Archive and tiering": ["archive.rs"],
