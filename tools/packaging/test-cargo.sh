@@ -31,3 +31,13 @@ for crate in comb combctl; do
     cargo tree --quiet --locked --depth 1 --manifest-path $crate/Cargo.toml "${patches[@]}" | grep "comb-server v.*/comb-server)"
     [ "${1:-}" != --verify ] || cargo check --locked --manifest-path $crate/Cargo.toml --target-dir target "${patches[@]}"
 done
+
+# A build can have only one mimalloc, so Comb must accept that of a program that embeds it, and leave its features alone.
+for version in 0.1 3; do
+    cargo new --quiet --vcs none embedding-${version%.*}
+    cd embedding-${version%.*}
+    printf 'comb = { path = "%s" }\nmimalloc = "%s"\n' "$root" $version >>Cargo.toml
+    cp "$root/Cargo.lock" .
+    cargo tree --quiet --invert mimalloc --depth 0 --format '{p} [{f}]' | grep -x "mimalloc v$version\..* \[default\]"
+    cd ..
+done
