@@ -19,7 +19,7 @@ struct Patterns {
 impl QueueScope {
     pub(crate) fn new(patterns: &[&str]) -> QueueScope {
         let mut sorted: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
-        sorted.sort_unstable();
+        sorted.sort();
         sorted.dedup();
         let wildcards = sorted.iter().filter(|pattern| pattern.contains('*') && !pattern.contains('\0'));
         let wildcards = wildcards.map(|pattern| WildMatchPattern::new(pattern)).collect();

@@ -45,7 +45,7 @@ pub(crate) fn contracts(state: &State, query: &ContractQuery) -> Vec<ContractVie
         .filter_map(|(group, bound)| Some(contract_view(state, *group, bound.current()?)))
         .filter(|view| query.matches(&view.queue, &view.group))
         .collect();
-    views.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    views.sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     views
 }
 

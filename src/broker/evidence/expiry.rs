@@ -59,7 +59,7 @@ fn contracted_groups<'a>(state: &'a State, queue: &Queue) -> Vec<(&'a Group, &'a
     }
     let contracted = |id: &GroupId| Some((state.groups().get(id)?, &*state.ledger().current(*id)?.contract));
     let mut groups: Vec<_> = queue.groups.values().filter_map(contracted).collect();
-    groups.sort_unstable_by_key(|(group, _)| group.id); // the log must not depend on hash order
+    groups.sort_by_key(|(group, _)| group.id); // the log must not depend on hash order
     groups
 }
 

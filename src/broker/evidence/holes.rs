@@ -43,7 +43,7 @@ pub(super) fn held_up_by<'a>(
         return Vec::new();
     }
     let mut all: Vec<CursorKey> = operations.into_iter().flat_map(|operation| keys(operation)).collect();
-    all.sort_unstable();
+    all.sort();
     all.dedup();
     all.retain(|(partition, group)| ledger.last_intended(*group, *partition).is_some());
     all
@@ -132,7 +132,7 @@ pub(super) fn keys(operation: &Operation) -> SmallVec<[CursorKey; 2]> {
     let waiting = operation.deliveries.iter().filter(|delivery| delivery.place == Place::Waiting);
     let mut keys: SmallVec<[CursorKey; 2]> =
         waiting.map(|delivery| (delivery.partition, operation.group)).collect();
-    keys.sort_unstable();
+    keys.sort();
     keys.dedup();
     keys
 }

@@ -170,7 +170,7 @@ impl Task for GroupsOfLetter {
                 groups.extend(state.queue_named(&view.queue).and_then(|queue| queue.groups.get(&view.group)));
             }
         }
-        groups.sort_unstable();
+        groups.sort();
         groups.dedup();
         let current =
             |group| state.current_version(group).map(|found| (group, (found.queue_id, found.def.changed)));

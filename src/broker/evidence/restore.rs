@@ -85,7 +85,7 @@ pub fn mark_lost_interval(
     let period = period::recorded(state, Loss::certain(LossCause::Restore));
     state.apply_attribute(&AttributeRecord::set(Owner::Log, period)).expect("the log always exists");
     state.forget_notes();
-    groups.sort_unstable_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
+    groups.sort_by(|one, other| (&one.queue, &one.group).cmp(&(&other.queue, &other.group)));
     groups
 }
 

@@ -397,7 +397,7 @@ pub(super) fn queues_with(
         Some(name) => state.queue_named(name).filter(matches).map(|queue| queue.id).into_iter().collect(),
         None => state.queues().values().filter(matches).map(|queue| queue.id).collect(),
     };
-    queues.sort_unstable();
+    queues.sort();
     queues
 }
 
@@ -673,7 +673,7 @@ fn intended_delay_us(queue: &Queue) -> u64 {
 
 /// Offsets covered by any of the spans.
 fn union(mut spans: Vec<(u64, u64)>) -> u64 {
-    spans.sort_unstable();
+    spans.sort();
     let (mut covered, mut upto) = (0, 0);
     for (from, to) in spans {
         let from = from.max(upto);
@@ -688,7 +688,7 @@ fn union(mut spans: Vec<(u64, u64)>) -> u64 {
 /// Sorts rows and leaves out what is beyond the limits, once there are `slack` times as many.
 fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
     if slack == 1 || survey.partitions.len() >= query.partitions.saturating_mul(slack).max(1) {
-        survey.partitions.sort_unstable_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
+        survey.partitions.sort_by_key(|row| (std::cmp::Reverse(row.counts.pending), row.id));
         survey.truncated |= survey.partitions.len() > query.partitions;
         survey.partitions.truncate(query.partitions);
     }
@@ -704,7 +704,7 @@ fn trim(state: &State, survey: &mut Survey, query: &SurveyQuery, slack: usize) {
         });
         survey.truncated |= survey.pairs.len() > query.pairs;
         survey.pairs.truncate(query.pairs);
-        survey.pairs.sort_unstable_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
+        survey.pairs.sort_by_key(|row| (std::cmp::Reverse(row.lag), row.id));
     }
 }
 

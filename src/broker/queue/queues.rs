@@ -239,7 +239,7 @@ pub(crate) fn delete_queue(
         _ => Vec::new(),
     };
     // The order of a hash map is random, and the order of the records must be deterministic.
-    groups.sort_unstable();
+    groups.sort();
     groups.iter().try_for_each(|group| cx.recheck_contract_owner(*group))?;
     end_operations(cx, &groups, force)?;
     prepare(cx)?;

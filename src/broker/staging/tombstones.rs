@@ -70,7 +70,7 @@ impl Staging<'_> {
             return;
         }
         self.extend_horizon(tombstones.horizon_seconds);
-        tombstones.entries.sort_unstable_by_key(|tombstone| tombstone.key.0); // independent of hash order
+        tombstones.entries.sort_by_key(|tombstone| tombstone.key.0); // independent of hash order
         for entries in tombstones.entries.chunks(TOMBSTONES_PER_RUN) {
             let ids: Vec<_> = entries.iter().map(|tombstone| tombstone.entry()).collect();
             let mut body = Vec::with_capacity(ids.len() * BARE_BYTES);

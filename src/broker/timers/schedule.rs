@@ -157,7 +157,7 @@ impl Rider for TimerRider<'_> {
         // An operation that names several timers is rejected.
         let first = |op: &TimerOp| op.rows(cx.state, &row_key(&op.queue, &op.key)).next().map(Row::version);
         let mut versions: Vec<u64> = ops.filter_map(first).collect();
-        versions.sort_unstable();
+        versions.sort();
         versions
     }
 

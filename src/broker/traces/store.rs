@@ -243,7 +243,7 @@ impl Traces {
     pub(crate) fn times_of(&self, partition: PartitionId) -> Vec<WallTime> {
         let messages = self.messages.range((partition, IdHash(0))..=(partition, IdHash(u128::MAX)));
         let mut times: Vec<_> = messages.flat_map(|(_, times)| times).copied().collect();
-        times.sort_unstable();
+        times.sort();
         times
     }
 

@@ -34,7 +34,7 @@ impl Store {
     ) -> Result<Vec<T>> {
         let parsed = self.names(folder, after).filter_map(|name| name.map(|name| parse(&name)).transpose());
         let mut parsed = parsed.collect::<Result<Vec<T>>>()?;
-        parsed.sort_unstable();
+        parsed.sort();
         Ok(parsed)
     }
 

@@ -57,7 +57,7 @@ impl Profile {
     pub fn add(&mut self, name: &str, rule: Rule, values: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let mut fingerprints: Vec<u32> =
             values.into_iter().map(|value| fingerprint(value.as_ref())).collect();
-        fingerprints.sort_unstable();
+        fingerprints.sort();
         fingerprints.dedup();
         fingerprints.truncate(VALUES_MAX);
         self.settings.push(Setting { name: name.to_owned(), rule, fingerprints });

@@ -129,7 +129,7 @@ impl Service {
         }
         // In this order, each run is read once.
         let mut keys: Vec<_> = by_original.keys().copied().collect();
-        keys.sort_unstable();
+        keys.sort();
         let wanted = keys.iter().filter_map(|key| Some(by_original.get(key)?.first()?.verdict)).collect();
         let deadline = Instant::now() + self.patience();
         let Ok(Originals { pieces, timers }) = self.run(FindOriginals::new(wanted)).await else { return };

@@ -161,7 +161,7 @@ impl Layout {
                 _ => unknown_names.push(entry.name),
             }
         }
-        numbers.sort_unstable();
+        numbers.sort();
         Ok((numbers, unknown_names))
     }
 

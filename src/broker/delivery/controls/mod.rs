@@ -282,7 +282,7 @@ impl Dispatcher {
         if groups.is_empty() {
             return Err(Rejection::NotDelivered);
         }
-        groups.sort_unstable();
+        groups.sort();
         groups.dedup();
         groups.into_iter().try_fold(false, |is_limited, group| Ok(self.start(cx, group)? || is_limited))
     }

@@ -358,7 +358,7 @@ impl Dispatcher {
         let selected = oldest.chain(unknown).chain(policies).chain(contracted.flatten());
         let mut groups: PopGroups =
             selected.filter_map(|group| Some((cx.state.groups().get(group)?.queue, *group))).collect();
-        groups.sort_unstable();
+        groups.sort();
         groups.dedup();
         groups
     }

@@ -199,7 +199,7 @@ pub(crate) fn remember_groups(cx: &mut Staging<'_>, queue: QueueId) -> Result<()
         .map(|group| (group.start == StartPolicy::All, group.id, key(&group.name), group.name.clone()))
         .filter(|(_, _, key, _)| cx.state.attributes().get::<Subscriber>(*key).is_none())
         .collect();
-    missing.sort_unstable(); // the log must not depend on hash order
+    missing.sort(); // the log must not depend on hash order
     let (name, count) = (queue.name.clone(), missing.len());
     for (done, (starts_at_first, _, key, group)) in missing.into_iter().enumerate() {
         if TableUsage::of(cx.state).deleted_queues

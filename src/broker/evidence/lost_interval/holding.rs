@@ -42,7 +42,7 @@ pub(in crate::evidence) fn count_marked(cx: &mut Staging<'_>) -> Result<(), Wait
         return Ok(());
     }
     let mut groups: Vec<u64> = cx.state.ledger().contracts.keys().map(|id| id.0).collect();
-    groups.sort_unstable();
+    groups.sort();
     for id in groups.into_iter().map(GroupId) {
         let is_counted = cx.state.attributes().get::<Undelivered>(Owner::Group(id)).is_some();
         if let Some(since) = waiting::lost_since(cx.state, id).filter(|_| !is_counted) {
@@ -97,7 +97,7 @@ impl EvidenceKeeper {
 fn mark_groups(cx: &mut Staging<'_>, period: &LookupPeriod, progress: &mut HoldProgress) -> Result<(), Wait> {
     let contracted = cx.state.ledger().contracts.keys().copied();
     let mut groups: Vec<u64> = contracted.map(|id| id.0).filter(|id| *id >= progress.next_group).collect();
-    groups.sort_unstable();
+    groups.sort();
     for id in groups.iter().take(GROUPS_PER_STEP) {
         if holds_group(cx.state, period, GroupId(*id)) {
             ledger_room(cx, waiting::MARK_BYTES)?;

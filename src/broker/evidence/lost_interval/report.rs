@@ -106,7 +106,7 @@ fn held_groups(cx: &Staging<'_>, query: &ContractQuery) -> Vec<HeldGroup> {
         })
     };
     let mut groups: Vec<HeldGroup> = state.ledger().contracts.keys().filter_map(describe).collect();
-    groups.sort_unstable_by_key(|group| group.id);
+    groups.sort_by_key(|group| group.id);
     groups
 }
 

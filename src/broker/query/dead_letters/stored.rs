@@ -84,6 +84,6 @@ pub(super) fn merge_stored(
     }
     let has_more = oldest > range.start && rest.next().is_some();
     keys.retain(|key| !has_more || *key >= oldest);
-    keys.sort_unstable_by(|one, other| other.cmp(one));
+    keys.sort_by(|one, other| other.cmp(one));
     Ok(has_more)
 }

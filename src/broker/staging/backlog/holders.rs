@@ -62,7 +62,7 @@ impl Holders {
             }
         }
         window.ahead = ahead.into();
-        groups.sort_unstable();
+        groups.sort();
         let known = self.slowest.get_key_value(groups.as_slice()).map(|(known, _)| Arc::clone(known));
         let slowest = known.unwrap_or_else(|| groups.as_slice().into());
         let size = self.slowest.entry(Arc::clone(&slowest)).or_default();

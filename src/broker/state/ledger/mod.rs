@@ -398,7 +398,7 @@ impl Ledger {
     ) -> Vec<Arc<Operation>> {
         let all = self.within(group, partition, Offset(0)..Offset(u64::MAX));
         let mut all: Vec<&Arc<Operation>> = all.map(|(_, operation)| operation).collect();
-        all.sort_unstable_by_key(|operation| operation.id);
+        all.sort_by_key(|operation| operation.id);
         all.dedup_by_key(|operation| operation.id);
         all.into_iter().filter(|operation| steps::ends_with(operation, Some(lease))).cloned().collect()
     }

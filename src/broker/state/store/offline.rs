@@ -115,7 +115,7 @@ impl TableFiles {
     /// The directory cannot be listed.
     pub fn present(fs: &impl Fs, layout: &Layout) -> io::Result<Vec<TableFiles>> {
         let mut found = copies(fs, layout)?;
-        found.sort_unstable_by(|one, other| other.cmp(one));
+        found.sort_by(|one, other| other.cmp(one));
         found.dedup_by_key(|(number, _)| *number);
         let open = |(number, bytes)| {
             TableFiles::new(fs, layout, TableFile { number, bytes, rows: 0 }, IdSet::default())

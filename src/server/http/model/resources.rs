@@ -267,7 +267,7 @@ pub(crate) struct Distribution {
 
 impl From<Vec<u64>> for Distribution {
     fn from(mut values: Vec<u64>) -> Self {
-        values.sort_unstable();
+        values.sort();
         Distribution {
             avg: values.iter().sum::<u64>().checked_div(values.len() as u64),
             median: values.get(values.len() / 2).copied(),

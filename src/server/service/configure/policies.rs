@@ -340,7 +340,7 @@ fn patterns(given: &[Text<'_>]) -> Result<Vec<String>, Error> {
         return Err(Error::bad_option("queues", text));
     }
     let mut patterns: Vec<_> = given.iter().map(|text| text.as_str().to_owned()).collect();
-    patterns.sort_unstable();
+    patterns.sort();
     patterns.dedup();
     Ok(patterns)
 }

@@ -557,7 +557,7 @@ fn list(field: &'static str, Items(texts): Items<Text<'_>>) -> Result<Vec<String
     }
     let texts = texts.iter().map(|text| bounded(field, text.as_str(), NAME_BYTES));
     let mut texts: Vec<String> = texts.collect::<Result<_, _>>()?;
-    texts.sort_unstable();
+    texts.sort();
     texts.dedup();
     Ok(texts)
 }

@@ -86,7 +86,7 @@ pub(crate) fn distinct(found: Vec<Vec<OperationView>>) -> Vec<OperationView> {
     let mut seen = BTreeSet::new();
     let mut views: Vec<_> =
         found.into_iter().flatten().filter(|view| seen.insert(view.operation.id)).collect();
-    views.sort_unstable_by_key(|view| (view.operation.times.received, view.operation.id));
+    views.sort_by_key(|view| (view.operation.times.received, view.operation.id));
     views
 }
 

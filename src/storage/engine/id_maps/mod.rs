@@ -156,7 +156,7 @@ impl<File: FsFile> IdMapManager<File> {
         let entries = disk.fs.list(&disk.layout.id_maps_dir()).unwrap_or_default();
         let mut numbers: Vec<_> =
             entries.iter().filter_map(|entry| Some(numbered(&entry.name, "map")?.0)).collect();
-        numbers.sort_unstable();
+        numbers.sort();
         // Open the newest maps first. If a crash left the inputs of a merge, the merged map claims their segments and
         // they are deleted as empty.
         for number in numbers.iter().rev() {

@@ -349,7 +349,7 @@ impl State {
         let stored = self.store.letters.rows_at(partition, offset).map(|row| self.store.letters.in_row(row));
         let mut letters: Vec<_> =
             unstored.map(|(_, id)| self.letter_with_id(id)).chain(stored).flatten().collect();
-        letters.sort_unstable_by_key(|letter| letter.id);
+        letters.sort_by_key(|letter| letter.id);
         letters.into_iter()
     }
 

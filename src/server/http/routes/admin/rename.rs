@@ -172,7 +172,7 @@ async fn list(request: &mut Request) -> Reply {
         renamed_to: to,
     };
     let mut names: Vec<_> = names.into_iter().map(row).collect();
-    names.sort_unstable();
+    names.sort();
     Ok(json_value(&FormerNames { names, truncated }))
 }
 

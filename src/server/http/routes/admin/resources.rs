@@ -172,7 +172,7 @@ async fn one(app: &App, queue: String) -> Result<Survey, ApiError> {
     check_names(&queue, "", "", app.config.limits.name_bytes)?;
     let query = SurveyQuery { queue: Some(queue), partitions: rows(app), ..SurveyQuery::default() };
     let mut survey = app.survey(query).await?;
-    survey.partitions.sort_unstable_by_key(|row| row.id);
+    survey.partitions.sort_by_key(|row| row.id);
     Ok(survey)
 }
 

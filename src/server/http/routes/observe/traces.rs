@@ -179,7 +179,7 @@ fn names(raw: &RawValue) -> Result<Vec<String>, ApiError> {
         }
         check_key(&format!("traceNames[{index}]"), name)?;
     }
-    names.sort_unstable();
+    names.sort();
     names.dedup();
     Ok(names)
 }

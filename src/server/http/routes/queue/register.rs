@@ -122,7 +122,7 @@ async fn register(request: &mut Request) -> Reply {
     };
     let Items(others) = options.other_groups.flatten().unwrap_or_default();
     let mut other_groups: Vec<String> = others.iter().map(|name| name.as_str().to_owned()).collect();
-    other_groups.sort_unstable();
+    other_groups.sort();
     let effect = options.effect.flatten();
     let worker = WorkerGroup { queue, group, start, other_groups, is_effect: effect.is_some() };
     if is_dry_run {

@@ -51,7 +51,7 @@ fn rank(groups: &[[u64; SYMPTOMS]]) -> Vec<usize> {
         affected.sort_by_key(|(severity, _)| Reverse(**severity));
         turns.extend(affected.iter().enumerate().map(|(turn, (_, group))| (turn, symptom, *group)));
     }
-    turns.sort_unstable();
+    turns.sort();
     let mut seen = BTreeSet::new();
     turns.into_iter().map(|(.., group)| group).filter(|group| seen.insert(*group)).collect()
 }
