@@ -279,7 +279,7 @@ pub(crate) struct Drain {
     /// Maximum partitions per pop.
     #[arg(long, default_value_t = 1, value_parser = one_to(64))]
     pub(crate) claim: usize,
-    /// Reserve operations and send evidence with each acknowledgement, for a group with a contract.
+    /// For a group with a contract: reserve operations, record attempts unless they are optional, and acknowledge with evidence.
     #[arg(long, requires = "group")]
     pub(crate) reserve: bool,
     /// Acknowledge each batch in the request that pops the next one (Comb only).

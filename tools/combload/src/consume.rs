@@ -8,15 +8,14 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use tokio::task::JoinSet;
 
-use crate::LoadError;
 use crate::args::{Args, Drain};
 use crate::client::{Client, SendError};
 use crate::ledger::Ledger;
 use crate::push::gather;
 use crate::stats::{Pacer, Report, Tally};
-use crate::transact;
 use crate::verify::{conclude, judge};
 use crate::wire::{self, Acked, AckedAndPopped, Message, Pop, Popped};
+use crate::{LoadError, attempts, transact};
 
 /// Pause before another look at a queue that is empty while others still hold leases.
 const EMPTY_PAUSE: Duration = Duration::from_millis(2);
@@ -196,6 +195,12 @@ async fn consume(
     for _ in 0..options.connections {
         clients.push(Client::connect(&args.address).await?);
     }
+    let records_attempts = match (&options.group, clients.first_mut()) {
+        (Some(group), Some(client)) if options.reserve => {
+            attempts::are_required(client, &options.queue, group).await?
+        }
+        _ => false,
+    };
     let pop = Pop {
         queue: &options.queue,
         group: options.group.as_deref(),
@@ -216,6 +221,7 @@ async fn consume(
             path: Arc::clone(&path),
             ack_and_pop: options.ack_and_pop.then(|| pop.ack_and_pop_path().into()),
             group: options.group.clone(),
+            records_attempts,
             output: (mode == Mode::Transactions).then(|| format!("{}.out", options.queue)),
             pops: pacer(options.rate.filter(|_| !single)),
             acks: single.then(|| pacer(options.rate)),
@@ -232,6 +238,7 @@ struct Work {
     /// The path of the combined request, if it is used.
     ack_and_pop: Option<Arc<str>>,
     group: Option<String>,
+    records_attempts: bool,
     /// The queue that transactions push to, if they are used.
     output: Option<String>,
     /// When it pops.
@@ -303,21 +310,28 @@ impl Work {
                 tally.errors.other("pop_failed", "pop", &error);
             }
             let Some(Popped { messages }) = pop.filter(|pop| !pop.messages.is_empty()) else { return Ok(()) };
-            self.check(&messages, tally);
+            self.receive(client, &messages, tally).await?;
             (body, count) = (wire::ack_batch_body(&messages, group), messages.len());
         }
         tally.messages += acknowledge(client, wire::ACK_BATCH, body, count, tally).await?;
         Ok(())
     }
 
-    /// The lease keeps other workers away from these partitions, so this is the order of delivery.
-    fn check(&self, messages: &[Message<'_>], tally: &mut Tally) {
+    /// Checks a pop and records its attempts. The lease keeps other workers away from these partitions, so this is the
+    /// order of delivery.
+    async fn receive(
+        &self,
+        client: &mut Client,
+        messages: &[Message<'_>],
+        tally: &mut Tally,
+    ) -> Result<(), LoadError> {
         if let Some(ledger) = &self.ledger {
             let mut ledger = ledger.lock().unwrap_or_else(PoisonError::into_inner);
             for message in messages {
                 judge(&mut ledger, message, tally);
             }
         }
+        if self.records_attempts { attempts::record(client, messages, tally).await } else { Ok(()) }
     }
 
     async fn settle(
@@ -328,7 +342,7 @@ impl Work {
         tally: &mut Tally,
     ) -> Result<(), LoadError> {
         let messages = messages(answer, tally);
-        self.check(&messages, tally);
+        self.receive(client, &messages, tally).await?;
         let group = self.group.as_deref();
         if let Some(acks) = &mut self.acks {
             for message in &messages {

@@ -15,6 +15,7 @@
 
 mod abuse;
 mod args;
+mod attempts;
 mod bare;
 mod bench;
 mod body;

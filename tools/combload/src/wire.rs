@@ -145,9 +145,10 @@ pub(crate) struct Message<'a> {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Operation<'a> {
-    fence: u64,
+    pub(crate) id: &'a str,
+    pub(crate) fence: u64,
     #[serde(borrow, default)]
-    owner_token: Option<&'a str>,
+    pub(crate) owner_token: Option<&'a str>,
 }
 
 impl Message<'_> {

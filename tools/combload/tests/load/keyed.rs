@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use testkit::api::Api;
 
 /// Runs combload and returns its report, whose errors must agree with the exit status.
-fn run(api: &Api, arguments: &str) -> Value {
+pub(crate) fn run(api: &Api, arguments: &str) -> Value {
     let arguments = format!("--address {} {arguments}", api.daemon.address());
     let output = Command::new(env!("CARGO_BIN_EXE_combload")).args(arguments.split(' ')).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();

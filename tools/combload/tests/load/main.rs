@@ -7,3 +7,4 @@ mod ack_and_pop;
 mod against_a_server;
 mod bench;
 mod keyed;
+mod reserve;
