@@ -1,5 +1,6 @@
 //! `bench`: measures a scratch daemon and its disk, and writes an HTML report. See docs/BENCHMARK.md.
 
+mod capacity;
 mod disk;
 mod host;
 mod html;
@@ -17,6 +18,7 @@ use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::capacity::Capacity;
 use self::disk::Disk;
 use self::host::Host;
 use self::loads::{Curve, LOADS, Runner, Throughput, while_responding};
@@ -88,6 +90,8 @@ fn duration(text: &str) -> Result<f64, &'static str> {
 /// The contents of the report.
 #[derive(Serialize)]
 struct Results<'a> {
+    /// One for each curve, or none if the run failed.
+    capacity: Vec<Capacity>,
     options: &'a Bench,
     host: Host,
     disk: Disk,
@@ -132,6 +136,7 @@ pub(crate) async fn run(options: &Bench, threads: usize) -> Result<bool, LoadErr
         let results = measure(Runner::new(options, &executable, &directory, budget), host, warnings).await?;
         write_new(&out, &html::render(&results)?)?;
         if results.failures.is_empty() {
+            html::capacity_lines(&results).iter().for_each(|line| println!("{line}"));
             println!("Verified: {}", html::verified(&results));
         }
         Ok(results.failures)
@@ -163,7 +168,7 @@ async fn measure<'a>(
     for load in LOADS.into_iter().filter(|load| is_chosen(load.name)) {
         let throughput = runner.throughput(load).await?;
         let (title, sample) = (load.title, &throughput.sample);
-        eprintln!("{title:<44}{:>10} messages/s", html::grouped(sample.messages_per_s));
+        eprintln!("{title:<44}{:>10} messages/s at peak", html::grouped(sample.messages_per_s));
         if throughput.is_capped && sample.seconds < options.seconds / 2.0 {
             let remedy = "raise --max-disk or free some space for a steadier figure";
             warnings.push(format!("\"{title}\" ran for only {:.1} s; {remedy}", sample.seconds));
@@ -178,7 +183,9 @@ async fn measure<'a>(
         runner.failures.push("no push was confirmed, so nothing was verified; raise --seconds".to_owned());
     }
     host.backend = runner.backend;
-    Ok(Results { options, host, disk, loads, curves, warnings, failures: runner.failures })
+    let valid = curves.iter().filter(|_| runner.failures.is_empty());
+    let capacity = valid.map(|curve| Capacity::of(curve, &disk)).collect();
+    Ok(Results { capacity, options, host, disk, loads, curves, warnings, failures: runner.failures })
 }
 
 fn write_new(path: &Path, text: &str) -> Result<(), LoadError> {

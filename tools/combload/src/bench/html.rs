@@ -1,6 +1,7 @@
 //! Renders the report as one HTML page without scripts or external resources.
 
 use super::Results;
+use super::capacity::Capacity;
 use super::disk::Disk;
 use super::host::Host;
 use super::loads::{Curve, Kind, Load, Throughput};
@@ -15,6 +16,7 @@ pub(super) fn render(results: &Results<'_>) -> Result<String, LoadError> {
         escape(&format!("{} on {} ({}), {}", host.version, host.directory, host.file_system, host.time));
     let (notices, tiles, throughput) = (notices(results), tiles(disk), throughput(results));
     let (latency, machine, payload) = (latency(results)?, machine(host), options.payload);
+    let capacity = capacity_section(results);
     let data = escape(&serde_json::to_string_pretty(results).expect("numbers and strings always serialize"));
     Ok(format!(
         r#"<!doctype html>
@@ -24,11 +26,12 @@ pub(super) fn render(results: &Results<'_>) -> Result<String, LoadError> {
 <title>Comb benchmark: {subject}</title>
 <style>{STYLE}</style>
 <h1>Comb benchmark</h1>
+{capacity}
 <p class="note">{subject}. One node with default settings, payloads of {payload} bytes, and an fsync before every response.</p>
 {notices}
 <h2>The disk alone</h2>
 <div class="tiles">{tiles}</div>
-<h2>Throughput</h2>
+<h2>Peak throughput</h2>
 {throughput}
 <p class="note">Loads use 16 connections unless stated, and latencies are per batch. Both limits are in messages/s, estimated from
 the disk alone. The <b>fsync limit</b> is the rate if every request took one fsync and no other time. The <b>bandwidth limit</b> is the
@@ -41,6 +44,38 @@ far below both, more or faster cores do.</p>
 </html>
 "#
     ))
+}
+
+/// The rate to plan for, and what it applies to.
+fn describe(Capacity { load, messages_per_s, p99_limit_ms }: &Capacity) -> (String, String) {
+    let rate = messages_per_s.map_or("no tested rate".to_owned(), |rate| grouped(rate) + " messages/s");
+    (rate, format!("with a p99 of at most {p99_limit_ms} ms: {}", load.title))
+}
+
+const NO_CURVE: &str = "The rate to plan for was not measured; add push-1x64 or push-100x16 to --loads";
+
+/// The start of the report in the terminal.
+pub(super) fn capacity_lines(Results { capacity, .. }: &Results<'_>) -> Vec<String> {
+    if capacity.is_empty() {
+        return vec![NO_CURVE.to_owned()];
+    }
+    capacity.iter().map(describe).map(|(rate, terms)| format!("This host sustains {rate} {terms}")).collect()
+}
+
+fn capacity_section(Results { capacity, failures, .. }: &Results<'_>) -> String {
+    if !failures.is_empty() {
+        return String::new();
+    } else if capacity.is_empty() {
+        return format!("<p>{NO_CURVE}.</p>");
+    }
+    let tiles = capacity.iter().map(describe).map(|(rate, terms)| format!("<div><b>{rate}</b>{terms}</div>"));
+    let tiles = String::from_iter(tiles);
+    format!(
+        r#"<h2>This host sustains</h2>
+<div class="tiles">{tiles}</div>
+<p class="note">Plan for these rates, and not for the peaks below. Each is the highest rate of its latency curve up to which
+every point kept up and met that p99. No consumers ran meanwhile.</p>"#
+    )
 }
 
 /// What a run without failures has shown.

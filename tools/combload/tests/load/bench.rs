@@ -75,7 +75,11 @@ fn a_benchmark_ignores_the_environment_and_leaves_only_its_report() {
     let production = [("COMB_CONFIG", "production.toml"), ("AWS_PROFILE", "production")];
     let output = host.bench("--seconds=0.05").envs(production).output().unwrap();
     assert!(output.status.success(), "{output:?}");
-    assert!(output.stdout.starts_with(b"Verified: all "), "{output:?}");
+    let lines = Vec::from_iter(std::str::from_utf8(&output.stdout).unwrap().lines());
+    assert!(
+        lines[0].starts_with("This host sustains ") && lines[2].starts_with("Verified: all "),
+        "{lines:?}"
+    );
     assert!(host.is_clean() && !host.read("environment").contains("=production"));
 
     let report = host.read("report.html");
@@ -83,7 +87,25 @@ fn a_benchmark_ignores_the_environment_and_leaves_only_its_report() {
     assert!(!["<i>", "<script", "src=", "href=", "url("].iter().any(|text| report.contains(text)));
     assert_eq!(report.matches("<svg").count(), 2);
     let data = report.split_once("<pre id=\"data\">").unwrap().1.split_once("</pre>").unwrap().0;
+    assert!(data.trim_start_matches(['{', '\n', ' ']).starts_with("\"capacity\""));
+    assert!(report.split_once("<h2>").unwrap().1.starts_with("This host sustains"));
     let data: Value = serde_json::from_str(data).unwrap();
+    for (index, line) in lines[..2].iter().enumerate() {
+        let (capacity, points) =
+            (&data["capacity"][index], data["curves"][index]["points"].as_array().unwrap());
+        let limit = capacity["p99_limit_ms"].as_u64().unwrap();
+        assert!(line.contains(&format!("at most {limit} ms")), "{line}");
+        let has_failed = |point: &Value| {
+            point[1]["latency_us"]["p99"].as_u64().unwrap() > 1000 * limit
+                || point[1]["messages_per_s"].as_f64().unwrap() < 0.95 * point[0].as_f64().unwrap()
+        };
+        assert!(
+            points.iter().all(|point| {
+                point[0].as_f64() > capacity["messages_per_s"].as_f64() || !has_failed(point)
+            })
+        );
+        assert_eq!(capacity["messages_per_s"].is_null(), has_failed(&points[0]));
+    }
     let loads = data["loads"].as_array().unwrap();
     assert_eq!(loads.len(), 8);
     assert!(loads[..4].iter().all(|load| load["verified"] == load["sample"]["messages"]));
@@ -105,7 +127,12 @@ fn a_daemon_that_loses_its_data_fails_the_benchmark() {
     let host = Host::new(r#"rm -rf "$3""#);
     host.fails("--seconds=0.3 --loads=push-1x1", 1, " lost");
     let report = host.read("report.html");
-    assert!(report.contains("Failed") && !report.contains("Verified") && host.is_clean());
+    assert!(
+        report.contains("Failed")
+            && !report.contains("Verified")
+            && !report.contains("plan for")
+            && host.is_clean()
+    );
 }
 
 #[test]
