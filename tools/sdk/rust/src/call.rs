@@ -63,7 +63,8 @@ impl Call {
         CURRENT.try_with(Call::clone).unwrap_or_else(|_| Call::new(None, Duration::MAX))
     }
 
-    /// The delivered message, with its payload as JSON text. A lookup has none if the daemon no longer retains it.
+    /// The delivered message, or the first of a list, with its payload as JSON text. A lookup has none if the daemon no
+    /// longer retains it.
     #[must_use]
     pub fn message(&self) -> Option<&Message<Box<RawValue>>> {
         self.message.as_deref()

@@ -1,5 +1,6 @@
 //! At-least-once consumption without a contract.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +18,9 @@ use crate::recurring::Schedule;
 use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::telemetry::Span;
 
-/// Decodes a message, and returns the call to its handler without starting it.
-type Prepare = dyn Fn(&Delivery) -> Result<BoxFuture<'static, Result<(), Failure>>, Ack> + Send + Sync;
+type Work = BoxFuture<'static, Result<(), Failure>>;
+/// Decodes a message, and for a batch handler the later ones. Returns the call without starting it, and its number of messages.
+type Prepare = dyn Fn(&Delivery, &[Delivery]) -> Result<(Work, usize), Ack> + Send + Sync;
 
 /// A handler that receives each message at least once.
 #[must_use]
@@ -42,15 +44,42 @@ impl Consumer {
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        Consumer {
-            subscription: Subscription { queue: queue.into(), group: group.into(), ..Default::default() },
-            schedule: None,
-            timeout: Duration::from_secs(3600),
-            prepare: Box::new(move |delivery| {
-                let (handler, message) = (Arc::clone(&handler), delivery.decode()?);
-                Ok(Box::pin(async move { handler(message).await }))
-            }),
-        }
+        let prepare: Box<Prepare> = Box::new(move |first, _| {
+            let (handler, message) = (Arc::clone(&handler), first.decode()?);
+            Ok((Box::pin(async move { handler(message).await }), 1))
+        });
+        Consumer::with(queue.into(), group.into(), prepare)
+    }
+
+    /// Like [`Consumer::new`], but the handler gets one or more consecutive messages of one partition, in order.
+    ///
+    /// `Ok` completes them all, and a [`MessageFailed`](crate::MessageFailed) names the one that failed. After any other
+    /// error, a panic or a timeout, the handler gets the same messages one at a time, so that only the culprit uses a retry.
+    /// The timeout applies to each call, and [`Call::current`] has the first message.
+    #[doc(alias = "consume_batch")]
+    pub fn batch<T, F>(
+        queue: impl Into<String>,
+        group: impl Into<String>,
+        handler: impl Fn(Vec<Message<T>>) -> F + Send + Sync + 'static,
+    ) -> Consumer
+    where
+        T: DeserializeOwned + Send + 'static,
+        F: Future<Output = Result<(), Failure>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        let prepare: Box<Prepare> = Box::new(move |first, later| {
+            let mut list = vec![first.decode()?];
+            // An invalid payload ends the list, and is dead-lettered when it is first.
+            list.extend(later.iter().map_while(|each| each.parse().ok()));
+            let (handler, count) = (Arc::clone(&handler), list.len());
+            Ok((Box::pin(async move { handler(list).await }), count))
+        });
+        Consumer::with(queue.into(), group.into(), prepare)
+    }
+
+    fn with(queue: String, group: String, prepare: Box<Prepare>) -> Consumer {
+        let subscription = Subscription { queue, group, ..Default::default() };
+        Consumer { subscription, schedule: None, timeout: Duration::from_secs(3600), prepare }
     }
 
     /// Cancels the handler and fails its message after this time; an hour by default, and at most a year.
@@ -103,7 +132,13 @@ impl Consumer {
 impl Handler for Consumer {
     const RESERVES: bool = false;
 
-    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+    async fn handle(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        messages: &[Delivery],
+    ) -> Result<Flow, Error> {
+        let [message, later @ ..] = messages else { return Ok(Flow::EndBatch) };
         let Subscription { group, options, .. } = &self.subscription;
         if message.operation.is_some() {
             let body = json!({"releaseLease": message.lease_id, "pop": false});
@@ -112,30 +147,59 @@ impl Handler for Consumer {
                 "the group {group:?} has a contract; use an Effect for it"
             )));
         }
-        if session.registration.in_hand.has_finished(message) {
+        let (in_hand, first) = (&session.registration.in_hand, slice::from_ref(message));
+        if in_hand.has_finished(message) {
+            batch.complete(first);
             return Ok(Flow::Completed);
         }
-        let work = match (self.prepare)(message) {
-            Ok(work) => work,
-            Err(ack) => return Ok(batch.end_with(ack)),
-        };
         if !batch.may_start(session, message).await {
             return Ok(batch.end_with(message.hand_back()));
         }
+        // A permit is for one message.
+        let later = if batch.has_rate_limit() { &[] } else { later };
+        let (work, list) = match (self.prepare)(message, later) {
+            Ok((work, count)) => (work, messages.split_at(count).0),
+            Err(ack) => return Ok(batch.end_with(ack)),
+        };
         let call = Call::new(Some(message), self.timeout);
-        let span = Span::process(message, group, call.attempt);
+        let span = match list {
+            [_] => Span::process(message, group, call.attempt),
+            _ => Span::process_list(list, group),
+        };
         let call =
             call.run_in(session, ("handler", span), session.take_fault(batch, message), |_| "Failure", work);
         let failure = match batch.report_during(session, call).await {
             Ok(Ok(())) => {
-                session.registration.in_hand.finish(message);
+                in_hand.finish(list);
+                batch.complete(list);
                 return Ok(Flow::Completed);
             }
             Ok(Err(failure)) => failure,
             Err(Aborted::NotStarted | Aborted::Cancelled) => return Ok(batch.end_with(message.hand_back())),
             // Its lease outlasts the process, so that the message does not run in two places.
             Err(Aborted::StillRunning) => return Ok(Flow::EndBatch),
+            // The process ends before it could find the culprit. After the lease, the messages run one at a time.
+            Err(_) if list.len() > 1 && (batch.has_crashed || session.host.stuck().is_some()) => {
+                return Ok(Flow::EndBatch);
+            }
             Err(aborted) => Failure::new(aborted.to_string()),
+        };
+        let named = list.iter().enumerate().find(|(_, each)| failure.message_id.as_ref() == Some(&each.id));
+        let (message, failure) = match named {
+            Some((index, named)) => {
+                let (finished, _) = list.split_at(index);
+                in_hand.finish(finished);
+                batch.complete(finished);
+                (named, failure)
+            }
+            None if list.len() > 1 => {
+                let summary = "a batch handler failed, so it gets these messages one at a time";
+                message.log_failure(message.delivery_attempt, &failure.reason, summary);
+                return Ok(Flow::Split);
+            }
+            // What the handler has asked for another message does not apply to this one.
+            None if failure.message_id.is_some() => (message, Failure::new(failure.reason)),
+            None => (message, failure),
         };
         message.log_failure(message.delivery_attempt, &failure.reason, "a handler failed");
         Ok(batch.end_with(options.nack(message, &failure)))

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::error::Error;
-use crate::message::PushResult;
+use crate::message::{PushResult, PushStatus};
 use crate::router::Target;
 use crate::spread::Outcomes;
 use crate::transport::{Outgoing, Transport, escape, segment};
@@ -53,7 +53,7 @@ impl From<TimerResult> for PushResult {
             partition: String::new(),
             deliver_at: deliver_at.and_then(|time| time.parse::<Timestamp>().ok()?.try_into().ok()),
             payload_differs,
-            status,
+            status: if status == "duplicate" { PushStatus::Duplicate } else { PushStatus::Stored },
         }
     }
 }

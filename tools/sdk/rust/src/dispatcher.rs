@@ -22,6 +22,7 @@ use crate::intake::Hold;
 use crate::lease::Lease;
 use crate::message::{Ack, Delivery, Status, Step};
 use crate::pool::{Lender, Load, Prepared, Slots};
+use crate::pop_size::PopSize;
 use crate::subscription::{
     Batch, Handler, Pop, REJECTED_DELAY, Response, Session, SharedSteps, handle_all, probe_path, wait_to_pop,
 };
@@ -30,6 +31,8 @@ use crate::subscription::{
 const MAX_PARTITIONS: usize = 64;
 /// A consumer's partitions are fetched ahead if they are expected to start within this time.
 const PREFETCH: Duration = Duration::from_millis(25);
+/// A large pop size fetches no more partitions ahead, because after a crash each leased one gets a turn of its own.
+const MAX_PREFETCHED: usize = 2 * MAX_PARTITIONS;
 /// A partition that has not started by then goes back to the queue.
 const START_WITHIN: Duration = Duration::from_secs(1);
 /// The longest time that acks and steps wait for others.
@@ -55,6 +58,12 @@ struct Unreported {
     _effect: Hold,
 }
 
+/// The maximum that a request can deliver.
+struct Asked {
+    partitions: usize,
+    messages: usize,
+}
+
 enum Event {
     Handled(Held, Duration),
     StepsTaken,
@@ -62,7 +71,7 @@ enum Event {
     Responded {
         response: Option<Response>,
         reported: Vec<Held>,
-        partitions: usize,
+        asked: Asked,
     },
     /// A task that changes no count.
     Ended,
@@ -84,7 +93,7 @@ pub(crate) struct Dispatcher<H> {
     /// The running batches that have lent their slots.
     stalled: usize,
     pub(crate) others: Load,
-    batch: usize,
+    size: PopSize,
     waiting: VecDeque<Held>,
     finished: VecDeque<Held>,
     steps: Vec<SharedSteps>,
@@ -121,7 +130,7 @@ impl<H: Handler> Dispatcher<H> {
             lender: Arc::new(Lender { slots, lent: AtomicUsize::new(0) }),
             stalled: 0,
             others: Load::default(),
-            batch: subscription.options.batch as usize,
+            size: PopSize::new(&subscription.options),
             handler,
             session,
             waiting: VecDeque::new(),
@@ -218,6 +227,7 @@ impl<H: Handler> Dispatcher<H> {
     }
 
     fn hand_back(&mut self, mut held: Held) {
+        self.size.current = self.size.min;
         held.batch.acks.extend(held.messages.first().map(Delivery::hand_back));
         self.finished.push_back(Held { deadline: Instant::now(), ..held });
         self.batch_time = START_WITHIN;
@@ -261,6 +271,11 @@ impl<H: Handler> Dispatcher<H> {
         if self.handler.shares_leases() { MAX_PARTITIONS } else { 1 }
     }
 
+    /// An effect that cannot share its leases keeps them small too.
+    fn max_messages(&self) -> usize {
+        if self.handler.shares_leases() { self.size.current } else { self.size.min }
+    }
+
     /// The partitions that a pop may take, if its request reports so many partitions and messages.
     fn capacity(&self, now: Instant, partitions: usize, messages: usize) -> usize {
         if now < self.pop_after || self.is_stopping {
@@ -271,15 +286,17 @@ impl<H: Handler> Dispatcher<H> {
         let depth = if H::RESERVES { 1 } else { 1 + ahead as usize };
         let room = |concurrency: usize, other_partitions: usize, other_messages: usize| {
             let held = self.messages - messages + other_messages;
-            let is_full = held + self.batch > concurrency.saturating_mul(self.batch);
-            let target = if is_full { 0 } else { concurrency.saturating_mul(depth) };
+            // With the current size as the limit, one slow partition from a large pop would stop all others.
+            let is_full = held + self.max_messages() > concurrency.saturating_mul(self.size.max);
+            let limit = concurrency.saturating_mul(self.size.min).max(MAX_PREFETCHED);
+            let target = if is_full { 0 } else { concurrency.saturating_mul(depth).min(limit) };
             target.saturating_sub(self.partitions - partitions + other_partitions)
         };
         let running_elsewhere = (self.lender.slots.taken() + self.stalled).saturating_sub(self.running);
         let overall =
             room(self.concurrency, self.others.partitions + running_elsewhere, self.others.messages);
         let share = room(self.concurrency.div_ceil(self.others.active + 1), 0, 0);
-        overall.min(share).min(self.batch).min(self.max_partitions())
+        overall.min(share).min(self.max_partitions())
     }
 
     fn send_reports(&mut self, now: Instant) {
@@ -289,7 +306,7 @@ impl<H: Handler> Dispatcher<H> {
                 (count, messages) = (count + 1, messages + held.messages.len());
                 // The daemon takes several failures in one request for a failed batch, and would allow extra retries.
                 let has_failed = matches!(held.batch.acks.last(), Some(Ack { status: Status::Failed, .. }));
-                is_full = has_failed || messages >= self.batch || count >= self.max_partitions();
+                is_full = has_failed || messages >= self.max_messages() || count >= self.max_partitions();
             }
             // A suspect may have sent its acks already, and a pop without acks would be a long poll.
             let may_pop = self.session.takes_messages()
@@ -327,10 +344,12 @@ impl<H: Handler> Dispatcher<H> {
     }
 
     fn request(&mut self, batches: Vec<Held>, partitions: usize) {
-        self.partitions += partitions;
-        self.messages += partitions.min(1) * self.batch;
+        let size = self.max_messages();
+        let asked = Asked { partitions: partitions.min(size), messages: partitions.min(1) * size };
+        self.partitions += asked.partitions;
+        self.messages += asked.messages;
         let (handler, session) = (Arc::clone(&self.handler), self.session.clone());
-        let path = format!("{}&partitions={}", self.path, partitions.max(1));
+        let path = format!("{}&batch={size}&partitions={}", self.path, asked.partitions.max(1));
         self.tasks.spawn(async move {
             let report = Report {
                 steps: batches.iter().flat_map(|held| &held.batch.steps).collect(),
@@ -347,7 +366,7 @@ impl<H: Handler> Dispatcher<H> {
                 2.. if H::RESERVES => session.try_pop(&path, report, Pop::Once).await.ok(),
                 _ => Some(session.pop(&path, report).await?),
             };
-            Ok(Event::Responded { response, reported: batches, partitions })
+            Ok(Event::Responded { response, reported: batches, asked })
         });
     }
 
@@ -356,18 +375,19 @@ impl<H: Handler> Dispatcher<H> {
             Event::Handled(held, time) => {
                 self.running -= 1;
                 self.lender.slots.give_back();
+                self.size.adapt(&held.messages, held.batch.completed, time);
                 self.batch_time = (7 * self.batch_time + time.min(START_WITHIN)) / 8;
                 self.finished.push_back(Held { deadline: Instant::now() + ACK_WITHIN, ..held });
             }
             Event::StepsTaken => self.step_requests -= 1,
             Event::Ended => {}
-            Event::Responded { response, reported, partitions } => {
+            Event::Responded { response, reported, asked } => {
                 match reported.len() {
                     0 => self.polling_since = None,
                     _ => (self.reports, self.reporting_since) = (self.reports - 1, Instant::now()),
                 }
-                self.partitions -= partitions;
-                self.messages -= partitions.min(1) * self.batch;
+                self.partitions -= asked.partitions;
+                self.messages -= asked.messages;
                 let Some(mut response) = response else {
                     self.reports += reported.len();
                     reported.into_iter().for_each(|held| self.request(vec![held], 0));
@@ -375,9 +395,9 @@ impl<H: Handler> Dispatcher<H> {
                 };
                 let before = (self.partitions, self.messages);
                 self.receive(&mut response);
-                if partitions > 0 {
-                    self.is_drained =
-                        self.partitions < before.0 + partitions && self.messages < before.1 + self.batch;
+                if asked.partitions > 0 {
+                    self.is_drained = self.partitions < before.0 + asked.partitions
+                        && self.messages < before.1 + asked.messages;
                 }
                 if H::RESERVES {
                     self.release(reported, &response);

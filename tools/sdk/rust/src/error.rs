@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::message::PushResult;
+use crate::message::{Message, PushResult};
 
 /// Any error of the application.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -138,12 +138,14 @@ pub struct Failure {
     pub(crate) reason: String,
     pub(crate) retry_after: Option<Duration>,
     pub(crate) permanent: bool,
+    /// The id of the message that a [`MessageFailed`] has named.
+    pub(crate) message_id: Option<String>,
 }
 
 impl Failure {
     /// A failure that is retried with backoff. A dead letter shows `reason`.
     pub fn new(reason: impl Into<String>) -> Failure {
-        Failure { reason: reason.into(), retry_after: None, permanent: false }
+        Failure { reason: reason.into(), retry_after: None, permanent: false, message_id: None }
     }
 
     /// Postpones the message by up to seven days. That uses no retry if it ends within a day of the first postponement.
@@ -160,6 +162,25 @@ impl Failure {
 impl<E: Into<BoxError>> From<E> for Failure {
     fn from(error: E) -> Failure {
         Failure::new(error.into().to_string())
+    }
+}
+
+/// Names the message at which a [batch handler](crate::Consumer::batch) has failed. `?` converts it into a [`Failure`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct MessageFailed(Failure);
+
+impl MessageFailed {
+    /// Completes the earlier messages of the list, and fails this one with `error`, which is any error or a [`Failure`].
+    /// The later ones are delivered again without using a retry.
+    pub fn new<T>(message: &Message<T>, error: impl Into<Failure>) -> MessageFailed {
+        MessageFailed(Failure { message_id: Some(message.id.clone()), ..error.into() })
+    }
+}
+
+impl From<MessageFailed> for Failure {
+    fn from(MessageFailed(failure): MessageFailed) -> Failure {
+        failure
     }
 }
 

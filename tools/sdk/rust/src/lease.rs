@@ -96,18 +96,22 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn partitions(messages: &[Delivery]) -> impl Iterator<Item = &String> {
+    let runs = messages.chunk_by(|earlier, later| earlier.partition_id == later.partition_id);
+    runs.filter_map(|run| Some(&run.first()?.partition_id))
+}
+
 /// Keeps other batches of the same partitions from starting.
 pub(crate) struct Running<'a>(&'a InHand, &'a [Delivery]);
 
 impl InHand {
     /// Waits until no other batch runs in the partitions of these messages.
     pub(crate) async fn enter<'a>(&'a self, messages: &'a [Delivery]) -> Running<'a> {
-        let partitions = || messages.iter().map(|message| &message.partition_id);
-        while partitions().any(|id| lock(&self.running).contains(id)) {
+        while partitions(messages).any(|id| lock(&self.running).contains(id)) {
             sleep(Duration::from_millis(20)).await;
         }
         // The worker has one thread, so nothing has entered since the check.
-        lock(&self.running).extend(partitions().cloned());
+        lock(&self.running).extend(partitions(messages).cloned());
         Running(self, messages)
     }
 
@@ -115,18 +119,21 @@ impl InHand {
         lock(&self.finished).get(&message.id).is_some_and(|time| time.elapsed() < REMEMBER_FOR)
     }
 
-    pub(crate) fn finish(&self, message: &Delivery) {
-        let mut finished = lock(&self.finished);
-        if finished.len() >= MAX_REMEMBERED {
-            finished.pop_first();
+    pub(crate) fn finish(&self, messages: &[Delivery]) {
+        let (mut finished, now) = (lock(&self.finished), Instant::now());
+        for message in messages {
+            if finished.len() >= MAX_REMEMBERED {
+                finished.pop_first();
+            }
+            finished.insert(message.id.clone(), now);
         }
-        finished.insert(message.id.clone(), Instant::now());
     }
 
     pub(crate) fn forget_accepted<'a>(&self, acks: impl IntoIterator<Item = &'a Ack>, results: &[Verdict]) {
         let mut finished = lock(&self.finished);
-        for (ack, _) in acks.into_iter().zip(results).filter(|(_, result)| result.success) {
-            finished.remove(&*ack.message_id);
+        let accepted = acks.into_iter().zip(results).filter(|(_, result)| result.success);
+        for id in accepted.flat_map(|(ack, _)| &ack.message_ids) {
+            finished.remove(id);
         }
     }
 }
@@ -134,8 +141,8 @@ impl InHand {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         let mut running = lock(&self.0.running);
-        for message in self.1 {
-            running.remove(&message.partition_id);
+        for id in partitions(self.1) {
+            running.remove(id);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Messages, operations, acks and steps as they are sent and received.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
@@ -8,6 +9,7 @@ use serde::ser::{Error as _, SerializeStruct};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 
+use crate::ids;
 use crate::shards::Map;
 
 /// The daemon's maximum for delays and leases.
@@ -24,7 +26,7 @@ pub type Headers = BTreeMap<String, String>;
 #[must_use]
 pub struct Push<T> {
     pub(crate) queue: String,
-    pub(crate) partition: String,
+    pub(crate) partition: Cow<'static, str>,
     pub(crate) transaction_id: String,
     is_id_generated: bool,
     payload: T,
@@ -74,11 +76,10 @@ impl<T> Push<T> {
     ///
     /// On a spread queue, that id is sent with the message's routing key as a tag.
     pub fn new(queue: impl Into<String>, data: T) -> Push<T> {
-        let transaction_id = uuid::Uuid::now_v7().to_string();
         Push {
             queue: queue.into(),
-            partition: "Default".to_owned(),
-            transaction_id,
+            partition: Cow::Borrowed("Default"),
+            transaction_id: ids::generate(),
             is_id_generated: true,
             payload: data,
             headers: Headers::new(),
@@ -89,7 +90,7 @@ impl<T> Push<T> {
 
     /// Sets the partition. Its messages are processed one at a time.
     pub fn partition(self, partition: impl Into<String>) -> Push<T> {
-        Push { partition: partition.into(), ..self }
+        Push { partition: Cow::Owned(partition.into()), ..self }
     }
 
     /// Identifies the message for deduplication and as an operation.
@@ -164,7 +165,15 @@ pub struct PushResult {
     /// It is a duplicate with different data, which the caller gets as an error.
     #[serde(rename = "payloadDiffers")]
     pub(crate) payload_differs: Option<bool>,
-    pub(crate) status: String,
+    pub(crate) status: PushStatus,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum PushStatus {
+    Duplicate,
+    #[serde(other)]
+    Stored,
 }
 
 fn offset_or_max<'de, D: serde::Deserializer<'de>>(field: D) -> std::result::Result<u64, D::Error> {
@@ -175,7 +184,7 @@ impl PushResult {
     /// Whether the partition already had this transaction id, so that nothing was stored.
     #[must_use]
     pub fn is_duplicate(&self) -> bool {
-        self.status == "duplicate"
+        self.status == PushStatus::Duplicate
     }
 }
 
@@ -234,13 +243,20 @@ impl Delivery {
 
     /// The message, or the ack that dead-letters it.
     pub(crate) fn decode<T: DeserializeOwned>(&self) -> Result<Message<T>, Ack> {
-        let data = serde_json::from_str(self.data.get()).map_err(|error| {
+        self.parse().map_err(|error| {
             self.log_failure(self.delivery_attempt, &error.to_string(), "cannot decode a payload");
             // The error quotes payload values, which must stay out of the ledger.
             let reason = format!("invalid payload (line {}, column {})", error.line(), error.column());
             self.ack(Status::Dlq).reason(&reason)
-        })?;
-        Ok(self.with_data(data))
+        })
+    }
+
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> serde_json::Result<Message<T>> {
+        serde_json::from_str(self.data.get()).map(|data| self.with_data(data))
+    }
+
+    pub(crate) fn payload_bytes(&self) -> usize {
+        self.data.get().len()
     }
 
     /// Logs one line. A text in a field is escaped.
@@ -287,7 +303,7 @@ impl Delivery {
             error: None,
             retry_after_ms: None,
             postpone: false,
-            message_id: self.id.as_str().into(),
+            message_ids: vec![self.id.clone()],
         }
     }
 }
@@ -314,11 +330,18 @@ pub(crate) struct Ack {
     retry_after_ms: Option<u32>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) postpone: bool,
+    /// The messages that it stands for.
     #[serde(skip)]
-    pub(crate) message_id: Box<str>,
+    pub(crate) message_ids: Vec<String>,
 }
 
 impl Ack {
+    /// Makes a `completed` ack name the next message of its partition, which completes the earlier ones too.
+    pub(crate) fn advance(&mut self, next: &Delivery) {
+        self.transaction_id.clone_from(&next.transaction_id);
+        self.message_ids.push(next.id.clone());
+    }
+
     pub(crate) fn reason(self, text: &str) -> Ack {
         Ack { error: Some(text.chars().take(4096).collect()), ..self }
     }

@@ -1,6 +1,8 @@
 //! Sends the requests of a [`Schedule`]. Each is a task of its own, so that it outlives a cancelled caller.
 
+use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use serde::Serialize;
 use serde::de::Error as _;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connections::RESPONSE_TIMEOUT;
@@ -18,7 +21,7 @@ use crate::delays::{MAX_OPERATIONS, TIMERS_PATH, TimerResults};
 use crate::error::Error;
 use crate::message::{Push, PushResult};
 use crate::router::Target;
-use crate::schedule::{ChannelId, Entry, MAX_MESSAGES, Outcome, Request, SLOW, Schedule};
+use crate::schedule::{ChannelId, Entry, Few, MAX_MESSAGES, Outcome, Request, SLOW, Schedule};
 use crate::shards::{Map, is_keyless};
 use crate::transport::{Outgoing, Transport, back_off, unexpected};
 
@@ -26,6 +29,7 @@ use crate::transport::{Outgoing, Transport, back_off, unexpected};
 const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 /// A resend that meets a full queue or an unavailable shard keeps its turn for this long, which limits the rate of such requests.
 const REST: Duration = Duration::from_millis(50);
+const CALLERS_PER_WAKE: usize = 32;
 
 fn encode<T: Serialize>(messages: &[Push<T>], indexes: &[usize], map: &Map) -> Result<Vec<u8>, Error> {
     let mut items = Vec::with_capacity(512);
@@ -103,13 +107,16 @@ pub(crate) struct Producer {
     retry_for: Duration,
     hasher: RandomState,
     schedule: Mutex<Schedule>,
+    /// How long each caller of the last large request ran after it was woken.
+    nanos_per_caller: AtomicU64,
 }
 
 impl Producer {
     pub(crate) fn new(transport: Arc<Transport>, retry_for: Duration, delayed: bool) -> Arc<Producer> {
         let retry_for = retry_for.min(FOREVER);
         let schedule = Mutex::new(Schedule::new(if delayed { MAX_OPERATIONS } else { MAX_MESSAGES }));
-        Arc::new(Producer { delayed, transport, retry_for, hasher: RandomState::new(), schedule })
+        let (hasher, nanos_per_caller) = (RandomState::new(), AtomicU64::new(0));
+        Arc::new(Producer { delayed, transport, retry_for, hasher, schedule, nanos_per_caller })
     }
 
     async fn post(&self, body: Vec<u8>, channel: &ChannelId) -> Outcome {
@@ -135,9 +142,8 @@ impl Producer {
         if !std::mem::replace(&mut schedule.is_starting, true) {
             while let Some((runtime, channel)) = schedule.starts.pop_front() {
                 drop(schedule);
-                runtime.spawn(
-                    Exchange { producer: Arc::clone(self), channel, request: None, outcome: None }.run(),
-                );
+                let producer = Arc::clone(self);
+                runtime.spawn(Exchange { producer, channel, request: None, ended: None }.run());
                 schedule = lock();
             }
             schedule.is_starting = false;
@@ -156,10 +162,10 @@ impl Producer {
         let hashes = own().map(|each| {
             // With automatic partitions, each shard has its own `Default`.
             let shard = if is_keyless(&each.partition) && map.uses_ids(&each.queue) { shard } else { 0 };
-            let partition = self.hasher.hash_one((&each.queue, &each.partition, shard));
+            let partition = self.hasher.hash_one((&each.queue, each.requested_partition(), shard));
             (partition, self.hasher.hash_one((partition, &each.transaction_id)))
         });
-        let (mut partitions, ids): (Vec<_>, _) = hashes.unzip();
+        let (mut partitions, ids): (Few<_>, _) = hashes.unzip();
         partitions.sort_unstable();
         partitions.dedup();
         let plain = || encode(messages, indexes, map);
@@ -180,23 +186,23 @@ impl Producer {
         self: &Arc<Self>,
         call: &Call<'_, T>,
         mut replaced: Option<Part<'_>>,
-    ) -> Result<Vec<Part<'_>>, Error> {
+    ) -> Result<Few<Part<'_>>, Error> {
         let map = &self.transport.router.routes().map;
         let indexes =
             replaced.as_ref().map_or_else(|| (0..call.messages.len()).collect(), |it| it.indexes.clone());
-        let mut groups: Vec<(u8, Vec<usize>, Option<Entry>)> = Vec::with_capacity(1);
+        let mut groups: Few<(u8, Few<usize>, Option<Entry>)> = Few::new();
         for (index, each) in indexes.into_iter().filter_map(|index| Some((index, call.messages.get(index)?)))
         {
             let shard = map.owner_of_message(&each.queue, &each.partition, &each.transaction_id);
             match groups.iter_mut().find(|group| group.0 == shard) {
                 Some((_, indexes, _)) => indexes.push(index),
-                None => groups.push((shard, vec![index], None)),
+                None => groups.push((shard, Few::from_buf([index]), None)),
             }
         }
         for (shard, indexes, entry) in &mut groups {
             *entry = Some(self.entry(call, *shard, indexes, map)?);
         }
-        let mut parts = Vec::with_capacity(groups.len());
+        let mut parts = Few::new();
         let add = |schedule: &mut Schedule, first| {
             for (shard, indexes, entry) in groups {
                 let part = Part { producer: self, first, indexes, shard, rules: map.rules.len() };
@@ -251,7 +257,7 @@ struct Part<'a> {
     /// The number of the call's first message.
     first: u64,
     /// The positions of its messages in the call. It is empty if other parts have replaced this one.
-    indexes: Vec<usize>,
+    indexes: Few<usize>,
     shard: u8,
     /// The number of rules in the map that chose the shard.
     rules: usize,
@@ -336,11 +342,14 @@ struct Exchange {
     producer: Arc<Producer>,
     channel: ChannelId,
     request: Option<Request>,
-    outcome: Option<Outcome>,
+    /// After the request, the callers that have yet to get their outcomes.
+    ended: Option<VecDeque<(oneshot::Sender<Outcome>, Outcome)>>,
 }
 
 impl Exchange {
     async fn run(mut self) {
+        // The callers that the previous request has just woken join this one.
+        yield_now().await;
         let mut body = Vec::from(if self.producer.delayed { r#"{"operations":["# } else { r#"{"items":["# });
         let request = self.producer.update(|schedule| schedule.take(&self.channel, &mut body));
         let count = self.request.insert(request).messages;
@@ -349,33 +358,65 @@ impl Exchange {
         }
         body.pop(); // the last comma
         body.extend_from_slice(b"]}");
-        let sent = self.producer.post(body, &self.channel);
-        self.outcome = Some(sent.await.and_then(|results| match results.len() {
+        let started = Instant::now();
+        let outcome = self.producer.post(body, &self.channel).await.and_then(|results| match results.len() {
             length if length == count => Ok(results),
             length => {
                 Err(unexpected(201, &serde_json::Error::invalid_length(length, &"a result per message")))
             }
-        }));
-        if let (Some(Err(error)), Some(request)) = (&self.outcome, &self.request)
+        });
+        if let (Err(error), Some(request)) = (&outcome, &self.request)
             && (error.status() == Some(429) || (self.channel.rules > 0 && error.is_node_failure()))
             && self.producer.update(|schedule| schedule.is_early_resend(&self.channel, request))
         {
             sleep(REST).await;
+        }
+        let round_trip = started.elapsed();
+        let callers = self.finish(outcome);
+        if callers > CALLERS_PER_WAKE {
+            self.wake_many(callers, round_trip).await;
+        }
+    }
+
+    /// If all callers are woken at once, the daemon is idle while they prepare their next calls, and they are idle during
+    /// the next request. Waking a few at a time lets that request start early, so that both sides work at once. That also
+    /// doubles the requests, so it is done only if the callers are expected to take more than half a round trip.
+    async fn wake_many(&mut self, callers: usize, round_trip: Duration) {
+        let expected = self.producer.nanos_per_caller.load(Relaxed) * callers as u64;
+        let step = if Duration::from_nanos(expected) > round_trip / 2 { CALLERS_PER_WAKE } else { callers };
+        let started = Instant::now();
+        for _ in 0..callers.div_ceil(step) {
+            self.wake_callers(step);
+            yield_now().await;
+        }
+        self.producer.nanos_per_caller.store(started.elapsed().as_nanos() as u64 / callers as u64, Relaxed);
+    }
+
+    /// Passes the turn on, and returns the number of callers to wake.
+    fn finish(&mut self, outcome: Outcome) -> usize {
+        let mut ended = VecDeque::from(self.producer.update(|schedule| {
+            let request =
+                self.request.take().unwrap_or_else(|| schedule.take(&self.channel, &mut Vec::new()));
+            schedule.finish(&self.channel, request, outcome)
+        }));
+        // This task is on the runtime of the first caller, which may stop running it as soon as that call returns.
+        ended.rotate_left(ended.len().min(1));
+        self.ended.insert(ended).len()
+    }
+
+    fn wake_callers(&mut self, max: usize) {
+        let ended = self.ended.get_or_insert_default();
+        for (caller, outcome) in ended.drain(..max.min(ended.len())) {
+            let _ = caller.send(outcome);
         }
     }
 }
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        let interrupted = || Err(Error::Unavailable("the request was interrupted".to_owned()));
-        let outcome = self.outcome.take().unwrap_or_else(interrupted);
-        let ended = self.producer.update(|schedule| {
-            let request =
-                self.request.take().unwrap_or_else(|| schedule.take(&self.channel, &mut Vec::new()));
-            schedule.finish(&self.channel, request, outcome)
-        });
-        for (caller, outcome) in ended {
-            let _ = caller.send(outcome);
+        if self.ended.is_none() {
+            self.finish(Err(Error::Unavailable("the request was interrupted".to_owned())));
         }
+        self.wake_callers(usize::MAX);
     }
 }

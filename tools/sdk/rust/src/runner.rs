@@ -1,6 +1,7 @@
 //! Runs an effect: records the attempt, calls the handler, records what is known of the outcome, and commits locally.
 
 use std::future::ready;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -558,8 +559,18 @@ impl Handler for EffectRunner {
         Some(&self.breaker)
     }
 
-    async fn handle(&self, session: &Session, batch: &mut Batch, message: &Delivery) -> Result<Flow, Error> {
+    async fn handle(
+        &self,
+        session: &Session,
+        batch: &mut Batch,
+        messages: &[Delivery],
+    ) -> Result<Flow, Error> {
+        let Some(message) = messages.first() else { return Ok(Flow::EndBatch) };
         match self.process(session, batch, message).await {
+            Ok(Flow::Completed) => {
+                batch.complete(slice::from_ref(message));
+                Ok(Flow::Completed)
+            }
             // The daemon was restored after the pop.
             Err(error) if error.has_code("no_such_operation") => Ok(batch.end_with(later(message))),
             result => result,

@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::error::Error;
+use crate::hashing::{NumberMap, NumberSet};
 use crate::message::PushResult;
 
 pub(crate) const MAX_MESSAGES: usize = 1000;
@@ -27,14 +29,17 @@ pub(crate) const SLOW: Duration = Duration::from_secs(1);
 
 pub(crate) type Outcome = Result<Vec<PushResult>, Error>;
 
+/// A list that needs no allocation for a single push.
+pub(crate) type Few<T> = SmallVec<[T; 1]>;
+
 /// One call of `push` or `push_many`, or its part for one shard. Names are hashed; a collision only makes a call wait for another.
 pub(crate) struct Entry {
     /// The queue of its first message.
     pub(crate) queue: u64,
     /// Without repeats.
-    pub(crate) partitions: Vec<u64>,
+    pub(crate) partitions: Few<u64>,
     /// The partition and transaction id of each message.
-    pub(crate) ids: Vec<u64>,
+    pub(crate) ids: Few<u64>,
     /// Its messages as JSON, each followed by a comma.
     pub(crate) items: Vec<u8>,
     pub(crate) resend_until: Instant,
@@ -93,15 +98,15 @@ struct Turns {
 #[derive(Default)]
 pub(crate) struct Request {
     entries: Vec<u64>,
-    partitions: HashSet<u64>,
+    partitions: NumberSet,
     pub(crate) messages: usize,
 }
 
 #[derive(Default)]
 pub(crate) struct Schedule {
     max_messages: usize,
-    entries: HashMap<u64, Entry>,
-    partitions: HashMap<u64, Partition>,
+    entries: NumberMap<Entry>,
+    partitions: NumberMap<Partition>,
     channels: HashMap<ChannelId, Channel>,
     last_number: u64,
     turns: BTreeMap<u8, Turns>,
@@ -256,7 +261,7 @@ impl Schedule {
     /// Fills a request, and appends its items to `body`.
     pub(crate) fn take(&mut self, id: &ChannelId, body: &mut Vec<u8>) -> Request {
         let (mut request, mut followers, mut ids) =
-            (Request::default(), VecDeque::new(), HashSet::<u64>::new());
+            (Request::default(), VecDeque::new(), NumberSet::default());
         let Some(channel) = self.channels.get_mut(id) else { return request };
         while let Some(call) = channel.ready.first().copied().or_else(|| followers.pop_front()) {
             let entry = self.entries.get_mut(&call).expect("a listed call exists");

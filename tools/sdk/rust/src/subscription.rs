@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::pin::{Pin, pin};
+use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::intake::{BRIEF, DRAIN, Hold, Intake, Turn, return_poll};
 use crate::lease::Lease;
 use crate::message::{Ack, Action, Delivery, Status, Step, Verdict};
 use crate::pool::Lender;
+use crate::pop_size::PopSize;
 use crate::registration::{Registration, is_recoverable};
 use crate::router::{Placement, Target};
 use crate::transport::{Outgoing, Rejection, Transport, back_off, encode, escape, segment};
@@ -33,6 +35,8 @@ const POLL_MS: u64 = 20_000;
 const POLL_DEADLINE: Duration = Duration::from_millis(POLL_MS + 5_000);
 /// Finished work waits this long for the rest of its batch.
 const REPORT_WITHIN: Duration = Duration::from_millis(200);
+/// A batch above the minimum pop size returns its remaining messages after this time.
+const SURPLUS_AFTER: Duration = Duration::from_secs(1);
 /// Without a rate limit, messages may start for this long after their pop or a permit.
 const PERMIT: Duration = Duration::from_millis(250);
 /// The delay after a rejected ack, because the same batch may be rejected again.
@@ -46,14 +50,14 @@ pub(crate) type Tasks = JoinSet<Result<(), Error>>;
 #[must_use]
 pub struct Options {
     pub(crate) concurrency: usize,
-    pub(crate) batch: u32,
+    pub(crate) batch: Option<u32>,
     pub(crate) lease: Duration,
     pub(crate) backoff: Option<Duration>,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { concurrency: 8, batch: 10, lease: Duration::from_secs(30), backoff: None }
+        Options { concurrency: 8, batch: None, lease: Duration::from_secs(30), backoff: None }
     }
 }
 
@@ -63,9 +67,9 @@ impl Options {
         Options { concurrency, ..self }
     }
 
-    /// Sets the maximum messages per pop; 10 by default.
+    /// Fixes the maximum messages per pop. By default it starts at 10, and grows to 200 while handlers are fast.
     pub fn batch(self, batch: u32) -> Options {
-        Options { batch, ..self }
+        Options { batch: Some(batch), ..self }
     }
 
     /// Sets the time until the messages of a crashed worker are released, in whole seconds; 30 by default.
@@ -133,7 +137,7 @@ impl Subscription {
         let Options { concurrency, batch, lease, .. } = self.options;
         if self.queue.is_empty() {
             Err("the name of a queue is empty; choose another one")
-        } else if concurrency == 0 || batch == 0 || lease.is_zero() {
+        } else if concurrency == 0 || batch == Some(0) || lease.is_zero() {
             Err("concurrency and batch must be at least 1, and lease at least one second")
         } else if self.start == Some("new") && self.group_name() == DEFAULT_GROUP {
             Err("the default group always starts at the first message; name a group, or remove start_at_new")
@@ -142,13 +146,12 @@ impl Subscription {
         }
     }
 
-    /// The path of the ack-and-pop request.
+    /// The path of the ack-and-pop request. One that pops must add `batch`.
     pub(crate) fn path(&self) -> String {
         let Subscription { queue, group, options, parameters, .. } = self;
-        let (queue, group, batch, lease) =
-            (segment(queue), escape(group), options.batch, options.lease.as_secs());
+        let (queue, group, lease) = (segment(queue), escape(group), options.lease.as_secs());
         format!(
-            "/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}&batch={batch}&leaseSeconds={lease}\
+            "/api/v1/ack-and-pop/queue/{queue}?consumerGroup={group}&leaseSeconds={lease}\
              &wait=true&timeout={POLL_MS}&hints=true&longRetries=true{parameters}"
         )
     }
@@ -377,7 +380,10 @@ pub(crate) struct Batch {
     permit_due: Option<Instant>,
     /// When the finished messages are reported without waiting for the others.
     report_by: Option<Instant>,
-    /// The number of messages that were reported in that way.
+    /// One `completed` ack may stand for all messages up to its own.
+    merges_acks: bool,
+    pub(crate) completed: usize,
+    /// The number of completed messages that were reported before the end of the batch.
     reported: usize,
     /// One of them was rejected, so the lease is lost.
     is_lost: bool,
@@ -411,7 +417,8 @@ impl Batch {
         self.clear_steps(&response.steps);
         session.registration.in_hand.forget_accepted(&self.acks, &response.acks);
         self.is_lost |= response.acks.iter().any(|ack| !ack.success);
-        (self.reported, self.report_by) = (self.reported + self.acks.drain(..).len(), None);
+        self.acks.clear();
+        (self.reported, self.report_by) = (self.completed, None);
         response.check(&session.placement.queue, false).map(drop)
     }
 
@@ -484,6 +491,22 @@ impl Batch {
         }
     }
 
+    pub(crate) fn has_rate_limit(&self) -> bool {
+        self.permit_due.is_none()
+    }
+
+    /// Completes the next messages.
+    pub(crate) fn complete(&mut self, messages: &[Delivery]) {
+        for message in messages {
+            match self.acks.last_mut().filter(|_| self.merges_acks) {
+                Some(ack) => ack.advance(message),
+                None => self.acks.push(message.ack(Status::Completed)),
+            }
+            self.completed += 1;
+            self.report_by.get_or_insert_with(|| Instant::now() + REPORT_WITHIN);
+        }
+    }
+
     /// Ends the batch with a negative ack.
     pub(crate) fn end_with(&mut self, ack: Ack) -> Flow {
         self.acks.push(ack);
@@ -508,6 +531,8 @@ impl Drop for Batch {
 #[derive(PartialEq)]
 pub(crate) enum Flow {
     Completed,
+    /// A list has failed without naming a message, so the remaining messages run one at a time.
+    Split,
     /// The remaining messages go back to the queue.
     EndBatch,
 }
@@ -519,11 +544,12 @@ pub(crate) trait Handler: Send + Sync + 'static {
         None
     }
 
+    /// Handles the first message, or several from the start, and [completes](Batch::complete) those that succeed.
     fn handle(
         &self,
         session: &Session,
         batch: &mut Batch,
-        message: &Delivery,
+        messages: &[Delivery],
     ) -> impl Future<Output = Result<Flow, Error>> + Send;
 
     /// Whether the next pop may take several partitions.
@@ -701,7 +727,8 @@ async fn handle_in_empty_worker(
         if !turn.empty().await {
             return Ok(());
         }
-        let path = partition_path(&subscription.path(), &first.partition);
+        let path = format!("{}&batch={}", subscription.path(), PopSize::new(&subscription.options).min);
+        let path = partition_path(&path, &first.partition);
         let mut popped = session.try_pop(&path, json!({}), Pop::Poll).await?;
         batch = Batch::default();
         let messages = popped.take_messages(subscription);
@@ -721,7 +748,13 @@ async fn handle_each<H: Handler>(
     batch: &mut Batch,
     messages: &[Delivery],
 ) -> Result<(), Error> {
-    for message in messages {
+    // A contract needs an ack for each message. So do repeated ids, because an ack names the oldest message with its id.
+    let mut ids = HashSet::new();
+    batch.merges_acks =
+        !H::RESERVES && messages.len() > 1 && messages.iter().all(|each| ids.insert(&each.transaction_id));
+    let has_surplus = messages.len() > PopSize::new(&session.subscription().options).min;
+    let (mut started, mut is_split) = (Instant::now(), lease.is_suspect);
+    while let Some(rest @ [message, ..]) = messages.get(batch.completed..) {
         if lease.is_suspect && !batch.acks.is_empty() && !H::RESERVES {
             // The next message may kill the process again, which must not repeat the finished ones.
             batch.report(session).await?;
@@ -730,16 +763,17 @@ async fn handle_each<H: Handler>(
             || !(lease.is_suspect || session.intake.is_open())
             || lease.renewal.is_finished()
             || batch.is_lost
+            || (has_surplus && started.elapsed() > SURPLUS_AFTER)
         {
             batch.acks.push(message.hand_back());
             break;
         }
-        if handler.handle(session, batch, message).await? == Flow::EndBatch {
-            break;
+        match handler.handle(session, batch, if is_split { slice::from_ref(message) } else { rest }).await? {
+            Flow::Completed => lease.has_finished_one.store(true, Ordering::Relaxed),
+            // The time starts again, so that a list that has timed out is not returned untried.
+            Flow::Split => (started, is_split) = (Instant::now(), true),
+            Flow::EndBatch => break,
         }
-        batch.acks.push(message.ack(Status::Completed));
-        lease.has_finished_one.store(true, Ordering::Relaxed);
-        batch.report_by.get_or_insert_with(|| Instant::now() + REPORT_WITHIN);
     }
     if batch.has_crashed {
         batch.steps.clear();

@@ -437,7 +437,10 @@ impl Transport {
             *owner = self.router.learn(body, token).await;
         }
         let result = match status {
-            ..300 => serde_json::from_slice(body).map_err(|error| unexpected(status, &error)),
+            // Validating UTF-8 once is cheaper than validating each string.
+            ..300 => str::from_utf8(body)
+                .map_or_else(|_| serde_json::from_slice(body), serde_json::from_str)
+                .map_err(|error| unexpected(status, &error)),
             _ => Err(rejection(status, body)),
         };
         if result.is_ok() || is_from_comb(path, status, body) {

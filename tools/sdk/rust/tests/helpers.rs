@@ -2,11 +2,13 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
+mod common;
+
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use comb_worker::testing::{Daemon, DaemonBuilder, Fault};
+use comb_worker::testing::{Daemon, Fault};
 use comb_worker::{Call, Consumer, Effect, Error, Failure, Message, Method, NoEffect, Options, Push, Worker};
 use opentelemetry::trace::{FutureExt, SpanContext, TraceContextExt};
 use opentelemetry::{Context, TraceFlags};
@@ -15,11 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::timeout;
 
-/// Uses `COMBD`, or the daemon that `cargo test --workspace` builds.
-fn builder() -> DaemonBuilder {
-    let built = std::env::current_exe().unwrap().parent().unwrap().with_file_name("combd");
-    Daemon::builder().program(std::env::var_os("COMBD").unwrap_or(built.into()))
-}
+use crate::common::{LIMIT, builder};
 
 /// Each message that a consumer of `orders` gets, with the span context in its handler.
 async fn consume(daemon: &Daemon, fault: Option<Fault>) -> Vec<(Message<u32>, SpanContext)> {
@@ -207,9 +205,19 @@ fn a_default_transaction_id_is_a_canonical_uuid_v7() {
     assert_eq!((id.get_version_num(), id.to_string().as_str()), (7, text));
 }
 
+#[test]
+fn generated_ids_differ_within_and_between_threads() {
+    let generate = || {
+        let id = || serde_json::to_value(Push::new("q", 1)).unwrap()["transactionId"].to_string();
+        Vec::from_iter(std::iter::repeat_with(id).take(5000))
+    };
+    let threads = [(); 2].map(|()| std::thread::spawn(generate));
+    let ids = threads.into_iter().flat_map(|thread| thread.join().unwrap());
+    assert_eq!(ids.collect::<std::collections::HashSet<_>>().len(), 10_000);
+}
+
 /// A routing key of each shard.
 const KEYS: [&str; 2] = ["eu", "c9"];
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// Two shards. `orders` is spread, and `pinned` belongs to the second.
 async fn shards() -> [Daemon; 2] {

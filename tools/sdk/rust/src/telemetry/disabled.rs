@@ -14,6 +14,10 @@ impl Span {
         Span
     }
 
+    pub(crate) fn process_list(_: &[Delivery], _group: &str) -> Span {
+        Span
+    }
+
     pub(crate) fn step(_name: &'static str, _: &Delivery, _group: &str) -> Span {
         Span
     }

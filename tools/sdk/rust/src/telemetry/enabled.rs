@@ -1,6 +1,8 @@
 //! OpenTelemetry spans with the messaging attributes, and W3C trace context in message headers.
 
-use opentelemetry::trace::{FutureExt, Link, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt};
+use opentelemetry::trace::{
+    FutureExt, Link, Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt,
+};
 use opentelemetry::{Context, KeyValue, SpanId, TraceFlags, TraceId, global};
 use reqwest::Url;
 
@@ -28,27 +30,34 @@ fn extract(headers: &Headers) -> Option<SpanContext> {
     Some(SpanContext::new(trace, span, flags, true, state)).filter(SpanContext::is_valid)
 }
 
-fn builder(operation: &'static str, queue: Option<&str>, mut attributes: Vec<KeyValue>) -> SpanBuilder {
+/// A span with the attributes that a sampler may need.
+fn builder(operation: &'static str, queue: Option<&str>, kind: SpanKind) -> SpanBuilder {
+    let mut attributes = Vec::with_capacity(4);
     attributes.push(KeyValue::new("messaging.system", "comb"));
     attributes.push(KeyValue::new("messaging.operation.name", operation));
     attributes.extend(queue.map(|queue| text("messaging.destination.name", queue)));
-    let name = queue.map_or_else(|| operation.to_owned(), |queue| format!("{operation} {queue}"));
-    SpanBuilder::from_name(name).with_attributes(attributes)
+    if kind != SpanKind::Internal {
+        attributes.push(KeyValue::new("messaging.operation.type", operation));
+    }
+    let name = queue.map_or_else(|| operation.to_owned(), |queue| [operation, " ", queue].concat());
+    SpanBuilder::from_name(name).with_kind(kind).with_attributes(attributes)
 }
 
 fn text(name: &'static str, value: &str) -> KeyValue {
     KeyValue::new(name, value.to_owned())
 }
 
-fn delivery_attributes(message: &Delivery, group: &str, attempt: u32) -> Vec<KeyValue> {
-    let mut attributes = vec![
-        text("messaging.destination.partition.id", &message.partition),
-        text("messaging.message.id", &message.id),
-        text("messaging.comb.transaction_id", message.original_id()),
-        KeyValue::new("messaging.comb.attempt", i64::from(attempt)),
-    ];
+fn links<'a>(headers: impl Iterator<Item = &'a Headers>) -> Vec<Link> {
+    headers.filter_map(extract).map(Link::with_context).collect()
+}
+
+fn count(messages: usize) -> KeyValue {
+    KeyValue::new("messaging.batch.message_count", messages as i64)
+}
+
+fn source_attributes(message: &Delivery, group: &str) -> Vec<KeyValue> {
+    let mut attributes = vec![text("messaging.destination.partition.id", &message.partition)];
     attributes.extend((!group.is_empty()).then(|| text("messaging.consumer.group.name", group)));
-    attributes.extend(message.operation.iter().map(|each| text("messaging.comb.operation_id", &each.id)));
     attributes
 }
 
@@ -62,13 +71,31 @@ impl Drop for Span {
 }
 
 impl Span {
-    fn start(builder: SpanBuilder, parent: &Context) -> Span {
-        Span(parent.with_span(builder.start_with_context(&global::tracer("comb-worker"), parent)))
+    /// `details` are further attributes, which are only computed for a span that is recorded.
+    fn start(builder: SpanBuilder, parent: &Context, details: impl FnOnce() -> Vec<KeyValue>) -> Span {
+        let mut span = builder.start_with_context(&global::tracer("comb-worker"), parent);
+        if span.is_recording() {
+            span.set_attributes(details());
+        } else if !span.span_context().is_valid() && !parent.has_active_span() {
+            return Span(parent.clone());
+        }
+        Span(parent.with_span(span))
     }
 
-    fn start_remote(builder: SpanBuilder, parent: Option<SpanContext>) -> Span {
-        let parent = parent.map(|parent| Context::new().with_remote_span_context(parent));
-        Span::start(builder, &parent.unwrap_or_default())
+    /// Continues the trace of a message.
+    fn start_remote(builder: SpanBuilder, message: &Delivery, group: &str, attempt: u32) -> Span {
+        let parent = extract(&message.headers).map(|parent| Context::new().with_remote_span_context(parent));
+        Span::start(builder, &parent.unwrap_or_default(), || {
+            let mut attributes = source_attributes(message, group);
+            attributes.extend([
+                text("messaging.message.id", &message.id),
+                text("messaging.comb.transaction_id", message.original_id()),
+                KeyValue::new("messaging.comb.attempt", i64::from(attempt)),
+            ]);
+            attributes
+                .extend(message.operation.iter().map(|each| text("messaging.comb.operation_id", &each.id)));
+            attributes
+        })
     }
 
     pub(crate) fn send<T>(items: &[Push<T>]) -> Span {
@@ -77,34 +104,35 @@ impl Span {
         if !parent.has_active_span() && items.iter().all(|item| item.headers.contains_key(PARENT)) {
             return Span(Context::new());
         }
-        let mut attributes = vec![KeyValue::new("messaging.operation.type", "send")];
-        if let [item] = items {
-            attributes.push(text("messaging.destination.partition.id", &item.partition));
-            attributes.push(text("messaging.comb.transaction_id", &item.transaction_id));
-        } else {
-            attributes.push(KeyValue::new("messaging.batch.message_count", items.len() as i64));
-        }
         let queue = items.first().map(|item| item.queue.as_str());
         let queue = queue.filter(|&queue| items.iter().all(|item| item.queue == queue));
-        let links = items.iter().filter_map(|item| extract(&item.headers)).map(Link::with_context).collect();
-        Span::start(
-            builder("send", queue, attributes).with_kind(SpanKind::Producer).with_links(links),
-            &parent,
-        )
+        let links = links(items.iter().map(|item| &item.headers));
+        Span::start(builder("send", queue, SpanKind::Producer).with_links(links), &parent, || match items {
+            [item] => vec![
+                text("messaging.destination.partition.id", &item.partition),
+                text("messaging.comb.transaction_id", &item.transaction_id),
+            ],
+            _ => vec![count(items.len())],
+        })
     }
 
     pub(crate) fn process(message: &Delivery, group: &str, attempt: u32) -> Span {
-        let (parent, mut attributes) =
-            (extract(&message.headers), delivery_attributes(message, group, attempt));
-        attributes.push(KeyValue::new("messaging.operation.type", "process"));
-        let links = parent.iter().cloned().map(Link::with_context).collect();
-        let builder = builder("process", Some(&message.queue), attributes);
-        Span::start_remote(builder.with_kind(SpanKind::Consumer).with_links(links), parent)
+        let builder = builder("process", Some(&message.queue), SpanKind::Consumer);
+        Span::start_remote(builder.with_links(links([&message.headers].into_iter())), message, group, attempt)
+    }
+
+    /// A span can have only one parent, so that of a list starts a trace and links to those of its messages.
+    pub(crate) fn process_list(messages: &[Delivery], group: &str) -> Span {
+        let Some(first) = messages.first() else { return Span(Context::new()) };
+        let builder = builder("process", Some(&first.queue), SpanKind::Consumer);
+        let builder = builder.with_links(links(messages.iter().map(|each| &each.headers)));
+        let details = || [source_attributes(first, group), vec![count(messages.len())]].concat();
+        Span::start(builder, &Context::new(), details)
     }
 
     pub(crate) fn step(name: &'static str, message: &Delivery, group: &str) -> Span {
-        let attributes = delivery_attributes(message, group, message.delivery_attempt);
-        Span::start_remote(builder(name, Some(&message.queue), attributes), extract(&message.headers))
+        let builder = builder(name, Some(&message.queue), SpanKind::Internal);
+        Span::start_remote(builder, message, group, message.delivery_attempt)
     }
 
     /// Adds this span's context to the messages that have none. Returns `None` if that changes nothing.
@@ -127,9 +155,10 @@ impl Span {
 
     pub(crate) fn sent(&self, url: &str, result: Result<&[PushResult], &Error>) {
         let span = self.0.span();
-        if span.is_recording()
-            && let Ok(url) = Url::parse(url)
-        {
+        if !span.is_recording() {
+            return;
+        }
+        if let Ok(url) = Url::parse(url) {
             let port = url.port_or_known_default().map(i64::from);
             span.set_attributes(url.host_str().map(|host| text("server.address", host)));
             span.set_attributes(port.map(|port| KeyValue::new("server.port", port)));
