@@ -298,7 +298,7 @@ impl Delivery {
         Ack {
             transaction_id: self.transaction_id.clone(),
             partition_id: self.partition_id.clone(),
-            lease_id: self.lease_id.clone(),
+            lease_id: self.lease_id.as_str().into(),
             status,
             error: None,
             retry_after_ms: None,
@@ -322,7 +322,7 @@ pub(crate) enum Status {
 pub(crate) struct Ack {
     transaction_id: String,
     pub(crate) partition_id: String,
-    lease_id: String,
+    lease_id: Box<str>,
     pub(crate) status: Status,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<Box<str>>,
