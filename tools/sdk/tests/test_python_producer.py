@@ -100,7 +100,7 @@ async def test_each_push_is_sent_with_the_token_of_its_caller(shop: Shop) -> Non
 
 
 async def test_a_call_behind_a_hanging_request_ends(shop: Shop, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_producer, "RESPONSE_SECONDS", -_producer.CONNECT_SECONDS)
+    monkeypatch.setattr(_producer, "CONNECT_SECONDS", -_producer.RESPONSE_SECONDS)
     proxy.hold = "a"
     async with Client(shop.url, retry_for=0) as client:
         pushes = [client.push("q", 1, transaction_id="a") for _ in range(2)]

@@ -13,19 +13,18 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from functools import partial
-from http.client import HTTPException, InvalidURL
 from typing import Any, Self, TypeVar, cast
-from urllib.parse import urlsplit
 
 from ._claim import Claim
 from ._client import Client, File
 from ._connections import Connections, exchange, interrupt
 from ._delays import is_delayed
 from ._errors import CombError, ConfigurationError
+from ._http import Response
 from ._messages import AckResult, AckStatus, Json, Message, Push, PushResult, ResultId
 from ._nodes import Nodes
 from ._producer import BlockingProducer, Stored
-from ._transport import CONNECT_SECONDS, WARNING_HEADER, Headers, Response, Token, Transport
+from ._transport import CONNECT_SECONDS, Token, Transport
 
 T = TypeVar("T")
 
@@ -73,24 +72,17 @@ class _BlockingTransport(Transport):
     async def wait(self, jobs: Collection[Any], seconds: float | None) -> None:
         wait(jobs, seconds, FIRST_COMPLETED)
 
-    async def _exchange(
-        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> Response:
+    async def _exchange(self, method: str, nodes: Nodes, base: str, request: bytes, timeout: float) -> Response:
         try:
             with (
                 self._connections.to(base, min(CONNECT_SECONDS, timeout)) as connection,
                 nodes.request_to(base, partial(interrupt, connection)),
             ):
-                target = urlsplit(base).path + path
-                status, body, received = exchange(connection, method.upper(), target, data, headers, timeout)
-                # Only a worker needs the position, and it never uses this transport.
-                return status, body, None, received.get_all(WARNING_HEADER, [])
-        except (InvalidURL, UnicodeError):
-            raise ConfigurationError(f"the path {path!r} contains invalid characters; URL-encode it") from None
-        except (OSError, HTTPException) as error:
+                return exchange(connection, method, request, timeout)
+        except OSError as error:
             if isinstance(error, TimeoutError):  # the idle connections are probably dead too
                 self._connections.close()
-            raise self._failure(nodes, base, error) from None
+            raise self._failure(nodes, base, error, isinstance(error, ConnectionRefusedError)) from None
 
 
 class _Client(Client):

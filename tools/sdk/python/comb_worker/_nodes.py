@@ -7,13 +7,12 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from http.client import HTTPException
-from urllib.parse import urlsplit
 
 from yarl import URL
 
 from ._connections import Connections, exchange
 from ._errors import ConfigurationError
+from ._http import request_bytes
 
 PROBE_TIMEOUT_SECONDS = 1
 PROBE_INTERVAL_SECONDS = 2
@@ -73,12 +72,12 @@ class Nodes:
                 self.current = self.pick([url])
             self._activity().wake.set()
 
-    @contextlib.contextmanager
-    def request_to(self, url: str, abandon: Callable[[], object]) -> Iterator[None]:
+    def request_to(self, url: str, abandon: Callable[[], object]) -> contextlib.AbstractContextManager[None]:
         """Calls `abandon` from another thread if this node stops responding and another one leads."""
-        if len(self.urls) == 1:
-            yield
-            return
+        return contextlib.nullcontext() if len(self.urls) == 1 else self._watched(url, abandon)
+
+    @contextlib.contextmanager
+    def _watched(self, url: str, abandon: Callable[[], object]) -> Iterator[None]:
         activity = self._activity()
         with activity.lock:
             activity.in_flight[abandon] = url
@@ -136,10 +135,9 @@ class Nodes:
     def _probe(self, url: str, terms: dict[str, int]) -> None:
         try:
             with self._connections.to(url, PROBE_TIMEOUT_SECONDS) as connection:
-                _, body, _ = exchange(
-                    connection, "GET", f"{urlsplit(url).path}/health", None, {}, PROBE_TIMEOUT_SECONDS
-                )
-        except (OSError, HTTPException):
+                request = request_bytes("GET", url, "/health", None, {})
+                body = exchange(connection, "GET", request, PROBE_TIMEOUT_SECONDS).body
+        except OSError:
             return
         try:
             raft = json.loads(body)["raft"]

@@ -3,7 +3,6 @@
 import asyncio
 import base64
 import concurrent.futures
-import contextlib
 import copy
 import inspect
 import json
@@ -14,28 +13,25 @@ import ssl
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Coroutine, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import quote
 
-import aiohttp
-from yarl import URL
-
 from ._errors import CombError, ConfigurationError, Rejected, Unavailable
+from ._http import Response, request_bytes
 from ._logs import log as log
 from ._logs import one_line
 from ._messages import Json
 from ._nodes import Nodes
+from ._pool import Pool
 from ._shards import NO_MAP, Deployment, MapChanged, Position, Route, ShardMap
 from ._spread import create_queue
 from ._versions import CHECK_SECONDS, check_versions, parse_health
 
 T = TypeVar("T")
 Headers = dict[str, str]
-Response = tuple[int, bytes, str | None, Sequence[str]]
-"""The status, the body, the position and the warnings."""
 Job = asyncio.Future[T] | concurrent.futures.Future[T]
 Token = str | Callable[[], str | Awaitable[str]]
 
@@ -53,7 +49,6 @@ BORROW_SECONDS = 0.1
 UNSAFE_SEGMENT = re.compile(r"[/\\%?#;\x00-\x1f\x7f-\x9f]|\A\.\.?\Z|\A~base64~")
 MAP_PATH = "/api/v1/shards"
 POSITION_HEADER = "Comb-Position"
-WARNING_HEADER = "Comb-Warning"
 MAX_WARNINGS = 256
 SHARD_0 = Route()
 
@@ -213,9 +208,7 @@ class Transport(ABC):
     async def _sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
-    async def _exchange(
-        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> Response:
+    async def _exchange(self, method: str, nodes: Nodes, base: str, request: bytes, timeout: float) -> Response:
         """Sends a request once."""
 
     @abstractmethod
@@ -445,7 +438,9 @@ class Transport(ABC):
         """Raises if the node or its leader is older than this library. A proxy that hides the route passes."""
         headers = {name: value for name, value in headers.items() if name == "Authorization"}
         sent_at = time.monotonic()
-        status, body, _, _ = await self._exchange("GET", nodes, base, "/health", None, headers, timeout)
+        request = request_bytes("GET", base, "/health", None, headers)
+        response = await self._exchange("GET", nodes, base, request, timeout)
+        status, body = response.status, response.body
         if health := parse_health(body):
             check_versions(base, health)
             # A response that is read late would make the daemon's clock seem slow, and all requests too old.
@@ -478,11 +473,12 @@ class Transport(ABC):
             headers["Comb-Start-By"] = str(int((offset + time.monotonic() + START_SECONDS) * 1000))
         if position:
             headers[POSITION_HEADER] = position.value
-        status, body, reached, warnings = await self._exchange(method, nodes, base, path, data, headers, timeout)
-        for warning in warnings:
+        response = await self._exchange(method, nodes, base, request_bytes(method, base, path, data, headers), timeout)
+        status, body = response.status, response.body
+        for warning in response.headers.get("comb-warning", ()):
             self.warn_once(f"the daemon warns: {warning}")
         if position and status != 421:  # that may come from another shard
-            position.update(reached)
+            position.update(response.headers.get(POSITION_HEADER.lower(), [""])[0])
         try:
             document = None if status == 204 else _parse(body)
             is_comb = _is_from_comb(path, status, document)
@@ -498,14 +494,14 @@ class Transport(ABC):
                 raise Unavailable(f"the response from {base} is not Comb's: HTTP {status} {body[:100]!r}")
         raise _rejection(status, body, path)
 
-    def _failure(self, nodes: Nodes, base: str, error: Exception) -> CombError:
+    def _failure(self, nodes: Nodes, base: str, error: OSError, is_unsent: bool) -> CombError:
         if isinstance(error, ssl.SSLCertVerificationError) and len(nodes.urls) == 1:
             return ConfigurationError(
-                f"cannot verify the certificate of {base}: {getattr(error, 'certificate_error', error)}; "
+                f"cannot verify the certificate of {base}: {error}; "
                 "check the host name, and pass ca_file or set COMB_CA_CERT"
             )
         failure = Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
-        failure._is_unsent = isinstance(error, ConnectionRefusedError | aiohttp.ClientConnectorError)
+        failure._is_unsent = is_unsent
         return failure
 
 
@@ -515,43 +511,11 @@ def forget_closed_loops(by_loop: dict[asyncio.AbstractEventLoop, Any]) -> None:
             by_loop.pop(loop, None)
 
 
-class _Pool:
-    """The connections of one event loop. If one fails, the idle ones are probably dead too, so none is reused."""
-
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._tls = tls
-        self._current: aiohttp.ClientSession | None = None
-        self._users: dict[aiohttp.ClientSession, int] = {}
-
-    @contextlib.asynccontextmanager
-    async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
-        # No connection limit: long polls must not delay other requests.
-        self._current = session = self._current or aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
-        )
-        self._users[session] = self._users.get(session, 0) + 1
-        try:
-            yield session
-        except (aiohttp.ClientError, OSError) as error:
-            if session is self._current and not isinstance(error, aiohttp.ClientConnectorError):
-                self._current = None
-            raise
-        finally:
-            self._users[session] -= 1
-            if session is not self._current and not self._users[session]:
-                del self._users[session]
-                await session.close()
-
-    async def close(self) -> None:
-        for session in list(self._users):
-            await session.close()
-
-
 class AsyncTransport(Transport):
     def __init__(self, urls: Sequence[str] | None, token: Token | None, tls: ssl.SSLContext | None) -> None:
         super().__init__(urls, token, tls)
         self._tls = tls
-        self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[object, None]]] = {}
+        self._pools: dict[asyncio.AbstractEventLoop, tuple[Pool, AsyncGenerator[object, None]]] = {}
         self._jobs: set[asyncio.Task[Any]] = set()
         self._thread = threading.local()
         self._awaited_token: str | None = None
@@ -561,16 +525,16 @@ class AsyncTransport(Transport):
         if pool := self._pools.get(asyncio.get_running_loop()):
             await pool[1].aclose()
 
-    async def _pool(self) -> _Pool:
+    async def _pool(self) -> Pool:
         loop = asyncio.get_running_loop()
         if loop not in self._pools:
             forget_closed_loops(self._pools)
-            closer = self._close_with_loop(loop, pool := _Pool(self._tls))
+            closer = self._close_with_loop(loop, pool := Pool(self._tls))
             self._pools[loop] = (pool, closer)
             await anext(closer)
         return self._pools[loop][0]
 
-    async def _close_with_loop(self, loop: asyncio.AbstractEventLoop, pool: _Pool) -> AsyncGenerator[object, None]:
+    async def _close_with_loop(self, loop: asyncio.AbstractEventLoop, pool: Pool) -> AsyncGenerator[object, None]:
         """`asyncio.run` closes suspended generators before it closes its loop."""
         try:
             yield None
@@ -616,24 +580,19 @@ class AsyncTransport(Transport):
             self._awaited_token = await token
             return self._awaited_token
 
-    async def _exchange(
-        self, method: str, nodes: Nodes, base: str, path: str, data: bytes | None, headers: Headers, timeout: float
-    ) -> Response:
-        pool, loop, url = await self._pool(), asyncio.get_running_loop(), URL(base + path, encoded=True)
-        limits = aiohttp.ClientTimeout(total=timeout, connect=CONNECT_SECONDS)
-
-        def abandon() -> None:
-            with contextlib.suppress(RuntimeError):  # the request has ended meanwhile
-                scope.reschedule(0)
-
+    async def _exchange(self, method: str, nodes: Nodes, base: str, request: bytes, timeout: float) -> Response:
+        pool, loop = await self._pool(), asyncio.get_running_loop()
         try:
-            async with pool.session() as session, asyncio.timeout(None) as scope:
-                with nodes.request_to(base, lambda: loop.call_soon_threadsafe(abandon)):
-                    async with session.request(
-                        method, url, data=data, headers=headers, timeout=limits, allow_redirects=False
-                    ) as response:
-                        warnings = response.headers.getall(WARNING_HEADER, ())
-                        return response.status, await response.read(), response.headers.get(POSITION_HEADER), warnings
-        except (aiohttp.ClientError, OSError) as error:
-            # Not chained: aiohttp's errors hold the request headers, including the token.
-            raise self._failure(nodes, base, error) from None
+            link = pool.reuse(base) or await pool.connect(base, min(CONNECT_SECONDS, timeout))
+        except OSError as error:
+            raise self._failure(nodes, base, error, is_unsent=True) from None
+        response = None
+        try:
+            with nodes.request_to(base, lambda: loop.call_soon_threadsafe(link.fail, TimeoutError())):
+                response = await link.exchange(method, request, timeout)
+                return response
+        except OSError as error:
+            pool.close_idle()  # they are probably dead too
+            raise self._failure(nodes, base, error, is_unsent=False) from None
+        finally:
+            pool.release(base, link, response)
