@@ -236,19 +236,26 @@ class Client:
 
     async def _store_all(self, pushes: list[Push], context: Mapping[str, str]) -> list[PushResult]:
         # The immediate messages go first, to keep their position among concurrent calls.
-        immediate = [index for index, push in enumerate(pushes) if not is_delayed(push)]
-        delayed = [index for index, push in enumerate(pushes) if is_delayed(push)]
-        chunks = [delayed[first : first + MAX_OPERATIONS] for first in range(0, len(delayed), MAX_OPERATIONS)]
+        immediate: list[int] = []
+        delayed: list[int] = []
+        for index, push in enumerate(pushes):
+            (delayed if is_delayed(push) else immediate).append(index)
+        parts = [immediate] if immediate else []
+        for first in range(0, len(delayed), MAX_OPERATIONS):
+            parts.append(delayed[first : first + MAX_OPERATIONS])
         results: list[PushResult | None] = [None] * len(pushes)
         differing: list[Push] = []
-        for indexes in filter(None, [immediate, *chunks]):
-            outcomes = await self._store([pushes[index] for index in indexes], context)
+        for indexes in parts:
+            error: CombError | None = None
+            outcomes = await self._store([pushes[index] for index in indexes] if delayed else pushes, context)
             for index, outcome in zip(indexes, outcomes, strict=True):
-                if isinstance(outcome, PushResult) and outcome.payload_differs:
+                if isinstance(outcome, CombError):
+                    error = error or outcome
+                elif outcome.payload_differs:
                     differing.append(pushes[index])
-                elif isinstance(outcome, PushResult):
+                else:
                     results[index] = outcome
-            if error := next((each for each in outcomes if isinstance(each, CombError)), None):
+            if error:
                 error.results = results
                 raise error
         if differing:
@@ -256,7 +263,7 @@ class Client:
             error = Rejected(409, "payload_differs", f"{text} with other data; give each message its own id")
             error.results = results
             raise error
-        return cast(list[PushResult], results)
+        return cast("list[PushResult]", results)
 
     def _store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Stored]]:
         producers = self._producers[delayed := is_delayed(pushes[0])]

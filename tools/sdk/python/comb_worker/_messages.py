@@ -1,28 +1,43 @@
 """Messages and the results of requests."""
 
 import math
+import os
 import time
 import uuid
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Literal, Self
+from functools import lru_cache
+from typing import Any, Literal, Self, TypeVar
 
 from ._errors import ConfigurationError
 
+T = TypeVar("T")
 Json = dict[str, Any]
 ResultId = str | int | uuid.UUID
 AckStatus = Literal["completed", "failed", "retry", "dlq"]
 
 DEFAULT_GROUP = "__QUEUE_MODE__"
 MAX_BACKOFF_SECONDS = 60
+_VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
+
+
+def assembled(cls: type[T], fields: Json) -> T:
+    """A frozen dataclass with all its fields. That is several times as fast as its constructor, and checks nothing."""
+    instance = object.__new__(cls)
+    object.__setattr__(instance, "__dict__", fields)
+    return instance
+
+
+@lru_cache(1)
+def _time_part(milliseconds: int) -> str:
+    return f"{milliseconds >> 16:08x}-{milliseconds & 0xFFFF:04x}-7"
 
 
 def random_id() -> str:
     """A UUIDv7, which the daemon deduplicates most cheaply. `uuid.uuid7` would need Python 3.14."""
-    now = f"{time.time_ns() // 1_000_000:012x}"
-    # A UUIDv4 supplies the variant and the random bits.
-    return f"{now[:8]}-{now[8:]}-7{str(uuid.uuid4())[15:]}"
+    digits = os.urandom(10).hex()
+    return f"{_time_part(time.time_ns() // 1_000_000)}{digits[:3]}-{_VARIANT[digits[3]]}{digits[4:7]}-{digits[7:19]}"
 
 
 class GeneratedId(str):
@@ -63,7 +78,7 @@ class Push:
     def __post_init__(self) -> None:
         if self.delay is not None or self.at is not None:
             check_delay(self.delay, self.at)
-        if not isinstance(self.headers, Mapping):
+        if not isinstance(self.headers, (dict, Mapping)):  # the first is much cheaper to test
             raise ConfigurationError(f"headers has the type {type(self.headers).__name__}; pass a dict of strings")
         for name, value in self.headers.items():
             if not (isinstance(name, str) and isinstance(value, str)):
@@ -118,20 +133,23 @@ class Message:
     def parse_all(cls, pop: Json | None, queue: str = "") -> list[Self]:
         """The messages in the response to a pop."""
         return [
-            cls(
-                data=item["data"],
-                id=item["id"],
-                transaction_id=item.get("originalTransactionId", item["transactionId"]),
-                ack_id=item["transactionId"],
-                partition=item["partition"],
-                partition_id=item["partitionId"],
-                offset=item["offset"],
-                group=item["consumerGroup"],
-                lease_id=item["leaseId"],
-                delivery_attempt=item["deliveryAttempt"],
-                operation=item.get("operation", {}),
-                queue=queue,
-                headers=item.get("headers", {}),
+            assembled(
+                cls,
+                {
+                    "data": item["data"],
+                    "id": item["id"],
+                    "transaction_id": item.get("originalTransactionId", item["transactionId"]),
+                    "ack_id": item["transactionId"],
+                    "partition": item["partition"],
+                    "partition_id": item["partitionId"],
+                    "offset": item["offset"],
+                    "group": item["consumerGroup"],
+                    "lease_id": item["leaseId"],
+                    "delivery_attempt": item["deliveryAttempt"],
+                    "operation": item.get("operation", {}),
+                    "queue": queue,
+                    "headers": item.get("headers", {}),
+                },
             )
             for item in (pop["messages"] if pop else [])
         ]

@@ -7,11 +7,11 @@ import queue
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 
 from ._delays import MAX_OPERATIONS, TIMERS_PATH, delayed_result, is_delayed, push_operation
 from ._errors import CombError, Rejected, Unavailable
-from ._messages import Json, Push, PushResult
+from ._messages import Json, Push, PushResult, assembled
 from ._schedule import SLOW_SECONDS, Channel, Entry, Outcome, Schedule
 from ._shards import MapChanged, Route, ShardMap
 from ._tracing import with_context
@@ -26,7 +26,8 @@ Stored = PushResult | CombError
 def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
     items = []
     for each in pushes:
-        item = dict(queue=each.queue, partition=each.partition, transactionId=each.transaction_id, payload=each.data)
+        name = each.transaction_id
+        item = {"queue": each.queue, "partition": each.partition, "transactionId": name, "payload": each.data}
         if is_delayed(each):
             item = push_operation(each)
         if each.headers or context:
@@ -38,16 +39,20 @@ def _items(pushes: list[Push], context: Mapping[str, str]) -> str:
 def _result(push: Push, item: Json) -> PushResult:
     if is_delayed(push):
         return delayed_result(push, item)
-    duplicate, differs = item["status"] == "duplicate", bool(item.get("payloadDiffers"))
-    used = item.get("partition") or push.partition or "Default"
-    offset = -1 if item["offset"] is None else item["offset"]
-    return PushResult(item["message_id"], item["transaction_id"], offset, duplicate, differs, partition=used)
+    fields = {
+        "message_id": item["message_id"],
+        "transaction_id": item["transaction_id"],
+        "offset": -1 if item["offset"] is None else item["offset"],
+        "duplicate": item["status"] == "duplicate",
+        "payload_differs": bool(item.get("payloadDiffers")),
+        "partition": item.get("partition") or push.partition or "Default",
+        "deliver_at": None,
+    }
+    return assembled(PushResult, fields)
 
 
 def _divide(pushes: list[Push], plan: ShardMap) -> dict[tuple[int, bool], dict[int, Push]]:
     """The messages with their indexes, by shard and by whether their ids chose it."""
-    if not plan.rules:
-        return {(0, False): dict(enumerate(pushes))}
     parts: dict[tuple[int, bool], dict[int, Push]] = {}
     for index, push in enumerate(pushes):
         rule = plan.rule(push.queue)
@@ -74,15 +79,27 @@ class Producer(ABC):
     @abstractmethod
     async def _submit(self, entry: Entry, token: str | None, alone: bool) -> Outcome: ...
 
-    async def store(self, pushes: list[Push], context: Mapping[str, str], earlier: Entry | None = None) -> list[Stored]:
-        """Stores the messages of one call, with the trace context `context`. Each shard's part is sent on its own.
+    def store(self, pushes: list[Push], context: Mapping[str, str]) -> Awaitable[list[Stored]]:
+        """Stores the messages of one call, with the trace context `context`. The caller must await this at once."""
+        plan, resend_until = self._transport.map, time.monotonic() + self._retry_for
+        if plan.rules:
+            return self._store_parts(pushes, context, resend_until)
+        ids, items = [(it.queue, it.partition, it.transaction_id) for it in pushes], _items(pushes, context)
+        with self._lock:
+            entry = self._schedule.add(ids, items, resend_until)
+        entry.plan = plan
+        return self._store_part(entry, pushes, context)
+
+    async def _store_parts(
+        self, pushes: list[Push], context: Mapping[str, str], resend_until: float, earlier: Entry | None = None
+    ) -> list[Stored]:
+        """Sends each shard's part on its own.
 
         `earlier` is the call as it was routed with an outdated map. The parts take its position in their partitions.
         """
         parts, entries = _divide(pushes, plan := self._transport.map), list[Entry]()
         messages = [list(part.values()) for part in parts.values()]
         encoded = [_items(each, context) for each in messages]
-        resend_until = earlier.resend_until if earlier else time.monotonic() + self._retry_for
         try:
             with self._lock:
                 for (shard, by_id), own, items in zip(parts, messages, encoded, strict=True):
@@ -116,7 +133,7 @@ class Producer(ABC):
                         raise outcome
                     return list(map(_result, pushes, outcome))
                 except MapChanged:
-                    return await self.store(pushes, context, entry)
+                    return await self._store_parts(pushes, context, entry.resend_until, entry)
                 except CombError as error:
                     if context and isinstance(error, Rejected) and error._reason == "bad_headers":
                         # Tracing must not fail a push that is valid without it.
@@ -124,7 +141,7 @@ class Producer(ABC):
                         continue
                     never_fits = isinstance(error, Rejected) and error._never_fits
                     if never_fits or not transport.may_resend(error) or time.monotonic() >= entry.resend_until:
-                        raise
+                        return [error] * len(pushes)
                     transport.warn(error, entry.shard)
                 failures += 1
                 await transport.back_off(failures)
