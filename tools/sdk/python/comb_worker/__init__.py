@@ -24,7 +24,17 @@ from ._blocking import BlockingClaim, BlockingClient
 from ._calls import Call
 from ._claim import Claim
 from ._client import Client
-from ._errors import CombError, ConfigurationError, DeadLetter, NoEffect, Rejected, Retry, Unavailable, WindowLost
+from ._errors import (
+    CombError,
+    ConfigurationError,
+    DeadLetter,
+    MessageFailed,
+    NoEffect,
+    Rejected,
+    Retry,
+    Unavailable,
+    WindowLost,
+)
 from ._messages import AckResult, Message, Push, PushResult
 from ._registered import BlockingEffect, Effect
 from ._worker import Worker
@@ -42,6 +52,7 @@ __all__ = [
     "DeadLetter",
     "Effect",
     "Message",
+    "MessageFailed",
     "NoEffect",
     "Push",
     "PushResult",

@@ -2,7 +2,8 @@
 
 import inspect
 import time
-from collections.abc import Callable, Mapping
+import types
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 
@@ -16,9 +17,11 @@ class Call:
 
     def __init__(self) -> None:
         self.message: Message | None = None
-        """The message as it was delivered. A lookup has none if the daemon no longer retains it."""
+        """The message as it was delivered, or the first of a list. A lookup has none if it is no longer retained."""
         self.attempt = 1
         """The number of the effect's attempt, or of the delivery if no attempts are recorded."""
+        self._messages: Sequence[Message] = ()
+        """All messages of a consumer's call."""
         self._deadline: float | None = None
         self._is_effect = False
         self._is_in_doubt = False
@@ -51,7 +54,7 @@ class Call:
 
     def check(self) -> None:
         """Raises TimeoutError after the timeout. On a thread, call it before each step that has an effect."""
-        if self.remaining == 0:
+        if self._deadline is not None and time.monotonic() >= self._deadline:
             raise TimeoutError("the call has exceeded its timeout")
 
     def progress(self) -> None:
@@ -80,6 +83,9 @@ def with_doubt(push: Push) -> Push:
 
 
 def is_async(function: Callable[..., object]) -> bool:
+    plain = function.__func__ if type(function) is types.MethodType else function
+    if type(plain) is types.FunctionType and not plain.__dict__:  # the usual case, which is asked for each call
+        return bool(plain.__code__.co_flags & inspect.CO_COROUTINE)
     return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
 
 

@@ -203,6 +203,7 @@ class Dispatcher:
                 source.finished.append((now, batch))
                 source.held -= 1
                 self._batch_seconds = START_SECONDS
+                self._subscription.pace.observe(START_SECONDS, 1)
             else:
                 break
             self._waiting.popleft()
@@ -213,6 +214,7 @@ class Dispatcher:
             await self._handle_in_turn(source, batch)
             now, batch.is_done = time.monotonic(), True
             self._batch_seconds += (min(now - started, START_SECONDS) - self._batch_seconds) / 8
+            self._subscription.pace.observe(now - started, batch.completed, batch.lease.parallel)
             source.finished.append((now + ACK_SECONDS, batch))
             if batch.overdue:  # counts as another batch until it ends
                 self._partitions += 1
@@ -310,20 +312,23 @@ class Dispatcher:
 
     def _capacity(self, source: Source, now: float, partitions: int = 0, messages: int = 0) -> int:
         """The partitions that a pop may take, if its request reports so many partitions and messages."""
-        concurrency, batch = self._options.concurrency, self._options.batch
-        is_full = self._messages - messages + batch > concurrency * batch
+        concurrency, batch = self._options.concurrency, source.subscription.pop_size()
+        # The current size is no measure here, because one slow partition of an earlier pop could exceed it.
+        is_full = self._messages - messages + batch > concurrency * source.subscription.pace.maximum
         if is_full or now < source.pop_after or self._session.stopping.is_set():
             return 0
         # A crash costs every leased effect a failure, so none is fetched ahead.
         ahead = 0 if self._subscription.reserves else int(PREFETCH_SECONDS / max(self._batch_seconds, 1e-6))
         taken = max(self._partitions - partitions, source.held)  # stalled batches count only for their own shard
-        return max(0, min(concurrency * (1 + ahead) - taken, batch, _max_partitions(source)))
+        limit = min(concurrency * (1 + ahead), concurrency * source.subscription.pace.minimum + MAX_PARTITIONS)
+        return max(0, min(limit - taken, batch, _max_partitions(source)))
 
     def _reserve(self, source: Source, partitions: int) -> Callable[[], None]:
         """Holds capacity for a pop, and returns the function that ends the pop."""
-        held = [(-partitions, -self._options.batch)] if partitions else []
+        messages = source.subscription.pop_size() if partitions else 0
+        held = [(-partitions, -messages)] if partitions else []
         self._partitions += partitions
-        self._messages += self._options.batch if partitions else 0
+        self._messages += messages
         source.pops, source.popped_at = source.pops + 1, time.monotonic()
 
         def release() -> None:
@@ -351,11 +356,12 @@ class Dispatcher:
     def _send_reports(self, source: Source, now: float) -> None:
         while source.finished:
             deadline, count, messages = source.finished[0][0], 0, 0
+            size, max_count = source.subscription.pop_size(), _max_partitions(source)
             for _, batch in source.finished:
                 count, messages = count + 1, messages + len(batch.messages)
                 # The daemon takes several failures in one request for a failed batch, and would allow extra retries.
-                has_failed = any(ack["status"] == "failed" for ack in batch.acks[-1:])
-                if is_full := has_failed or messages >= self._options.batch or count == _max_partitions(source):
+                has_failed = batch.acks and batch.acks[-1]["status"] == "failed"
+                if is_full := has_failed or messages >= size or count == max_count:
                     break
             may_pop = self._session.intake.is_open and self._has_turn(source, now)
             may_pop = may_pop and not source.subscription.is_paused()
@@ -377,7 +383,8 @@ class Dispatcher:
     ) -> None:
         subscription, session = source.subscription, source.session
         # The acks are read first, because the keeper reports steps no later than their acks.
-        sent = {batch: batch.unreported(batch.acks) for batch in batches}
+        due = {batch: batch.unreported(batch.acks) for batch in batches}
+        sent = {batch: subscription.to_send(own) for batch, own in due.items()}
         acks = [ack for own in sent.values() for ack in own]
         steps = [step for batch in batches for step in batch.unreported(batch.steps)]
         path, sent_at = f"{subscription.pop_path()}&partitions={partitions or 1}", time.monotonic()
@@ -395,8 +402,9 @@ class Dispatcher:
             source.reports -= 1
         if response:
             log_rejected_steps(steps, response["steps"])
-            subscription.finished.settle(acks, response["acks"])
+            results = iter(response["acks"])
             for batch in batches:
+                subscription.finished.settle(due[batch], list(islice(results, len(sent[batch]))))
                 batch.lease.batches.remove(batch)
                 if not batch.lease.batches:
                     self._forget(batch.lease)
@@ -466,6 +474,7 @@ class Dispatcher:
             self._leases.add(lease := source.subscription.lease_of(source.session, response, sent_at))
             deadline = time.monotonic() + START_SECONDS
             batches = [Batch(each, lease=lease) for each in _divide(messages)]
+            lease.parallel = min(len(messages) / max(len(each.messages) for each in batches), self._options.concurrency)
             # An attempt that waits for the rate limit delays its whole request.
             lease.batches, lease.share = set(batches), None if response.get("limited") else partial(self._share, source)
             self._waiting.extend((deadline, source, batch) for batch in batches)

@@ -145,7 +145,9 @@ class EffectRunner(Subscription):
 
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
         try:
-            return await self._handle(session, batch, message)
+            if is_complete := await self._handle(session, batch, message):
+                batch.complete()
+            return is_complete
         except Rejected as error:
             if error.code != "no_such_operation":  # the daemon was restored after the pop
                 raise

@@ -5,7 +5,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from ._messages import PushResult
+    from ._messages import Message, PushResult
 
 MAX_SECONDS = 7 * 24 * 3600
 
@@ -100,6 +100,20 @@ class DeadLetter(Failure):
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason, permanent=True)
+
+
+class MessageFailed(Exception):
+    """Raised by a batch handler to name the message that failed. The earlier ones are complete.
+
+    `error` is treated as if a handler of that message alone had raised it, so it can be `Retry` or `DeadLetter`.
+    The later messages are delivered again without using a retry.
+    """
+
+    def __init__(self, message: "Message", error: Exception) -> None:
+        if not isinstance(error, Exception):
+            raise ConfigurationError(f"the error of MessageFailed is a {type(error).__name__}; pass an exception")
+        super().__init__(message, error)
+        self.message, self.error = message, error
 
 
 def check_seconds(name: str, value: object, minimum: float) -> None:

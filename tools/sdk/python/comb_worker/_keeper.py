@@ -147,7 +147,7 @@ class Keeper:
                     continue
                 steps, acks = batch.finished_work()
                 if steps or acks:
-                    body = {"steps": steps, "acknowledgments": acks, "pop": False}
+                    body = {"steps": steps, "acknowledgments": subscription.to_send(acks), "pop": False}
                     response = await session.request("POST", subscription.path(), body)
                     subscription.finished.settle(acks, response["acks"])
                     batch.is_lost = not all(result["success"] for result in response["steps"] + response["acks"])

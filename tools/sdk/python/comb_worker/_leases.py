@@ -30,6 +30,8 @@ class Lease:
     has_finished_one: bool = False
     permitted_until: float = 0
     renewed_at: float = 0
+    parallel: float = 1
+    """The number of handlers that its batches can keep busy."""
 
     def permit(self, response: Json) -> None:
         self.permitted_until = 0 if response["limited"] else time.monotonic() + PERMIT_SECONDS
@@ -44,6 +46,9 @@ class Batch:
     acks: list[Json] = field(default_factory=list)
     confirmed: set[str] = field(default_factory=set)
     lease: Lease = field(default_factory=Lease)
+    completed: int = 0
+    """The number of messages that are complete."""
+    is_traced: bool = True
     heartbeat: Json | None = None
     """Progress to report with the next renewal."""
     crashed: bool = False
@@ -57,12 +62,19 @@ class Batch:
     reported: dict[int, Json] = field(default_factory=dict)
     """The steps and acks of early reports, by their identity."""
 
+    def complete(self, count: int = 1) -> None:
+        """Completes the next messages."""
+        for message in self.messages[self.completed : self.completed + count]:
+            self.acks.append(ack_item(message, "completed"))
+            self.lease.has_finished_one = True
+        self.completed += count
+
     def hand_back(self, first: Message, delay: float = 0) -> None:
         """Returns the messages from `first` on. With a delay, the delivery does not count towards `maxDeliveries`."""
         self.acks.append(ack_item(first, "retry", delay=delay))
 
     def unreported(self, items: list[Json]) -> list[Json]:
-        return [item for item in items.copy() if id(item) not in self.reported]
+        return [item for item in items.copy() if id(item) not in self.reported] if self.reported else items.copy()
 
     def finished_work(self) -> tuple[list[Json], list[Json]]:
         """The steps and acks that may be sent while the batch runs."""
@@ -73,6 +85,16 @@ class Batch:
         counts = Counter((it.partition_id, it.ack_id) for it in self.messages) if acks else {}
         repeats = (n for n, ack in enumerate(acks) if counts.get((ack["partitionId"], ack["transactionId"]), 0) > 1)
         return steps, acks[: next(repeats, None)]
+
+
+def condensed(acks: list[Json]) -> list[Json]:
+    """The acks of a consumer's batch without those that the last completion implies.
+
+    If an id is repeated, all are needed, because successive acks for it refer to successive messages.
+    """
+    if len(acks) < 2 or len({ack["transactionId"] for ack in acks}) < len(acks):
+        return acks
+    return acks[-1:] if acks[-1]["status"] == "completed" else acks[-2:]
 
 
 class Finished:
@@ -87,17 +109,20 @@ class Finished:
         known, rejected_at = self._messages.get((message.partition_id, message.ack_id), ("", None))
         return known == message.id and (rejected_at is None or time.monotonic() < rejected_at + self._seconds)
 
-    def add(self, message: Message) -> None:
-        self._messages[message.partition_id, message.ack_id] = message.id, None
+    def add(self, messages: list[Message]) -> None:
+        for message in messages:
+            self._messages[message.partition_id, message.ack_id] = message.id, None
         if len(self._messages) > MAX_FINISHED:
             for key in list(self._messages)[: MAX_FINISHED // 10]:
                 self._messages.pop(key, None)
 
     def settle(self, acks: list[Json], results: list[Json]) -> None:
-        for ack, result in zip(acks, results, strict=True):
+        """Takes the acks of one batch. If they were condensed, the first result applies to those that were left out."""
+        for ack, result in zip(acks, results[:1] * (len(acks) - len(results)) + results, strict=True):
             key = ack["partitionId"], ack["transactionId"]
-            if ack["status"] == "completed" and (known := self._messages.get(key)):
-                if result["success"]:
-                    self._messages.pop(key, None)
-                else:
-                    self._messages[key] = known[0], time.monotonic()
+            if ack["status"] != "completed":
+                continue
+            if result["success"]:
+                self._messages.pop(key, None)
+            elif known := self._messages.get(key):
+                self._messages[key] = known[0], time.monotonic()

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import time
 import traceback
 import types
 from collections.abc import Awaitable, Callable, Generator
@@ -38,7 +39,10 @@ class TaskJob(Job):
         super().__init__()
         self._work, self._handle = work, handle
         self.is_cancelled = False
-        self._task = asyncio.create_task(self._run())
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def watch(self) -> None:
+        """Notices the end of the task even if it is cancelled before its start."""
         self._task.add_done_callback(lambda _: self._end())
 
     def cancel(self) -> None:
@@ -54,10 +58,10 @@ class TaskJob(Job):
         return user_frames(traceback.StackSummary.extract(iter(frames)))
 
     def _end(self) -> None:
-        if inspect.iscoroutine(self._work) and inspect.getcoroutinestate(self._work) == inspect.CORO_CREATED:
-            self._work.close()
+        if inspect.iscoroutine(self._work) and self._work.cr_frame and not self._work.cr_suspended:
+            self._work.close()  # it has not started
         self.is_running = False
-        self.ended.set()
+        self.end()
 
     async def _run(self) -> None:
         try:
@@ -121,24 +125,21 @@ class Runner:
 
         A returned awaitable or future, or a collection of them, is part of the call, and has the same deadline.
         """
-
-        def start() -> Any:
-            handle.check()  # the thread may have been scheduled late
-            return joined(function(*arguments))
-
         if self._is_over:
             raise Interrupted
         token = CURRENT.set(handle)
         try:
             if is_async(function):
                 result = await self._await(handle, function(*arguments))
-            elif await self._ends_in_time(job := self._threads.start(start), handle):
+            elif await self._ends_in_time(job := self._on_thread(handle, function, arguments), handle):
                 result = job.result()
             elif wait:
                 await self.outwait(job, handle)
                 result = job.result()
             else:
                 raise Overdue(job)
+            if result is None or type(result) is str:
+                return result
             awaited = None
             # The models and connections of some libraries are awaitables whose result is the object itself.
             while is_pending(result) and result is not awaited:
@@ -146,6 +147,13 @@ class Runner:
             return checked(result)
         finally:
             CURRENT.reset(token)
+
+    def _on_thread(self, handle: Call, function: Callable[..., Any], arguments: tuple[object, ...]) -> Job:
+        def start() -> Any:
+            handle.check()  # the thread may have been scheduled late
+            return joined(function(*arguments))
+
+        return self._threads.start(start)
 
     async def _ends_in_time(self, job: Job, handle: Call) -> bool:
         self._jobs[job] = handle
@@ -158,12 +166,24 @@ class Runner:
 
     async def _await(self, handle: Call, work: Awaitable[Any]) -> Any:
         """Code that catches its cancellation has not heard from the provider, so only an effect's result counts."""
-        timeout = handle.remaining
-        if not await self._ends_in_time(job := TaskJob(work, handle), handle):
+        started, job = time.monotonic(), TaskJob(work, handle)
+        self._jobs[job] = handle
+        try:
+            await asyncio.sleep(0)  # the task runs first, and a call that ends without suspending needs no timer
+        except BaseException:
+            job.cancel()
+            raise
+        finally:
+            if job.is_running:
+                job.watch()
+            else:
+                del self._jobs[job]
+        if job.is_running and not await self._ends_in_time(job, handle):
             await self.outwait(job, handle)
         if job.is_cancelled and not (handle._is_effect and isinstance(job._result, str | int | UUID)):
             if self._is_over and handle.remaining:
                 raise Interrupted
+            timeout = max(0, (handle._deadline or 0) - started)
             raise TimeoutError(f"the function did not finish within {timeout:.3g} s") from job.error
         return job.result()
 

@@ -16,13 +16,14 @@ from ._calls import Call
 from ._errors import CombError, ConfigurationError, Failure, Rejected, check_seconds
 from ._intake import BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS, Intake, until
 from ._keeper import Keeper
-from ._leases import Batch, Finished, Lease
+from ._leases import Batch, Finished, Lease, condensed
 from ._logs import FailureLog, label, log
 from ._messages import MAX_BACKOFF_SECONDS, Json, Message, ack_item
+from ._pace import Pace
 from ._pops import RETURN_SECONDS
 from ._runner import Interrupted, Runner
 from ._shards import Route
-from ._tracing import handling
+from ._tracing import handling, is_traced
 from ._transport import RESPONSE_SECONDS, SHARD_0, Transport, is_transient, segment
 
 T = TypeVar("T")
@@ -83,7 +84,7 @@ class Session:
         message = handle.message
         assert message
         run = partial(self.runner.call, handle, function, *arguments, wait=wait)
-        with handling(span, message, handle.attempt):
+        with handling(span, handle._messages or [message], handle.attempt):
             return await (self.intercept(message.queue, run) if self.intercept and span == "process" else run())
 
     async def request(self, method: str, path: str, body: object = None) -> Any:
@@ -121,14 +122,15 @@ class Options:
     queue: str
     group: str
     concurrency: int
-    batch: int
+    batch: int | None
     lease: int
     backoff: float | None
     start: str | None
 
     def __post_init__(self) -> None:
         segment(self.queue)
-        for name, value in (("concurrency", self.concurrency), ("batch", self.batch), ("lease", self.lease)):
+        batch = 1 if self.batch is None else self.batch
+        for name, value in (("concurrency", self.concurrency), ("batch", batch), ("lease", self.lease)):
             if not isinstance(value, int) or value < 1:
                 raise ConfigurationError(f"{name} is {value!r}; use a whole number of at least 1")
         if self.backoff is not None:
@@ -164,12 +166,21 @@ class Subscription(ABC):
         self.options = options
         self.batches_started = self.batches_ended = 0
         self.finished = Finished(max(2 * options.lease, MAX_BACKOFF_SECONDS))
+        self.pace = Pace(options.batch)
         self.other_groups: list[str] = []
         self.registration = ""
 
+    def pop_size(self) -> int:
+        """The maximum number of messages in the next pop."""
+        return self.pace.size if self.shares_leases() else self.pace.minimum
+
+    def to_send(self, acks: list[Json]) -> list[Json]:
+        """The acks of one batch that the daemon needs. Under a contract, it judges each message."""
+        return acks if self.reserves else condensed(acks)
+
     def _query(self) -> Json:
         options = self.options
-        query: Json = {"consumerGroup": options.group, "batch": options.batch, "leaseSeconds": options.lease}
+        query: Json = {"consumerGroup": options.group, "batch": self.pop_size(), "leaseSeconds": options.lease}
         flags = ["hints", *(["reserve"] if self.reserves else ["retryPerMessage", "acceptExpired"])]
         return query | dict.fromkeys(flags + ["longRetries"] * (options.backoff is None), "true")
 
@@ -188,7 +199,7 @@ class Subscription(ABC):
 
     @abstractmethod
     async def handle(self, session: Session, batch: Batch, message: Message) -> bool:
-        """Processes a message and adds its outcome to the batch. Returns whether the next message may follow."""
+        """Processes the batch's next message, or several, and adds the outcomes. Returns whether the rest may follow."""
 
     def for_shard(self) -> Self:
         """A copy that is prepared separately."""
@@ -324,29 +335,32 @@ class Subscription(ABC):
 
     async def _send_acks(self, session: Session, batch: Batch) -> None:
         acks, batch.is_flushing = batch.unreported(batch.acks), True
-        response = await session.request("POST", self.path(), {"acknowledgments": acks, "pop": False})
+        response = await session.request("POST", self.path(), {"acknowledgments": self.to_send(acks), "pop": False})
         self.finished.settle(acks, response["acks"])
         self.check_report(response)
         batch.acks, batch.is_flushing = [], False
 
     async def _handle_each(self, session: Session, batch: Batch, may_continue: Callable[[], bool]) -> None:
-        lease = batch.lease
+        lease, size, started = batch.lease, len(batch.messages), time.monotonic()
+        batch.is_traced = is_traced(batch.messages)
         try:
-            for message in batch.messages:
+            while batch.completed < size:
+                message = batch.messages[batch.completed]
                 if lease.is_suspect and batch.acks and not self.reserves:
                     # The next message may kill the process again, which must not repeat the finished ones.
                     await self._send_acks(session, batch)
                 # After a stall, another worker may have the partition.
-                is_lost = batch.is_lost or time.monotonic() > lease.renewed_at + self.options.lease
+                is_lost = (now := time.monotonic()) > lease.renewed_at + self.options.lease or batch.is_lost
                 if not may_continue() or lease.is_ending or is_lost:
                     batch.hand_back(message)
                     break
+                if self.pace.is_surplus(size, now - started):
+                    batch.hand_back(message, RETURN_SECONDS)
+                    break
                 if not await self.handle(session, batch, message):
                     break
-                batch.acks.append(ack_item(message, "completed"))
-                lease.has_finished_one = True
         except Interrupted:
-            batch.hand_back(message, RETURN_SECONDS)
+            batch.hand_back(batch.messages[batch.completed], RETURN_SECONDS)
         except SimulatedCrash:
             # Without a contract, only an ack can end the lease.
             self.finished.settle(batch.acks, [{"success": True}] * len(batch.acks))

@@ -11,6 +11,7 @@ import queue
 import sys
 import threading
 import traceback
+from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
@@ -24,13 +25,18 @@ def location(thread: int | None) -> str:
     return user_frames(traceback.extract_stack(frame)) if frame else ""
 
 
-def _close_django_connections(*, only_old: bool) -> None:
+def close_django_connections(*, only_old: bool) -> None:
     """Does what Django does around a request. Otherwise a thread would keep a broken connection for good."""
     if (database := sys.modules.get("django.db")) and sys.modules["django.conf"].settings.configured:
         try:
             (database.close_old_connections if only_old else database.connections.close_all)()
         except Exception as error:
             log.warning("cannot close Django's database connections: %s", one_line(describe(error)))
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
 
 
 class Job:
@@ -41,7 +47,8 @@ class Job:
         self.error: Exception | None = None
         self.thread: int | None = None
         self.is_running = True
-        self.ended = asyncio.Event()
+        self.has_ended = False
+        self._waiters: list[asyncio.Future[None]] = []
 
     def _fail(self, error: BaseException) -> None:
         if not isinstance(error, Exception):
@@ -63,11 +70,24 @@ class Job:
     def location(self) -> str:
         return location(self.thread)
 
+    def end(self) -> None:
+        """Announces the end on the event loop."""
+        self.has_ended = True
+        for waiter in self._waiters:
+            _wake(waiter)
+
     async def ends_within(self, seconds: float | None) -> bool:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.ended.wait()
-        return self.ended.is_set()
+        if not self.has_ended:
+            loop = asyncio.get_running_loop()
+            self._waiters.append(waiter := loop.create_future())
+            timer = None if seconds is None else loop.call_later(seconds, _wake, waiter)
+            try:
+                await waiter
+            finally:
+                self._waiters.remove(waiter)
+                if timer:
+                    timer.cancel()
+        return self.has_ended
 
     def result(self) -> Any:
         if self.error:
@@ -84,6 +104,9 @@ class Threads:
     def __init__(self) -> None:
         self._jobs: queue.SimpleQueue[tuple[Job, Callable[[], object]] | None] = queue.SimpleQueue()
         self._idle = 0
+        self._ended = deque[Job]()
+        self._is_announcing = False
+        """The loop has been woken, and will see each job that ends until then."""
 
     def start(self, function: Callable[[], object]) -> Job:
         if self._idle:
@@ -97,17 +120,22 @@ class Threads:
     def close(self) -> None:
         self._jobs.put(None)
 
-    def _ended(self, job: Job) -> None:
-        self._idle += 1
-        job.ended.set()
+    def _announce(self) -> None:
+        self._is_announcing = False
+        while self._ended:
+            self._idle += 1
+            self._ended.popleft().end()
 
     def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
         while work := self._jobs.get():
             job, function = work
-            _close_django_connections(only_old=True)
+            close_django_connections(only_old=True)
             job.run(function)
-            _close_django_connections(only_old=True)
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(self._ended, job)
+            close_django_connections(only_old=True)
+            self._ended.append(job)
+            if not self._is_announcing:
+                self._is_announcing = True
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(self._announce)
         self._jobs.put(None)  # for the next thread
-        _close_django_connections(only_old=False)
+        close_django_connections(only_old=False)

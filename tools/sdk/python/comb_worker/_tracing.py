@@ -24,6 +24,7 @@ else:
 
 # The default limit of the OpenTelemetry SDK.
 MAX_LINKS = 128
+_UNTRACED = contextlib.nullcontext()
 
 
 def is_active() -> bool:
@@ -32,6 +33,11 @@ def is_active() -> bool:
         type(trace.get_tracer_provider()) is not trace.ProxyTracerProvider
         or trace.get_current_span() is not trace.INVALID_SPAN
     )
+
+
+def is_traced(messages: Sequence[Message]) -> bool:
+    """Whether a span for one of these messages would record or propagate anything."""
+    return INSTALLED and (is_active() or any("traceparent" in each.headers for each in messages))
 
 
 def _links(carriers: Sequence[Mapping[str, str]]) -> "list[trace.Link]":
@@ -115,16 +121,24 @@ def sending(pushes: Sequence[Push], url: str, stored: Sequence[PushResult]) -> I
             span.set_attribute("messaging.message.id", stored[0].message_id)
 
 
-def handling(operation: str, message: Message, attempt: int) -> contextlib.AbstractContextManager[object]:
-    """Traces a handler ("process") or a step ("confirm", "conclude") as a child of the message's context."""
-    if not INSTALLED:
-        return contextlib.nullcontext()
-    attributes = _identity(message) | {
-        "messaging.message.id": message.id,
+def handling(operation: str, messages: Sequence[Message], attempt: int) -> contextlib.AbstractContextManager[object]:
+    """Traces a handler ("process") or a step ("confirm", "conclude") as a child of the message's context.
+
+    The span of several messages has no parent, and only links to their contexts.
+    """
+    message = messages[0]
+    if not is_traced(messages):
+        return _UNTRACED
+    attributes = {
         "messaging.consumer.group.name": "" if message.group == "__QUEUE_MODE__" else message.group,
         "messaging.comb.attempt": attempt,
         "messaging.comb.operation_id": message.operation.get("id"),
     }
+    if len(messages) == 1:
+        attributes |= _identity(message) | {"messaging.message.id": message.id}
+    else:
+        attributes["messaging.destination.partition.id"] = message.partition
+        attributes["messaging.batch.message_count"] = len(messages)
     kind = trace.SpanKind.CONSUMER if operation == "process" else trace.SpanKind.INTERNAL
-    parent = _W3C.extract(message.headers, Context())
-    return _span(operation, message.queue, kind, attributes, _links([message.headers]), parent)
+    parent = _W3C.extract(message.headers if len(messages) == 1 else {}, Context())
+    return _span(operation, message.queue, kind, attributes, _links([each.headers for each in messages]), parent)

@@ -54,7 +54,7 @@ class Window:
                     (result,) = await session.steps([step])
             except (TimeoutError, Rejected) as error:
                 result = {"error": str(error) or "the daemon does not respond"}
-            if has_ended or (job.ended.is_set() and not result.get("operation")):
+            if has_ended or (job.has_ended and not result.get("operation")):
                 return
             if not result.get("operation"):
                 session.abort(

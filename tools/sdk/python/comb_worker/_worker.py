@@ -9,7 +9,7 @@ from typing import Any, Literal, Protocol, TypeVar, cast, overload
 from ._blocking import BlockingClient
 from ._calls import is_async
 from ._client import Client
-from ._consumer import DEFAULT_TIMEOUT, Consumer, Handler
+from ._consumer import DEFAULT_TIMEOUT, BatchConsumer, BatchHandler, Consumer, Handler
 from ._contract import Requirements
 from ._dispatcher import Dispatcher
 from ._effect import EffectRunner
@@ -27,6 +27,7 @@ from ._transport import AsyncTransport
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Handler)
+B = TypeVar("B", bound=BatchHandler)
 
 # After `shutdown_timeout`, cancelled calls have this long to end, and their batches to be reported.
 REPORT_SECONDS = 3
@@ -77,7 +78,7 @@ class Worker:
         timeout: float | None = DEFAULT_TIMEOUT,
         start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
-        batch: int = 10,
+        batch: int | None = None,
         lease: int = 30,
         backoff: float | None = None,
     ) -> Callable[[H], H]:
@@ -86,6 +87,9 @@ class Worker:
         Returning completes the message. An exception fails it; see also `Retry` and `DeadLetter`.
         A new group handles the existing messages unless `start` is "new". Without `start`, the worker does not start
         if a group of another worker has finished some of them. A `timeout` of None is the default of an hour.
+
+        Without `batch`, a pop takes from 10 to 200 messages: as many as the handler is expected to finish in 0.2
+        seconds. If a partition with more than 10 of them is still running after a second, the rest return to the queue.
 
         The lease is renewed at a third of its length. The consumer takes more than `concurrency` partitions only while
         they need under 25 ms on average, and these count towards the group's limits. If no handler is free for a
@@ -100,6 +104,34 @@ class Worker:
 
         def register(handler: H) -> H:
             self._add(Consumer(options, handler, timeout))
+            return handler
+
+        return register
+
+    def consume_batch(
+        self,
+        queue: str,
+        *,
+        group: str = "",
+        timeout: float | None = DEFAULT_TIMEOUT,
+        start: Literal["all", "new"] | None = None,
+        concurrency: int = 8,
+        batch: int | None = None,
+        lease: int = 30,
+        backoff: float | None = None,
+    ) -> Callable[[B], B]:
+        """Like `consume`, but `handler(messages)` receives a list of consecutive messages of one partition.
+
+        Returning completes them all, and `timeout` applies to the call. Raise `MessageFailed` to name the message that
+        failed. After any other failure, the messages are passed again one at a time, which uses no retry. A list also
+        has only one message after its lease has expired, and if the group has a rate limit.
+
+        `Call.current()` describes the first message.
+        """
+        options = Options(queue, group_name(group), concurrency, batch, lease, backoff, start)
+
+        def register(handler: B) -> B:
+            self._add(BatchConsumer(options, handler, timeout))
             return handler
 
         return register
@@ -121,7 +153,7 @@ class Worker:
         timeout: float | None = DEFAULT_TIMEOUT,
         start: Literal["all", "new"] | None = None,
         concurrency: int = 8,
-        batch: int = 10,
+        batch: int | None = None,
         lease: int = 30,
         backoff: float | None = None,
     ) -> Callable[[H], H]:
@@ -174,7 +206,7 @@ class Worker:
         start: Literal["all", "new"] | None = None,
         pause_after: int = 5,
         concurrency: int = 8,
-        batch: int = 10,
+        batch: int | None = None,
         lease: int = 30,
         backoff: float | None = None,
     ) -> _EffectDecorator:
@@ -212,7 +244,7 @@ class Worker:
             start: Whether a new group also handles the existing messages. It is required as for `consume`.
             pause_after: Unknown outcomes in a row after which the worker only probes; 0 never pauses.
             concurrency: Partitions processed at the same time.
-            batch: Maximum messages per pop.
+            batch: Maximum messages per pop. By default it adapts, as for `consume`.
             lease: Seconds until the messages of a crashed worker are released.
             backoff: First retry delay in seconds; it doubles up to a minute. By default the queue's delay applies,
                 or else the retries span five minutes.

@@ -53,7 +53,7 @@ class Connection:
 
     @property
     def is_busy(self) -> bool:
-        return self.job is not None and not self.job.ended.is_set()
+        return self.job is not None and not self.job.has_ended
 
     def start(self, work: Callable[[Driver], Any]) -> Job:
         def blocking() -> Any:
