@@ -4,7 +4,7 @@
 import argparse
 
 from compare import comparison
-from features import archive, compressed, contracts, jobs, pool, security, workers
+from features import archive, compressed, contracts, jobs, libraries, pool, security
 from load import aged, steady
 from scale import offline, partitions, shards, steps
 
@@ -18,5 +18,5 @@ if __name__ == "__main__":
     failover.publish(check)
     for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, jobs, cluster):
         module.BENCHMARK.publish(check)
-    for module in (shards, steps, workers):
+    for module in (shards, steps, libraries):
         module.BENCHMARK.publish(check)

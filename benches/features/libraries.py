@@ -1,131 +1,220 @@
-"""Single pushes and consumers through the worker libraries, against the libraries of an earlier commit and Redis.
+"""The worker libraries against Valkey's clients, BullMQ and Dramatiq.
 
-Run it with a Python that has aiohttp. It needs cargo, npm, redis-server and redis-benchmark.
+Each measurement is one client process with default options and 256-byte payloads, on a fresh server. Valkey makes an
+fsync before each response. A backlog has 16 partitions, and Valkey's clients take it in one loop of XREADGROUP and XACK of 100. redis-py uses hiredis.
+Jobs and effects have a partition each, and handlers do nothing. Effects are compared with the libraries of an earlier
+commit. CPU time is that of the whole client process, with its start.
 
-Each task awaits single pushes to one partition. Consumers have the default options and an empty handler. Redis gets one
-XADD per round trip, with an fsync before each response.
+Needs valkey-server and redis-benchmark (`benches/run.py compare --install`), npm for TypeScript, cargo for Rust, and a
+Python that has aiohttp and benches/compare/workers/requirements.txt.
 """
 
 import json
 import os
+import resource
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
-import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from harness import RELEASE, ROOT, Benchmark, Json, Options, free_port, interleave, median_range, running, scaled
+from compare.peers import Valkey, build_clients, payload, tool
+from harness import RELEASE, ROOT, Benchmark, BenchmarkError, Json, Options, interleave, median_range, running, scaled
 
-# The last commit at which each push was a request.
-BASELINE = "738c54bb"
-LOADS = {
-    "python": "python/examples/load.py",
-    "typescript": "typescript/examples/load.mjs",
-    "rust": "rust/examples/load.rs",
-}
+# The last commit with a fixed pop size.
+BASELINE = "7e0416dc"
+SDK, PEERS = ROOT / "tools/sdk", ROOT / "benches/compare/workers"
 NAMES = {"python": "Python", "typescript": "TypeScript", "rust": "Rust"}
-SHAPES = {
-    "push": ("push", 500, "pushes from 500 tasks"),
-    "lone": ("push", 1, "pushes from one task"),
-    "consume": ("consume", 8, "a consumer, one message per partition"),
+PROGRAMS = {"python": "python/examples/load.py", "typescript": "typescript/examples/load.mjs"}
+RUST_LOAD = RELEASE / "examples/load"
+UNLIMITED = 10**12
+
+
+@dataclass(frozen=True)
+class Load:
+    title: str
+    mode: str
+    tasks: int
+    backlog: int = 0
+    partitions: int = 0
+    """Of the backlog; 0 gives each message its own."""
+    is_timed: bool = True
+    """False if the whole backlog is consumed, however long that takes."""
+
+
+LOADS = {
+    "consume": Load("consume a backlog", "consume", 8, 160_000, 16),
+    "batch": Load("consume it with a batch handler", "consume-batch", 8, 160_000, 16),
+    "many": Load("push lists of 1,000", "push-many", 1),
+    "push": Load("500 concurrent pushes", "push", 500),
+    "lone": Load("one sequential caller", "push", 1),
+    "jobs": Load("jobs at concurrency 50", "consume", 50, 10_000, is_timed=False),
+    "effects": Load("effects with a lookup at concurrency 50", "effects", 50, 20_000),
+    "sync-consume": Load("consume a backlog on threads", "sync-consume", 8, 160_000, 16),
+    "sync-lone": Load("one caller of the blocking client", "sync-push", 1),
 }
-EXTRA = {
-    "python-threads": ("threads", 64, "pushes from 64 threads"),
-    "rust-redis": ("push", 500, "pushes from 500 tasks, against Redis on 500 connections"),
-}
-SCENARIOS = dict(
-    sorted(({f"{each}-{name}": shape for each in NAMES for name, shape in SHAPES.items()} | EXTRA).items())
-)
+Side = Callable[[Options, str, Load], Json]
+
+
+def timed(run: Callable[[], Json]) -> Json:
+    """Adds the rate and the CPU time to the report of the child processes that `run` waits for."""
+    before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    report = run()
+    cpu = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
+    if not (messages := report["messages"]):
+        raise BenchmarkError("the load processed no messages; raise --seconds")
+    rate = messages / (report.get("seconds") or report["measured_s"])
+    return {"messages": messages, "rate": round(rate), "cpu_us": round(1e6 * cpu / messages, 1)}
+
+
+def script(path: Path) -> list[object]:
+    return [sys.executable if path.suffix == ".py" else "node", path]
+
+
+def client(command: Sequence[object], sdk: Path = SDK) -> Json:
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(sdk / "python")}
+    ended = subprocess.run(list(map(str, command)), env=environment, capture_output=True, text=True)
+    if ended.returncode:
+        raise BenchmarkError(f"the load program exited with status {ended.returncode}\n{ended.stderr[-2000:]}")
+    return dict(json.loads(ended.stdout))
+
+
+def library(options: Options, language: str, load: Load, sdk: Path = SDK) -> Json:
+    program = [options.rust_load] if language == "rust" else script(sdk / PROGRAMS[language])
+    with running(options) as daemon:
+        size, stored = scaled(options, load.backlog), 0
+        if load.backlog:
+            stored = daemon.fill(size, load.partitions or size, spread=not load.partitions)
+        daemon.settle()
+        command = [*program, f"http://127.0.0.1:{daemon.port}", load.mode, load.tasks]
+        limits = [options.seconds if load.is_timed else 3600, stored or UNLIMITED]
+        sample = timed(partial(client, [*command, *limits], sdk))
+        counts = daemon.call("GET", "/api/v1/resources/queues")["queues"][0]["messages"]
+        left = counts["pending"] + counts["processing"]
+        if left != (stored - sample["messages"] if stored else sample["messages"]):
+            raise daemon.failure(f"{left} messages are unfinished after {sample}")
+    return sample
+
+
+def earlier_library(options: Options, language: str, load: Load) -> Json:
+    return library(options, language, load, options.build / "tools/sdk")
+
+
+def daemon_batches(options: Options, language: str, load: Load) -> Json:
+    with running(options) as daemon:
+        return timed(partial(daemon.load, "push", batch=100, seconds=options.seconds))
+
+
+@contextmanager
+def valkey(options: Options) -> Iterator[Valkey]:
+    with tempfile.TemporaryDirectory(dir=options.data) as home, Valkey(home, options) as server:
+        yield server
+
+
+def streams(options: Options, language: str, load: Load) -> Json:
+    """The same load on a stream. Rust's peer program only has single pushes, so redis-benchmark does the rest."""
+    with valkey(options) as server:
+        if stored := load.backlog and max(scaled(options, load.backlog), 1000):
+            server.timed(1, 0, 1000, "XADD", "load", "*", "data", payload(), limit=stored)
+        if language != "rust":
+            if stored:
+                server.call("XGROUP", "CREATE", "load", "load", "0")
+            program = script(PEERS / ("valkey_load.py" if language == "python" else "valkey.mjs"))
+            shape = ("consume", 1) if stored else (load.mode, load.tasks)
+            return timed(partial(client, [*program, server.port, *shape, options.seconds, stored or UNLIMITED]))
+        if stored:
+            return timed(partial(server.consume, 1, 100, options.seconds))
+        if load.mode == "push-many":
+            return timed(partial(server.produce, load.tasks, 1000, options.seconds))
+        return timed(partial(server.push_shared, load.tasks, options.seconds))
+
+
+def job_queue(options: Options, language: str, load: Load) -> Json:
+    program = script(PEERS / ("dramatiq_load.py" if language == "python" else "bullmq.mjs"))
+    with valkey(options) as server:
+        server.output(*program, server.port, "fill", load.tasks, jobs := scaled(options, load.backlog))
+        return timed(partial(client, [*program, server.port, "consume", load.tasks, jobs]))
+
+
+def scenarios() -> Iterator[tuple[str, tuple[Load, str, Side]]]:
+    """The name of each scenario, with its load, and the title and the function of its baseline."""
+    for language, driver, queue in (("python", "redis-py", "Dramatiq"), ("typescript", "ioredis", "BullMQ")):
+        others: dict[str, tuple[str, Side]] = {"jobs": (queue, job_queue)}
+        others["effects"] = "the earlier library", earlier_library
+        for name, load in LOADS.items():
+            if language == "python" or not name.startswith("sync-"):
+                yield f"{language}-{name}", (load, *others.get(name, (driver, streams)))
+    for name in ("consume", "batch", "many", "push", "lone"):
+        yield f"rust-{name}", (LOADS[name], "redis-rs" if LOADS[name].mode == "push" else "redis-benchmark", streams)
+    yield "rust-daemon", (LOADS["push"], "`combload push` in batches of 100", daemon_batches)
+
+
+SCENARIOS = dict(scenarios())
 
 
 def build(options: Options) -> None:
-    """Builds both versions of the libraries, with the current load programs."""
-    run = partial(subprocess.run, check=True)
-    for side, commit in (("baseline", options.baseline), ("measured", "HEAD")):
-        shutil.rmtree(tree := options.build / side, ignore_errors=True)
-        tree.mkdir(parents=True)
-        run(["tar", "-xm"], cwd=tree, input=subprocess.check_output(["git", "archive", commit], cwd=ROOT))
-        for load in LOADS.values():
-            shutil.copy(ROOT / "tools/sdk" / load, tree / "tools/sdk" / load)
-        if any(name.startswith("typescript") for name in options.scenarios):
-            run("npm ci --silent && npm run --silent build", shell=True, cwd=tree / "tools/sdk/typescript")
-        if any(name.startswith("rust") for name in options.scenarios):
-            cargo = ["cargo", "build", "--quiet", "--profile=dist", "--package=comb-worker", "--example=load"]
-            run([*cargo, f"--target-dir={options.build / 'target'}"], cwd=tree)
-            shutil.copy(options.build / "target/dist/examples/load", tree / "load")
-
-
-def library(options: Options, name: str, side: str, _: int) -> Json:
-    language, (mode, tasks, _title), tree = name.split("-")[0], SCENARIOS[name], options.build / side
-    source = tree / "tools/sdk" / LOADS[language]
-    program = {"python": [sys.executable, source], "typescript": ["node", source], "rust": [tree / "load"]}[language]
-    with running(options) as daemon:
-        orders = scaled(options, 100_000)
-        limit = daemon.fill(orders, orders, queue="load") if mode == "consume" else 10**12
-        daemon.settle()
-        command = map(str, [*program, f"http://127.0.0.1:{daemon.port}", mode, tasks, options.seconds, limit])
-        environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(tree / "tools/sdk/python")}
-        report = json.loads(subprocess.check_output(list(command), env=environment))
-        if not report["messages"]:
-            raise daemon.failure("the load processed no messages; raise --seconds")
-        pending = daemon.call("GET", "/api/v1/resources/queues")["queues"][0]["messages"]["pending"]
-        if pending != (limit - report["messages"] if mode == "consume" else report["messages"]):
-            raise daemon.failure(f"{pending} messages are pending after {report}")
-    return {**report, "rate": round(report["messages"] / report["seconds"], 1)}
-
-
-def redis(options: Options, connections: int, _: int) -> Json:
-    port, durable = str(free_port()), ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-    address = ["-h", "127.0.0.1", "-p", port]
-    with tempfile.TemporaryDirectory(dir=options.data) as home:
-        server = subprocess.Popen(
-            ["redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", home, *durable], stdout=subprocess.DEVNULL
-        )
-        try:
-            while (
-                server.poll() is None
-                and subprocess.run(["redis-cli", *address, "PING"], capture_output=True).returncode
-            ):
-                time.sleep(0.05)
-            load = ["-c", str(connections), "-n", str(round(60_000 * options.seconds)), "XADD", "load", "*", "data"]
-            output = subprocess.check_output(["redis-benchmark", "--csv", *address, *load, os.urandom(128).hex()])
-        finally:
-            server.kill()
-            server.wait()
-    return {"rate": round(float(output.splitlines()[-1].split(b",")[1].strip(b'"')))}
+    """Builds what the selected scenarios need. The earlier libraries get the current load programs."""
+    run, names = partial(subprocess.run, check=True), options.scenarios
+    if any(name.startswith("typescript") for name in names):
+        run("npm ci --silent && npm run --silent build", shell=True, cwd=SDK / "typescript")
+        run(["npm", "ci", "--silent"], cwd=PEERS)
+    if any(name.endswith("effects") for name in names):
+        shutil.rmtree(sdk := options.build / "tools/sdk", ignore_errors=True)
+        options.build.mkdir(parents=True, exist_ok=True)
+        archive = subprocess.check_output(["git", "archive", options.baseline, "tools/sdk"], cwd=ROOT)
+        run(["tar", "-xm"], cwd=options.build, input=archive)
+        for program in PROGRAMS.values():
+            shutil.copy(SDK / program, sdk / program)
+        if "typescript-effects" in names:
+            run("npm ci --silent && npm run --silent build", shell=True, cwd=sdk / "typescript")
+    if any(name.startswith("rust") for name in names) and options.rust_load == RUST_LOAD:
+        run(["cargo", "build", "--quiet", "--profile=dist", "--package=comb-worker", "--example=load"], cwd=ROOT)
+    if {"rust-push", "rust-lone"} & set(names):
+        build_clients()
 
 
 def measure(options: Options, name: str) -> list[Json]:
-    sides = {side: partial(library, options, name, side) for side in ("baseline", "measured")}
-    if name == "rust-redis":
-        sides["baseline"] = partial(redis, options, SCENARIOS[name][1])
-    return interleave(options.rounds, **sides)
+    language, (load, _, baseline) = name.split("-")[0], SCENARIOS[name]
+    return interleave(
+        options.rounds,
+        baseline=lambda _: baseline(options, language, load),
+        measured=lambda _: library(options, language, load),
+    )
 
 
 def cells(rounds: list[Json]) -> list[str]:
-    rates = [f"{statistics.median(each[side]['rate'] for each in rounds):,.0f}" for side in ("baseline", "measured")]
-    return [*rates, median_range([each["measured"]["rate"] / each["baseline"]["rate"] for each in rounds])]
+    def medians(key: str, form: str) -> list[str]:
+        sides = ("baseline", "measured")
+        return [format(statistics.median(each[side][key] for each in rounds), form) for side in sides]
+
+    ratios = [each["measured"]["rate"] / each["baseline"]["rate"] for each in rounds]
+    return [*medians("rate", ",.0f"), median_range(ratios), " / ".join(medians("cpu_us", ",.1f"))]
 
 
 BENCHMARK = Benchmark(
     "libraries",
-    {name: f"{NAMES[name.split('-')[0]]}: {title}" for name, (_, _, title) in SCENARIOS.items()},
-    ("baseline, msg/s", "measured, msg/s", "ratio (range)"),
+    {name: f"{NAMES[name.split('-')[0]]}: {load.title}, against {peer}" for name, (load, peer, _) in SCENARIOS.items()},
+    ("baseline, msg/s", "library, msg/s", "ratio (range)", "client CPU, µs per message"),
     cells,
 )
 
 if __name__ == "__main__":
-    parser = BENCHMARK.parser(__doc__, seconds=2.0)
-    parser.add_argument("--baseline", default=BASELINE, metavar="COMMIT", help="to compare HEAD with (%(default)s)")
-    parser.add_argument(
-        "--build", type=Path, default=RELEASE.parent / "libraries", metavar="DIR", help="for the builds"
-    )
-    parser.add_argument("--no-build", action="store_true", help="use the builds that --build already has")
+    parser = BENCHMARK.parser(__doc__, seconds=1.0)
+    add = parser.add_argument
+    add("--baseline", default=BASELINE, metavar="COMMIT", help="whose effects to compare with (%(default)s)")
+    add("--rust-load", type=Path, default=RUST_LOAD, metavar="FILE", help="a build of Rust's example `load` to use")
+    add("--build", type=Path, default=RELEASE.parent / "libraries", metavar="DIR", help="for the earlier libraries")
+    add("--no-build", action="store_true", help="use the builds of an earlier run")
+    parser.set_defaults(drained=UNLIMITED)
     arguments = parser.parse_args()
     arguments.build = arguments.build.resolve()
+    if missing := [program for program in Valkey.needs if not tool(program)]:
+        parser.error(f"{missing[0]} was not found; `benches/run.py compare --install` installs it")
     if not arguments.no_build:
         build(arguments)
     BENCHMARK.run(arguments, partial(measure, arguments), baseline=arguments.baseline)

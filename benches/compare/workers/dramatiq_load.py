@@ -1,4 +1,4 @@
-"""Dramatiq's side of benches/run.py workers: dramatiq_load.py PORT fill|consume THREADS JOBS."""
+"""Dramatiq's side of benches/run.py libraries: dramatiq_load.py PORT fill|consume THREADS JOBS."""
 
 import itertools
 import json
