@@ -6,7 +6,7 @@ Jobs and effects have a partition each, and handlers do nothing. Effects are com
 commit. CPU time is that of the whole client process, with its start.
 
 Needs valkey-server and redis-benchmark (`benches/run.py compare --install`), npm for TypeScript, cargo for Rust, and a
-Python that has aiohttp and benches/compare/workers/requirements.txt.
+Python that has tools/sdk/python and benches/compare/workers/requirements.txt installed. The earlier library needs aiohttp.
 """
 
 import json

@@ -39,6 +39,7 @@ python="$scratch/venv/bin/python"
 "$python" -m pip wheel --no-deps "git+$repo#subdirectory=tools/sdk/python"
 "$python" -m pip install --no-compile ./comb_worker-*.whl
 "$python" -c 'import comb_worker, importlib.resources as r; assert (r.files(comb_worker) / "py.typed").is_file()'
+"$python" -c 'import importlib.util; assert not importlib.util.find_spec("aiohttp")'
 "$scratch/venv/bin/comb-worker" --help >/dev/null
 cp "$sdk/python/examples/quickstart.py" .
 run_example "$python" quickstart.py

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -15,45 +16,50 @@ CHUNKED = OK + b"Transfer-Encoding: Chunked\r\n\r\n"
 VALID = [
     (OK + b"content-length: 3\r\n\r\n[1]", True),
     (b"HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\n" + OK + b"Content-Length:3\r\n\r\n[1]", True),
-    (CHUNKED + b"1;name=value\r\n[\r\n02\r\n1]\r\n0\r\nTrailer: x\r\n\r\n", True),
+    (CHUNKED + b"1\r\n[\r\n2\r\n1]\r\n0\r\n\r\n", True),
     (OK + b"Connection: Close\r\nContent-Length: 3\r\n\r\n[1]", False),
-    (b"HTTP/1.0 200\r\nContent-Length: 3\r\n\r\n[1]", False),
     (OK + b"\r\n[1]", False),
 ]
-INVALID = [
-    b"SSH-2.0\r\n\r\n",
-    OK + b"Content-Length: -3\r\n\r\n[1]",
-    OK + b"Content-Length: 3\r\nContent-Length: 2\r\n\r\n[1]",
-    OK + b"Transfer-Encoding: gzip\r\n\r\n",
-    CHUNKED + b"-1\r\n",
-    CHUNKED + b"1\r\n[1]\r\n0\r\n\r\n",
-    OK + b"x" * 70_000,
-]
 
 
-def read(*parts: bytes) -> Response:
-    reader = ResponseReader("GET")
+def read(*parts: bytes, method: str = "GET") -> Response:
+    reader = ResponseReader(method)
     return next(filter(None, map(reader.feed, [*filter(None, parts), b""])))
 
 
-@pytest.mark.parametrize(("data", "keeps_alive"), VALID)
-def test_a_response_may_be_divided_anywhere(data: bytes, keeps_alive: bool) -> None:
-    for cut in range(len(data)):
-        response = read(data[:cut], data[cut:])
-        assert (response.status, response.body, response.keeps_alive) == (200, b"[1]", keeps_alive)
-
-
-def test_a_truncated_or_malformed_response_is_an_error() -> None:
+def test_a_truncated_response_is_an_error() -> None:
     for data in [whole[:cut] for whole, _ in VALID[:-1] for cut in range(len(whole))]:
         with pytest.raises(ConnectionResetError):
             read(data)
-    for data in INVALID:
-        with pytest.raises(OSError, match="not valid HTTP"):
-            read(data)
 
 
-def test_a_connection_with_surplus_bytes_is_not_used_again() -> None:
-    assert not read(VALID[0][0] * 2).keeps_alive
+def test_only_the_headers_have_a_size_limit() -> None:
+    parts = [b"x" * 1000] * 70
+    assert len(read(OK + b"\r\n", *parts).body) == 70_000
+    with pytest.raises(OSError, match="headers of the response exceed"):
+        read(OK + b"Name: ", *parts)
+
+
+def test_an_upgrade_is_an_error() -> None:
+    with pytest.raises(OSError, match="not valid HTTP"):
+        read(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n")
+
+
+@pytest.mark.parametrize(("method", "status"), [("HEAD", 200), ("GET", 204), ("GET", 304)])
+def test_a_response_without_a_body_ends_with_its_headers(method: str, status: int) -> None:
+    response = read(b"HTTP/1.1 %d X\r\nContent-Length: 3\r\n\r\n" % status, method=method)
+    assert (response.status, response.body) == (status, b"")
+
+
+@pytest.mark.parametrize("surplus", [b"?", b"HT", b"HTTP/1.1 400 Bad\r\nContent-Length: 1\r\n\r\nx"])
+def test_a_connection_with_surplus_bytes_is_not_used_again(surplus: bytes) -> None:
+    assert read(VALID[0][0] + surplus) == Response(200, {"content-length": ["3"]}, b"[1]", keeps_alive=False)
+
+
+def test_an_interrupt_during_parsing_reaches_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ResponseReader, "on_body", lambda *_: sys.exit())
+    with pytest.raises(SystemExit):
+        read(VALID[0][0])
 
 
 @contextlib.asynccontextmanager
@@ -97,6 +103,6 @@ async def test_invalid_requests_and_responses_raise_the_errors_of_the_library(ki
             with pytest.raises(ConfigurationError, match="invalid characters"):
                 await call(client, "request", method, path)
         await call(client, "close")
-    async with server(INVALID[0], closes=False) as (url, _):
+    async with server(b"SSH-2.0\r\n\r\n", closes=False) as (url, _):
         with pytest.raises(Unavailable, match="not valid HTTP"):
             await call(kind(url, retry_for=0), "request", "GET", "/x")

@@ -1,43 +1,22 @@
 """Blocking HTTP connections that threads share and forked processes do not."""
 
 import contextlib
-import os
-import select
 import socket
 import ssl
-import time
 import weakref
-from collections import deque
 from collections.abc import Iterator
 from functools import cache
 
 from ._http import Response, ResponseReader, endpoint
+from ._idle import Idle
 
 MAX_IDLE = 32
-IDLE_SECONDS = 15
 BLOCK_BYTES = 64 * 1024
-
-Idle = dict[tuple[int, str], deque[tuple[float, socket.socket]]]
-
-
-def _close_all(idle: Idle) -> None:
-    for connections in list(idle.values()):
-        with contextlib.suppress(IndexError):
-            while True:
-                connections.pop()[1].close()
 
 
 @cache
 def default_tls() -> ssl.SSLContext:
     return ssl.create_default_context()
-
-
-def was_closed(descriptor: int) -> bool:
-    """An idle connection is readable only if it has ended."""
-    if not hasattr(select, "poll"):
-        return bool(select.select([descriptor], [], [], 0)[0])
-    (poll := select.poll()).register(descriptor, select.POLLIN)
-    return bool(poll.poll(0))
 
 
 def interrupt(connection: socket.socket) -> None:
@@ -64,40 +43,25 @@ def exchange(connection: socket.socket, method: str, request: bytes, timeout: fl
 
 
 class Connections:
-    """A pool without locks, because a fork could inherit one in the locked state."""
-
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._idle: Idle = {}
-        weakref.finalize(self, _close_all, self._idle)
+        self._idle = Idle[socket.socket](MAX_IDLE)
+        weakref.finalize(self, self._idle.close)
 
     def close(self) -> None:
-        _close_all(self._idle)
+        self._idle.close()
 
     @contextlib.contextmanager
     def to(self, base: str, connect_seconds: float) -> Iterator[socket.socket]:
         """Lends an open connection. It is reused only if the block ends normally."""
-        idle = self._idle.setdefault((os.getpid(), base), deque())
-        connection = self._reuse(idle) or self._create(base, connect_seconds)
+        connection = self._idle.take(base) or self._create(base, connect_seconds)
         try:
             yield connection
         except BaseException:
             connection.close()
             raise
-        if connection.fileno() >= 0 and len(idle) < MAX_IDLE:
-            idle.append((time.monotonic(), connection))
-        else:
-            connection.close()
-
-    def _reuse(self, idle: deque[tuple[float, socket.socket]]) -> socket.socket | None:
-        while True:
-            try:
-                since, connection = idle.pop()
-            except IndexError:
-                return None
-            if time.monotonic() - since < IDLE_SECONDS and not was_closed(connection.fileno()):
-                return connection
-            connection.close()
+        if connection.fileno() >= 0:
+            self._idle.put(base, connection)
 
     def _create(self, base: str, timeout: float) -> socket.socket:
         connection = socket.create_connection(address := endpoint(base), timeout)

@@ -1,20 +1,20 @@
-"""Writes HTTP/1.1 requests and parses their responses, without I/O.
+"""Writes HTTP/1.1 requests, and reads their responses with httptools. It does no I/O.
 
 A general HTTP client needs about as much CPU time for a request as the rest of a push.
 """
 
 import re
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from urllib.parse import SplitResult, urlsplit
+
+from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from ._errors import ConfigurationError
 
 MAX_HEAD_BYTES = 64 * 1024
 _INVALID_PATH = re.compile(r"[^!-~]")
-_STATUS_LINE = re.compile(r"HTTP/1\.([01]) ([1-9][0-9][0-9])(?: |$)")
-_CHUNK_LINE = re.compile(r"([0-9a-fA-F]{1,15})[ \t]*(?:;|$)")
 
 
 @dataclass(slots=True)
@@ -50,90 +50,58 @@ def request_bytes(method: str, base: str, path: str, data: bytes | None, headers
     return f"{head}User-Agent: comb-worker\r\nAccept-Encoding: identity\r\n\r\n".encode() + (data or b"")
 
 
-def _malformed() -> OSError:
-    return OSError("the response is not valid HTTP; check the scheme and the port of the URL")
-
-
-def _more(buffer: bytearray) -> Generator[None, bytes, None]:
-    if not (data := (yield)):
-        raise ConnectionResetError("the server closed the connection")
-    buffer += data
-
-
-def _until(buffer: bytearray, separator: bytes) -> Generator[None, bytes, str]:
-    while (end := buffer.find(separator)) < 0:
-        if len(buffer) > MAX_HEAD_BYTES:
-            raise _malformed()
-        yield from _more(buffer)
-    text = buffer[:end].decode(errors="replace")
-    del buffer[: end + len(separator)]
-    return text
-
-
-def _exactly(buffer: bytearray, length: int) -> Generator[None, bytes, bytes]:
-    while len(buffer) < length:
-        yield from _more(buffer)
-    data = bytes(buffer[:length])
-    del buffer[:length]
-    return data
-
-
-def _chunks(buffer: bytearray) -> Generator[None, bytes, bytes]:
-    chunks = []
-    while True:
-        if not (line := _CHUNK_LINE.match((yield from _until(buffer, b"\r\n")))):
-            raise _malformed()
-        if not (length := int(line[1], 16)):
-            break
-        chunks.append((yield from _exactly(buffer, length)))
-        if (yield from _until(buffer, b"\r\n")):
-            raise _malformed()
-    while (yield from _until(buffer, b"\r\n")):  # trailers
-        pass
-    return b"".join(chunks)
-
-
-def _parse(method: str) -> Generator[None, bytes, Response]:
-    buffer, status = bytearray(), 100
-    while status < 200:
-        first, *lines = (yield from _until(buffer, b"\r\n\r\n")).split("\r\n")
-        if not (start := _STATUS_LINE.match(first)):
-            raise _malformed()
-        is_old, status = start[1] == "0", int(start[2])
-    headers: dict[str, list[str]] = {}
-    response = Response(status, headers)
-    for line in lines:
-        name, _, value = line.partition(":")
-        headers.setdefault(name.lower(), []).append(value.strip())
-    if status in (204, 304) or method.upper() == "HEAD":
-        pass
-    elif codings := headers.get("transfer-encoding"):
-        if ",".join(codings).lower() != "chunked":
-            raise _malformed()
-        response.body = yield from _chunks(buffer)
-    elif lengths := headers.get("content-length"):
-        if len(set(lengths)) > 1 or not (lengths[0].isdecimal() and len(lengths[0]) < 16):
-            raise _malformed()
-        response.body = yield from _exactly(buffer, int(lengths[0]))
-    else:
-        while data := (yield):
-            buffer += data
-        response.body = bytes(buffer)
-        return response
-    closes = is_old or "close" in ",".join(headers.get("connection", ())).lower()
-    response.keeps_alive = not (closes or buffer)
-    return response
-
-
 class ResponseReader:
+    """Reads one response. httptools calls the methods `on_*`.
+
+    httptools does not limit the size of headers, and knows neither the request's method nor the end of the connection.
+    """
+
     def __init__(self, method: str) -> None:
-        self._parser = _parse(method)
-        next(self._parser)
+        self._parser = HttpResponseParser(self)
+        self._is_head = method.upper() == "HEAD"
+        self._head_bytes = 0
+        self._current, self._body = Response(0, {}), list[bytes]()
+        self._final: Response | None = None
 
     def feed(self, data: bytes) -> Response | None:
         """Takes the next bytes, or none at the end of the connection. Raises OSError if no response can follow."""
         try:
-            return self._parser.send(data)
-        except StopIteration as end:
-            response: Response = end.value
-            return response
+            self._parser.feed_data(data)
+        except HttpParserCallbackError as error:  # a signal handler has raised, for example KeyboardInterrupt
+            raise error.__context__ or error from None
+        except (HttpParserError, HttpParserUpgrade):
+            if not self._final:
+                raise OSError("the response is not valid HTTP; check the scheme and the port of the URL") from None
+            self._final.keeps_alive = False
+        if not (data or self._current.headers.keys() & {"content-length", "transfer-encoding"}):
+            self.on_message_complete()  # this body ends with the connection
+        if self._final:
+            del self._parser  # it refers to this object, so the body would stay until a garbage collection
+        elif not data:
+            raise ConnectionResetError("the server closed the connection")
+        elif self._current.status < 200:
+            self._head_bytes += len(data)
+            if self._head_bytes > MAX_HEAD_BYTES:
+                raise OSError(f"the headers of the response exceed {MAX_HEAD_BYTES} bytes")
+        return self._final
+
+    def on_message_begin(self) -> None:
+        if self._current.status:  # the previous response was informational, or this one is surplus
+            self._current.keeps_alive = False
+            self._current = Response(0, {})
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._current.headers.setdefault(name.decode().lower(), []).append(value.decode(errors="replace").strip())
+
+    def on_headers_complete(self) -> None:
+        self._current.status = self._parser.get_status_code()
+        self._current.keeps_alive = self._parser.should_keep_alive() and not self._is_head
+        if self._is_head:
+            self.on_message_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._body.append(body)
+
+    def on_message_complete(self) -> None:
+        if self._current.status >= 200 and not self._final:
+            self._current.body, self._final = b"".join(self._body), self._current

@@ -2,11 +2,10 @@
 
 import asyncio
 import ssl
-import time
-from collections import deque
 
-from ._connections import IDLE_SECONDS, default_tls, was_closed
+from ._connections import default_tls
 from ._http import Response, ResponseReader, endpoint
+from ._idle import Idle
 
 
 class Link(asyncio.Protocol):
@@ -17,7 +16,6 @@ class Link(asyncio.Protocol):
     def __init__(self, links: set["Link"]) -> None:
         self._links = links
         self._request: tuple[ResponseReader, asyncio.Future[Response]] | None = None
-        self.idle_since = 0.0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self.transport = transport
@@ -25,7 +23,7 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not self._request or self._request[1].done():
-            self.fail(ConnectionResetError())
+            self.close()
             return
         reader, future = self._request
         try:
@@ -49,13 +47,13 @@ class Link(asyncio.Protocol):
             self._links.remove(self)
             self.transport.abort()
 
-    @property
-    def is_usable(self) -> bool:
-        """It asks the socket, because the event loop may not have run since the server closed it."""
-        if self not in self._links or self.transport.is_closing() or time.monotonic() > self.idle_since + IDLE_SECONDS:
-            return False
-        stream = self.transport.get_extra_info("socket")
-        return bool(stream) and not was_closed(stream.fileno())
+    def close(self) -> None:
+        self.fail(ConnectionResetError())
+
+    def fileno(self) -> int:
+        is_open = self in self._links and not self.transport.is_closing()
+        stream = self.transport.get_extra_info("socket") if is_open else None
+        return stream.fileno() if stream else -1
 
     async def exchange(self, method: str, request: bytes, timeout: float) -> Response:
         if self not in self._links:
@@ -77,15 +75,7 @@ class Pool:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
         self._links: set[Link] = set()
-        self._idle: dict[str, deque[Link]] = {}
-
-    def reuse(self, base: str) -> Link | None:
-        idle = self._idle.get(base)
-        while idle:
-            if (link := idle.pop()).is_usable:
-                return link
-            link.fail(ConnectionResetError())
-        return None
+        self.idle = Idle[Link]()
 
     async def connect(self, base: str, timeout: float) -> Link:
         (host, port), tls = endpoint(base), (self._tls or default_tls()) if base.startswith("https:") else None
@@ -96,18 +86,10 @@ class Pool:
 
     def release(self, base: str, link: Link, response: Response | None) -> None:
         # The daemon rejects an oversized body without reading it.
-        if not (response and response.keeps_alive and link in self._links) or link.transport.get_write_buffer_size():
-            link.fail(ConnectionResetError())
-            return
-        link.idle_since = time.monotonic()
-        (idle := self._idle.setdefault(base, deque())).append(link)
-        if idle[0].idle_since < link.idle_since - IDLE_SECONDS:
-            idle.popleft().fail(ConnectionResetError())
-
-    def close_idle(self) -> None:
-        for idle in self._idle.values():
-            while idle:
-                idle.pop().fail(ConnectionResetError())
+        if response and response.keeps_alive and link in self._links and not link.transport.get_write_buffer_size():
+            self.idle.put(base, link)
+        else:
+            link.close()
 
     async def close(self) -> None:
         for link in list(self._links):

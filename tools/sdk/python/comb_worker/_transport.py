@@ -583,7 +583,7 @@ class AsyncTransport(Transport):
     async def _exchange(self, method: str, nodes: Nodes, base: str, request: bytes, timeout: float) -> Response:
         pool, loop = await self._pool(), asyncio.get_running_loop()
         try:
-            link = pool.reuse(base) or await pool.connect(base, min(CONNECT_SECONDS, timeout))
+            link = pool.idle.take(base) or await pool.connect(base, min(CONNECT_SECONDS, timeout))
         except OSError as error:
             raise self._failure(nodes, base, error, is_unsent=True) from None
         response = None
@@ -592,7 +592,7 @@ class AsyncTransport(Transport):
                 response = await link.exchange(method, request, timeout)
                 return response
         except OSError as error:
-            pool.close_idle()  # they are probably dead too
+            pool.idle.close()  # they are probably dead too
             raise self._failure(nodes, base, error, is_unsent=False) from None
         finally:
             pool.release(base, link, response)
