@@ -72,7 +72,6 @@ class ResponseReader:
         except (HttpParserError, HttpParserUpgrade):
             if not self._final:
                 raise OSError("the response is not valid HTTP; check the scheme and the port of the URL") from None
-            self._final.keeps_alive = False
         if not (data or self._current.headers.keys() & {"content-length", "transfer-encoding"}):
             self.on_message_complete()  # this body ends with the connection
         if self._final:
