@@ -3,8 +3,12 @@
 import asyncio
 import contextvars
 import json
+import runpy
+import sys
 import uuid
 from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,11 +26,17 @@ from comb_worker import (
     _consumer,
     _pace,
     _runner,
+    _tracing,
 )
 from comb_worker.testing import Daemon, lose_response
 from doubles import Proxy
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from shop import Shop, until
 
+PAGE = Path(__file__).parents[3] / "docs" / "libraries" / "THROUGHPUT.md"
 Calls = list[str]
 
 
@@ -196,6 +206,17 @@ async def test_a_repeated_id_neither_repeats_nor_skips_a_message(shop: Shop) -> 
     assert (seen, letter["data"]) == (list(range(6)), 3)
 
 
+@pytest.mark.parametrize("kind", ["consume", "consume_batch"])
+async def test_a_pop_that_ends_with_a_repeated_id_is_completed(shop: Shop, kind: str) -> None:
+    worker, seen = Worker(shop.url), []
+    getattr(worker, kind)("q")(lambda given: seen.extend(given if isinstance(given, list) else [given]))
+    await configure(shop, dedupWindowSeconds=0)
+    for name in "aba":
+        await shop.client.push("q", name, transaction_id=name)
+    await drain(shop, worker)
+    assert [message.offset for message in seen] == [0, 1, 2]
+
+
 async def test_each_call_in_a_series_on_a_thread_has_its_own_context_and_outcome(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,6 +277,62 @@ async def test_any_other_failure_costs_only_its_message(shop: Shop, failure: str
     await configure(shop, retryLimit=0)
     assert await run_batches(shop, react, timeout=1) == ["abcde", *"abcde"]
     assert [row["data"] for row in (await shop.client.request("GET", "/api/v1/dlq"))["messages"]] == ["c"]
+
+
+async def test_the_changes_of_a_failed_list_do_not_reach_the_single_calls(shop: Shop) -> None:
+    worker, seen = Worker(shop.url), []
+
+    @worker.consume_batch("q")
+    async def handle(messages: list[Message]) -> None:
+        taken = [(each.data["items"].pop(), each.headers.pop("tenant")) for each in messages]
+        if len(messages) > 1:
+            raise ValueError("bad")
+        seen.extend(taken)
+
+    await configure(shop, retryLimit=0)
+    await shop.client.push_many(Push("q", {"items": [number]}, headers={"tenant": "t"}) for number in range(3))
+    await drain(shop, worker)
+    assert seen == [(0, "t"), (1, "t"), (2, "t")]
+
+
+async def test_the_span_of_a_list_links_to_the_traces_of_its_messages(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(_tracing, "_TRACER", provider.get_tracer("test"))
+    worker, current = Worker(shop.url), []
+
+    @worker.consume_batch("q", group="g")
+    async def handle(messages: list[Message]) -> None:
+        current.append(trace.get_current_span().get_span_context())
+        if len(messages) > 1:
+            raise ValueError("bad")
+
+    await shop.client.push_many(Push("q", n, headers={"traceparent": f"00-{n:032x}-{n:016x}-01"}) for n in (1, 2))
+    await drain(shop, worker)
+    whole, *singles = spans = exporter.get_finished_spans()
+    assert [(span.name, span.context) for span in spans] == [("process q", context) for context in current]
+    assert (whole.parent, [link.context.trace_id for link in whole.links]) == (None, [1, 2])
+    assert (whole.attributes["messaging.batch.message_count"], whole.attributes["error.type"]) == (2, "ValueError")
+    assert [span.parent.trace_id for span in singles] == [1, 2]
+
+
+async def test_the_example_of_the_manual_stores_each_valid_click_once(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def insert(messages: list[Message]) -> None:
+        stored.extend(each.data for each in messages)
+
+    monkeypatch.setitem(sys.modules, "database", SimpleNamespace(insert=insert))
+    monkeypatch.setenv("COMB_URL", shop.url)
+    (program := shop.directory / "clicks.py").write_text(PAGE.read_text().split("```")[1].removeprefix("python"))
+    example, stored = runpy.run_path(str(program)), []
+    first, last = ({"site": "a", "url": url} for url in ("/first", "/last"))
+    await example["ingest"](shop.client, [first, {"site": "a"}, last])
+    async with example["worker"].running():
+        await shop.drained(queue="clicks")
+    assert (stored, await shop.dead_letters()) == ([first, last], ["no url"])
 
 
 async def test_a_stuck_list_is_separated_by_the_next_worker(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,8 +1,10 @@
 """At-least-once consumption without a contract."""
 
+import marshal
 import time
 from collections.abc import Callable
 from contextvars import copy_context
+from dataclasses import replace
 from typing import Any
 
 from ._calls import CURRENT, Call, is_async, require_function
@@ -115,10 +117,18 @@ class BatchConsumer(Consumer):
         is_alone = lease.is_suspect or not lease.permitted_until or message.offset in failed
         messages = [message] if is_alone else batch.messages[batch.completed :]
         (handle := Call._of(message, self._timeout))._messages = messages
+        originals = b""
         try:
+            if len(messages) > 1:
+                # The handler may change what it gets again after a failure. This costs a fortieth of a deep copy.
+                # If it raises, as for an integer that was parsed as a Decimal, the messages run one at a time.
+                originals = marshal.dumps([(each.data, each.headers) for each in messages])
             await session.deliver(handle, self._handler, messages.copy())
         except Exception as error:
-            return self._assign(session, batch, messages, error)
+            if (runs_again := self._assign(session, batch, messages, error)) and originals:
+                for index, (data, headers) in enumerate(marshal.loads(originals), batch.completed):
+                    batch.messages[index] = replace(batch.messages[index], data=data, headers=headers)
+            return runs_again
         self._complete(batch, messages)
         return True
 
