@@ -50,15 +50,16 @@ export const callback = rule(
 
 /** Also rejects unknown names: a misspelt `graceSeconds` or `transactionId` could repeat an effect. */
 export function checkOptions<T extends object>(options: T, checks: Record<keyof T, Check>): void {
-  const known = Object.keys(checks);
-  if (!isObject(options)) throw new ConfigurationError(`pass the options as an object with ${known.join(", ")}`);
-  const unknown = Object.keys(options).find((key) => !known.includes(key));
-  if (unknown !== undefined) {
-    const similar = known.find((key) => key.toLowerCase().startsWith(unknown.toLowerCase().replaceAll("_", "")));
-    throw new ConfigurationError(`unknown option ${show(unknown)}; use ${similar ?? `one of ${known.join(", ")}`}`);
+  if (!isObject(options))
+    throw new ConfigurationError(`pass the options as an object with ${Object.keys(checks).join(", ")}`);
+  for (const name of Object.keys(options)) {
+    if (Object.hasOwn(checks, name)) continue;
+    const known = Object.keys(checks);
+    const similar = known.find((key) => key.toLowerCase().startsWith(name.toLowerCase().replaceAll("_", "")));
+    throw new ConfigurationError(`unknown option ${show(name)}; use ${similar ?? `one of ${known.join(", ")}`}`);
   }
-  for (const [key, check] of Object.entries<Check>(checks)) {
-    const expected = check(options[key]);
+  for (const key in checks) {
+    const expected = checks[key](options[key]);
     if (expected) throw new ConfigurationError(`${key} must be ${expected}`);
   }
 }

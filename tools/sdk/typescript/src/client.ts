@@ -15,7 +15,7 @@ import { Popper } from "./popper.js";
 import { type Encoded, Producer } from "./producer.js";
 import { shardOfId, shardsInUse } from "./shards.js";
 import { search } from "./spread.js";
-import { sending } from "./tracing.js";
+import { isTracing, sending } from "./tracing.js";
 import { Transport } from "./transport.js";
 
 const FAILURES = ["failed", "retry", "dlq"];
@@ -101,6 +101,26 @@ export const PUSH_CHECKS = {
   ...MESSAGE_CHECKS,
 };
 
+const CONTENT_CHECKS = { queue: PUSH_CHECKS.queue, data: PUSH_CHECKS.data };
+
+/** Makes a copy, because the caller may change its objects as soon as a push returns its promise. */
+function encoded(queue: string, data: unknown, options: Omit<Push, "queue" | "data">): Encoded {
+  const { partition = "Default", transactionId, delaySeconds, at } = options;
+  if (at && delaySeconds !== undefined) throw new ConfigurationError("delaySeconds and at are both set; pass only one");
+  const headers = withDoubt(options.headers);
+  return {
+    queue,
+    partition,
+    transactionId: transactionId ?? uuid7(),
+    hasGeneratedId: !transactionId,
+    data: stringify(data),
+    headers: headers && { ...headers },
+    delaySeconds,
+    at: at && new Date(at),
+    result: undefined,
+  };
+}
+
 /** A connection pool for a daemon, a cluster or a deployment of shards. Idle connections do not keep the process alive. */
 export class Client {
   /** @internal */
@@ -166,8 +186,8 @@ export class Client {
   async push(queue: string, data: unknown, pushOptions: PushOptions = {}): Promise<PushResult> {
     is.checkCount(arguments.length, 3, "push(queue, data, options)");
     checkOptions<PushOptions>(pushOptions, PUSH_OPTION_CHECKS);
-    const { signal, ...options } = pushOptions;
-    return (await this.pushMany([{ ...options, queue, data }], { signal }))[0]!;
+    checkOptions({ queue, data }, CONTENT_CHECKS);
+    return (await this.#send([encoded(queue, data, pushOptions)], pushOptions.signal))[0]!;
   }
 
   /**
@@ -180,23 +200,19 @@ export class Client {
     checkOptions(options, { signal: is.signal });
     const pushes = Array.from(messages, (push) => {
       checkOptions(push, PUSH_CHECKS);
-      const { queue, data, partition = "Default", transactionId = uuid7(), headers, delaySeconds, at } = push;
-      if (at && delaySeconds !== undefined)
-        throw new ConfigurationError("delaySeconds and at are both set; pass only one");
-      // A copy, because the caller may change its objects as soon as this function returns its promise.
-      const copies = { data: stringify(data), headers: { ...withDoubt(headers) }, at: at && new Date(at) };
-      return { queue, partition, transactionId, hasGeneratedId: !push.transactionId, delaySeconds, ...copies };
+      return encoded(push.queue, push.data, push);
     });
-    if (!pushes.length) return [];
-    return sending(
-      pushes,
-      () => this.url,
-      (context) => this.#store(pushes, context, options.signal),
-    );
+    return pushes.length ? this.#send(pushes, options.signal) : [];
+  }
+
+  #send(pushes: Encoded[], signal?: AbortSignal): Promise<PushResult[]> {
+    const store = (context?: MessageHeaders) => this.#store(pushes, context, signal);
+    return isTracing() ? sending(pushes, () => this.url, store) : store();
   }
 
   async #store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal): Promise<PushResult[]> {
-    const [immediate, delayed] = [pushes.filter((push) => !isDelayed(push)), pushes.filter(isDelayed)];
+    const delayed = pushes.filter(isDelayed);
+    const immediate = delayed.length ? pushes.filter((push) => !isDelayed(push)) : pushes;
     try {
       // The immediate messages go first, to keep their position among concurrent calls.
       if (immediate.length) await this.#producer.store(immediate, context, signal);

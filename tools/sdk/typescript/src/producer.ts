@@ -35,16 +35,23 @@ export type Encoded = Push & {
 };
 
 function encode(pushes: Encoded[], context?: MessageHeaders): string {
-  const items = pushes.map((push) => {
+  let [items, address] = ["", ""];
+  let previous: Encoded | undefined;
+  for (const push of pushes) {
     const { queue, partition, transactionId, data } = push;
-    const all = { ...push.headers, ...(hasContext(push) ? {} : context) };
-    const fields = JSON.stringify({
-      ...(isDelayed(push) ? pushOperation(push) : { queue, partition, transactionId }),
-      headers: Object.keys(all).length ? all : undefined,
-    });
-    return `${fields.slice(0, -1)},"${isDelayed(push) ? "data" : "payload"}":${data}}`;
-  });
-  return items.join();
+    const headers = context && !hasContext(push) ? { ...push.headers, ...context } : push.headers;
+    if (items) items += ",";
+    if (isDelayed(push)) {
+      items += `${JSON.stringify(pushOperation(push)).slice(0, -1)},"data":${data}`;
+    } else {
+      if (queue !== previous?.queue || partition !== previous.partition)
+        address = `{"queue":${JSON.stringify(queue)},"partition":${JSON.stringify(partition)},"transactionId":`;
+      previous = push;
+      items += `${address}${JSON.stringify(transactionId)},"payload":${data}`;
+    }
+    items += headers && Object.keys(headers).length ? `,"headers":${JSON.stringify(headers)}}` : "}";
+  }
+  return items;
 }
 
 /** Sends either delayed messages or immediate ones, because they have different routes. */
@@ -73,8 +80,9 @@ export class Producer {
    *
    * Each shard's part has its position when this returns its promise, which settles after all parts have ended.
    */
-  async store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal, original?: Entry): Promise<void> {
+  store(pushes: Encoded[], context?: MessageHeaders, signal?: AbortSignal, original?: Entry): Promise<void> {
     const { map } = this.transport.deployment;
+    if (!map) return this.#storePart(0, pushes, context, signal, original);
     const parts = new Map<number, Encoded[]>();
     for (const push of pushes) {
       if (push.hasGeneratedId) push.transactionId = taggedId(map, push);
@@ -82,8 +90,7 @@ export class Producer {
       if (!parts.get(shard)?.push(push)) parts.set(shard, [push]);
     }
     const storing = Array.from(parts, ([shard, part]) => this.#storePart(shard, part, context, signal, original));
-    await Promise.allSettled(storing);
-    await Promise.all(storing);
+    return Promise.allSettled(storing).then(async () => void (await Promise.all(storing)));
   }
 
   #destination(shard: number): Destination {

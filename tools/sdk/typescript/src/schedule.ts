@@ -40,10 +40,10 @@ export class Destination {
 /** The messages of one call of `push` or `pushMany` for one shard. */
 export interface Entry {
   readonly destination: Destination;
-  readonly pushes: { queue: string; partition: string; transactionId: string }[];
+  readonly pushes: { queue: string; partition: string; transactionId: string; hasGeneratedId: boolean }[];
   /** The queue of its first message. */
   readonly queue: string;
-  /** The queue, partition and transaction id of each message. */
+  /** The queue, partition and transaction id of each message whose id the caller has chosen. */
   readonly ids: string[];
   /** Its messages as JSON, separated by commas. */
   items: string;
@@ -111,21 +111,31 @@ export class Schedule {
    */
   add(destination: Destination, pushes: Entry["pushes"], items: string, resendUntil: number, original?: Entry): Entry {
     const { queue } = pushes[0]!;
-    const call = { destination, pushes, queue, items, resendUntil };
-    const entry: Entry = { ...call, ids: [], partitions: [], channel: undefined, isSent: false };
+    const entry: Entry = {
+      destination,
+      pushes,
+      queue,
+      items,
+      resendUntil,
+      ids: [],
+      partitions: [],
+      channel: undefined,
+      isSent: false,
+    };
     const alone: Partition = { key: "", entries: [], sent: 0 };
-    const joined = new Set<Partition>();
+    const joined = pushes.length > 1 ? new Set<Partition>() : undefined;
     for (const push of pushes) {
       // Messages that are routed by id have no order, so they need not wait for another shard.
       const shard = isRoutedById(destination.map, push) ? `\0${destination.shard}` : "";
       const key = `${push.queue}\0${push.partition}${shard}`;
-      entry.ids.push(`${key}\0${push.transactionId}`);
+      if (!push.hasGeneratedId) entry.ids.push(`${key}\0${push.transactionId}`);
       // The position of `original` says nothing about those of them that have already moved.
       let partition = original && shard ? alone : this.#partitions.get(key);
       if (!partition) this.#partitions.set(key, (partition = { key, entries: [], sent: 0 }));
-      if (joined.has(partition)) continue;
-      joined.add(partition);
-      partition.entries.splice(original ? partition.entries.indexOf(original) : Infinity, 0, entry);
+      if (joined?.has(partition)) continue;
+      joined?.add(partition);
+      if (original) partition.entries.splice(partition.entries.indexOf(original), 0, entry);
+      else partition.entries.push(entry);
       entry.partitions.push(partition);
     }
     return entry;
@@ -217,7 +227,7 @@ export class Schedule {
     let bytes = 0;
     for (const entry of candidates()) {
       bytes += Buffer.byteLength(entry.items);
-      if (request.messages && (bytes > MAX_BYTES || request.messages + entry.ids.length > this.maxMessages)) {
+      if (request.messages && (bytes > MAX_BYTES || request.messages + entry.pushes.length > this.maxMessages)) {
         channel.busyUntil = 0;
         break;
       }
@@ -225,7 +235,7 @@ export class Schedule {
       entry.isSent = true;
       for (const id of entry.ids) ids.add(id);
       request.entries.push(entry);
-      request.messages += entry.ids.length;
+      request.messages += entry.pushes.length;
       for (const partition of entry.partitions) {
         request.partitions.add(partition);
         const next = partition.entries[++partition.sent];
@@ -243,7 +253,7 @@ export class Schedule {
       let end = 0;
       for (const entry of entries) {
         entry.channel = undefined;
-        this.notify(entry, outcome.slice(end, (end += entry.ids.length)));
+        this.notify(entry, outcome.slice(end, (end += entry.pushes.length)));
       }
       for (const partition of partitions) partition.entries.splice(0, partition.sent);
     } else {

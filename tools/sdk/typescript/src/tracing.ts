@@ -13,6 +13,14 @@ const TRACEPARENT = /^(?!ff)([\da-f]{2})-([\da-f]{32})-([\da-f]{16})-([\da-f]{2}
 // Not awaited here, because CommonJS cannot require a module with a top-level await.
 const installed: Promise<Api | undefined> = import("@opentelemetry/api").catch(() => undefined);
 
+/** All 1.x versions of the API keep the registered SDK under this key. */
+const REGISTRY = Symbol.for("opentelemetry.js.api.1");
+
+/** Without an SDK, a span would record nothing and pass on no context, but would still cost time. */
+export function isTracing(): boolean {
+  return REGISTRY in globalThis;
+}
+
 // The API package has no W3C propagator, and the global one may use another format or add baggage.
 function extract(api: Api, headers: MessageHeaders = {}): OpenTelemetry.SpanContext | undefined {
   const [, version, traceId = "", spanId = "", flags = "", rest] =
