@@ -6,13 +6,15 @@ import { type Call } from "./options.js";
 import { checked, checkSuccess, isPending, settle } from "./returns.js";
 import { Interrupted, type Session } from "./session.js";
 import { Job, now, onAbort } from "./time.js";
-import { handling } from "./tracing.js";
+import { handling, isTracing } from "./tracing.js";
 import { type Watched } from "./watchdog.js";
 
 /** The time that a function has to react to its signal. */
 const UNWIND_SECONDS = 0.1;
 /** The same when a shutdown has timed out. */
 const LAST_UNWIND_SECONDS = 1;
+
+const RESOLVED = Promise.resolve();
 
 /** A function has exceeded its timeout and is still running. */
 export class Overdue extends Error {
@@ -26,6 +28,8 @@ export class Overdue extends Error {
 export class RunningCall<M extends Message | undefined = Message> implements Call<M> {
   readonly headers: MessageHeaders;
   attempt: number;
+  /** All messages of a consumer's call. */
+  list: Message[] | undefined;
   onProgress: (() => void) | undefined;
   onRecord: ((result: unknown) => void) | undefined;
   readonly #session: Session;
@@ -37,6 +41,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   #isAbandoned = false;
   /** Reading the controller's signal would create it, which most calls never need. */
   #isAborted = false;
+  #hasEnded = false;
 
   constructor(
     session: Session,
@@ -62,13 +67,16 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
   }
 
   get label(): string {
-    const { message } = this;
+    return this.#labelFor(this.message);
+  }
+
+  #labelFor(message: Message | undefined): string {
     return `the ${this.role}${message ? ` of ${show(message.queue)} for ${show(message.transactionId)}` : ""}`;
   }
 
   /** Describes a failure for the log. */
-  failure(error: unknown, sequel = ""): string {
-    return `${this.label} failed in attempt ${this.attempt}${sequel}: ${this.#session.run.traces.describe(error)}`;
+  failure(error: unknown, sequel = "", message: Message | undefined = this.message): string {
+    return `${this.#labelFor(message)} failed in attempt ${this.attempt}${sequel}: ${this.#session.run.traces.describe(error)}`;
   }
 
   readonly check = (): void => {
@@ -97,9 +105,14 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
     const { run, signal } = this.#session;
     const isBackground = signal === run.background.signal;
     const cancelled = isBackground ? signal : run.interruption;
+    if (cancelled.aborted) this.#abort(cancelled.reason as Error);
+    const watched = (this.#watched = run.watchdog.enter(this.#deadline));
+    const outcome = this.#outcome(work, watched);
+    // A function that does not wait has ended after this, and needs no timer and no listener.
+    await RESOLVED;
+    if (this.#hasEnded) return await outcome;
     const unlisten = onAbort(cancelled, (reason) => this.#abort(reason));
-    const watched = (this.#watched = run.watchdog.enter(this.remainingSeconds));
-    const job = new Job(() => this.#outcome(work, watched));
+    const job = new Job(() => outcome);
     const hasEnded = await job.ended.wait(this.remainingSeconds, cancelled).catch(() => false);
     unlisten();
     if (hasEnded) return job.result;
@@ -128,6 +141,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
       throwIfInterrupted();
       throw error;
     } finally {
+      this.#hasEnded = true;
       this.#session.run.watchdog.leave(watched);
     }
     if (this.role === "lookup") this.check();
@@ -160,6 +174,7 @@ export class RunningCall<M extends Message | undefined = Message> implements Cal
         throw error;
       });
     const intercept = span === "process" ? this.#session.run.intercept : undefined;
-    return handling(span, this.message, this.attempt, intercept ? () => intercept(this.message.queue, run) : run);
+    const call = intercept ? () => intercept(this.message.queue, run) : run;
+    return isTracing() ? handling(span, this.list ?? [this.message], this.attempt, call) : call();
   }
 }

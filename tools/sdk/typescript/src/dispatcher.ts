@@ -14,6 +14,7 @@ import { Batch, type Lease, UNCOUNTED_SECONDS } from "./lease.js";
 import { allSucceeded, type Message, parseMessages, STEPS_PATH } from "./messages.js";
 import type { Report, Step, StepResult } from "./messages.js";
 import { type Run } from "./session.js";
+import { PopSize } from "./sizing.js";
 import { RECOVERABLE, REJECTED_SECONDS, type Subscription } from "./subscription.js";
 import { Job, Latch, now, onAbort } from "./time.js";
 
@@ -21,13 +22,15 @@ import { Job, Latch, now, onAbort } from "./time.js";
 const MAX_PARTITIONS = 64;
 // A consumer's partitions are fetched ahead if they are expected to start within this time.
 const PREFETCH_SECONDS = 0.025;
-// A partition that has not started by then goes back to the queue.
+// A partition that has not started by then goes back to the queue, and so does the rest of an enlarged batch.
 const START_SECONDS = 1;
 // The longest time that acks and steps wait for others.
 const ACK_SECONDS = 0.05;
 // With several shards, a poll holds its capacity for this long, and any other request for STALL_SECONDS.
 const IDLE_SECONDS = 0.05;
 const STALL_SECONDS = 1;
+// The weight of a full pop. Messages count as a share of their pop, so a large one that hangs does not block small ones.
+const POP_WEIGHT = 2 ** 20;
 
 /** The work and the requests of one shard. */
 class Part {
@@ -73,6 +76,7 @@ function byNeed(a: Part, b: Pick<Part, "partitions" | "poppedAt">): number {
 interface Reservation {
   part: Part;
   partitions: number;
+  messages: number;
   /** The start of its request. */
   sent: number;
   deadline: number;
@@ -81,7 +85,7 @@ interface Reservation {
 interface Held {
   part: Part;
   batch: Batch;
-  messages: Message[];
+  weight: number;
   /** When it must leave the list that it is in. */
   deadline: number;
 }
@@ -119,11 +123,12 @@ export class Dispatcher {
   readonly #resuming: Latch[] = [];
   readonly #reservations = new Set<Reservation>();
   readonly #leases = new Set<Lease>();
+  readonly #size = new PopSize();
   /** The handlers that count towards `concurrency`. */
   #running = 0;
   // What is waiting, running or finished, plus the reservations.
   #partitions = 0;
-  #messages = 0;
+  #weight = 0;
   /** A moving average. */
   #batchSeconds = 2 * PREFETCH_SECONDS;
   #changed = new Latch();
@@ -184,7 +189,7 @@ export class Dispatcher {
       for (const lease of this.#leases) {
         lease.stopRenewal();
         lease.share = undefined;
-        for (const batch of lease.batches.keys()) run.foreground.logUnrecorded(batch.steps);
+        for (const batch of lease.batches) run.foreground.logUnrecorded(batch.steps);
       }
       for (const each of this.#parts.flatMap((part) => part.steps)) each.resolve(undefined);
     }
@@ -212,12 +217,13 @@ export class Dispatcher {
           this.#handle(held).finally(() => this.#running--),
         );
       } else if (time >= held.deadline || !this.run.intake.isOpen) {
-        // Several polls can deliver at once, which must not count towards `maxDeliveries`.
-        held.batch.handBack(held.messages[0]!, this.#isSpread ? UNCOUNTED_SECONDS : 0);
+        // The worker has taken too much, which must not count towards `maxDeliveries`.
+        held.batch.handBack(held.batch.messages[0]!, this.#isSpread || time >= held.deadline ? UNCOUNTED_SECONDS : 0);
         held.batch.hasEnded = true;
         held.part.finished.push({ ...held, deadline: time });
         held.part.hasReturned = true;
         this.#batchSeconds = START_SECONDS;
+        this.#size.reset();
       } else {
         return;
       }
@@ -225,17 +231,16 @@ export class Dispatcher {
   }
 
   /** A handler gives up its capacity while its shard does not respond, and continues when it has it back. */
-  async #waitFor<T>({ part, messages }: Held, request: Promise<T>): Promise<T> {
-    if (!this.#isSpread) return request;
+  async #waitFor<T>({ part, weight }: Held, request: Promise<T>): Promise<T> {
     const job = new Job(() => request);
     if (await job.ended.wait(STALL_SECONDS)) return job.result;
-    this.#hold(part, -1, -messages.length);
+    this.#hold(part, -1, -weight);
     this.#running--;
     part.stalled++;
     this.#changed.set();
     await job.ended.wait(Infinity);
     const turn = new Latch();
-    this.#hold(part, 1, messages.length);
+    this.#hold(part, 1, weight);
     this.#resuming.push(turn);
     this.#changed.set();
     await turn.wait(Infinity, this.run.foreground.signal);
@@ -244,19 +249,28 @@ export class Dispatcher {
   }
 
   async #handle(held: Held): Promise<void> {
-    const { part, batch, messages } = held;
+    const { part, batch } = held;
     const started = now();
-    batch.waitFor = (request) => this.#waitFor(held, request);
-    await part.subscription.handleAll(batch, messages);
+    if (this.#isSpread) batch.waitFor = (request) => this.#waitFor(held, request);
+    if (batch.messages.length > part.subscription.batchSize) batch.returnAt = started + START_SECONDS;
+    await part.subscription.handleAll(batch);
     batch.hasEnded = true;
-    this.#batchSeconds += (Math.min(now() - started, START_SECONDS) - this.#batchSeconds) / 8;
-    part.finished.push({ ...held, deadline: now() + ACK_SECONDS });
+    const ended = now();
+    this.#batchSeconds += (Math.min(ended - started, START_SECONDS) - this.#batchSeconds) / 8;
+    this.#size.record(batch.completed, ended - started, Math.min(batch.lease.width, part.subscription.concurrency));
+    part.finished.push({ part, batch, weight: held.weight, deadline: ended + ACK_SECONDS });
   }
 
-  #hold(part: Part, partitions: number, messages: number): void {
+  /** The messages of the next pop. If a lease cannot be shared, a larger one would put more messages at risk. */
+  #batchSize({ subscription }: Part): number {
+    const adapts = subscription.options.batch === undefined && subscription.sharesLeases();
+    return adapts ? this.#size.value : subscription.batchSize;
+  }
+
+  #hold(part: Part, partitions: number, weight: number): void {
     part.partitions += partitions;
     this.#partitions += partitions;
-    this.#messages += messages;
+    this.#weight += weight;
   }
 
   #count({ subscription }: Part, started: number, ended: number): void {
@@ -285,10 +299,11 @@ export class Dispatcher {
     for (const each of shared) each.resolve(response?.results.splice(0, each.steps.length));
   }
 
-  /** The partitions that a pop may take, if its request reports so many partitions and messages. */
-  #capacity(part: Part, time: number, partitions = 0, messages = 0): number {
-    const { concurrency, batchSize, reserve } = part.subscription;
-    const isFull = this.#messages - messages + batchSize > concurrency * batchSize;
+  /** The partitions that a pop may take, if its request reports so many partitions with this weight. */
+  #capacity(part: Part, time: number, partitions = 0, weight = 0): number {
+    const { concurrency, reserve } = part.subscription;
+    const batchSize = this.#batchSize(part);
+    const isFull = this.#weight - weight + POP_WEIGHT > concurrency * POP_WEIGHT;
     if (isFull || !part.mayPop(time) || this.run.isStopping) return 0;
     // A crash costs every leased effect a failure, so none is fetched ahead.
     const target = concurrency * (reserve ? 1 : 1 + Math.floor(PREFETCH_SECONDS / this.#batchSeconds));
@@ -298,25 +313,27 @@ export class Dispatcher {
   #sendReports(part: Part, time: number): void {
     const { subscription, finished, active } = part;
     while (finished[0]) {
-      let [count, messages, isFull] = [0, 0, false];
+      const batchSize = this.#batchSize(part);
+      let [count, messages, weight, isFull] = [0, 0, 0, false];
       while (!isFull && count < finished.length) {
         const held = finished[count++]!;
-        messages += held.messages.length;
+        messages += held.batch.messages.length;
+        weight += held.weight;
         // The daemon takes several failures in one request for a failed batch, and would allow extra retries.
         const hasFailed = held.batch.acks.at(-1)?.status === "failed";
-        isFull = hasFailed || messages >= subscription.batchSize || count === part.maxPartitions;
+        isFull = hasFailed || messages >= batchSize || count === part.maxPartitions;
       }
       // Its acks may have been sent already, and a pop without acks would be a long poll.
       const { acks, steps } = finished[0].batch;
       const mayPop = (acks.length || steps.length) && this.run.intake.isOpen && !subscription.breaker?.isOpen;
       const remaining = { partitions: part.partitions - count, poppedAt: part.poppedAt };
       const yields = this.#parts.some((other) => other !== part && other.mayPoll(time) && byNeed(other, remaining) < 0);
-      const partitions = mayPop && !yields ? this.#capacity(part, time, count, messages) : 0;
+      const partitions = mayPop && !yields ? this.#capacity(part, time, count, weight) : 0;
       // The result of an effect never waits for another handler, which may kill the process.
       const awaitsHandlers = !yields && (this.#waiting.length || (active.handlers && !partitions));
       const mayGrow = active.reports || (awaitsHandlers && !subscription.reserve);
       if (mayGrow && !isFull && time < finished[0].deadline) return;
-      this.#hold(part, -count, -messages);
+      this.#hold(part, -count, -weight);
       this.#spawn(part, "reports", this.#report(part, finished.splice(0, count), partitions));
     }
   }
@@ -326,13 +343,13 @@ export class Dispatcher {
     const { session } = subscription;
     const steps = finished.flatMap(({ batch }) => batch.steps);
     const acks = finished.map(({ batch }) => batch.acks);
-    const path = `${subscription.popPath}&partitions=${partitions || 1}`;
     const body = { steps, acknowledgments: acks.flat(), pop: partitions > 0 };
     const isShared = subscription.reserve && finished.length > 1;
     const reservation = this.#reserve(part, partitions, STALL_SECONDS);
+    const path = `${subscription.popPath}&batch=${reservation.messages}&partitions=${partitions || 1}`;
     const limits = { ...session.target, retryFor: isShared ? 0 : Infinity, grows: true, signal: session.signal };
     const sending = partitions
-      ? this.run.intake.pop<Report>(path, body, subscription.source.shard, limits)
+      ? this.run.intake.pop(path, body, subscription.source.shard, limits)
       : session.request<Report>("POST", path, body, limits);
     const report = await sending.catch((error: unknown): Report | null => {
       if (isShared || (partitions && hasCode(error, ...RECOVERABLE))) return null;
@@ -366,14 +383,14 @@ export class Dispatcher {
     const { subscription } = part;
     const { session } = subscription;
     if (!isAccepted) await session.sleep(REJECTED_SECONDS);
-    for (const { batch, messages } of finished) {
-      const { lease } = batch;
+    for (const { batch } of finished) {
+      const { lease, messages } = batch;
       for (const message of messages) {
         if (released.has(message.partitionId)) continue;
         released.add(message.partitionId);
         lease.needsRelease = true;
         // A message from the review queue has the name of its original partition, which may be running.
-        const running = [...lease.batches.values()].flat().map(({ partition }) => partition);
+        const running = [...lease.batches].flatMap((each) => each.messages).map(({ partition }) => partition);
         if (running.length && !running.includes(message.partition)) await subscription.release?.(message);
       }
     }
@@ -401,14 +418,12 @@ export class Dispatcher {
     const { source } = part.subscription;
     const reservation = this.#reserve(part, partitions, part.hasReturned ? STALL_SECONDS : IDLE_SECONDS);
     part.hasReturned = false;
-    const path = `${await part.subscription.waitToPop()}&partitions=${partitions}`;
-    const polling = this.run.intake
-      .poll<Report>(path, source.shard, source.background.target)
-      .catch(async (error: unknown) => {
-        const delay = await part.subscription.recover(error);
-        part.popAfter = now() + delay;
-        return null;
-      });
+    const path = `${await part.subscription.waitToPop()}&batch=${reservation.messages}&partitions=${partitions}`;
+    const polling = this.run.intake.poll(path, source.shard, source.background.target).catch(async (error: unknown) => {
+      const delay = await part.subscription.recover(error);
+      part.popAfter = now() + delay;
+      return null;
+    });
     const report = await polling.catch((error: unknown) => {
       if (!(error instanceof Rerouted)) throw error;
       part.isRetired = true;
@@ -419,17 +434,17 @@ export class Dispatcher {
   }
 
   #reserve(part: Part, partitions: number, seconds: number): Reservation {
-    const reservation = { part, partitions, sent: now(), deadline: now() + seconds };
+    const reservation = { part, partitions, messages: this.#batchSize(part), sent: now(), deadline: now() + seconds };
     if (!partitions) return reservation;
     part.poppedAt = now();
     this.#reservations.add(reservation);
-    this.#hold(part, partitions, part.subscription.batchSize);
+    this.#hold(part, partitions, POP_WEIGHT);
     return reservation;
   }
 
   #unreserve(reservation: Reservation): void {
     const { part, partitions } = reservation;
-    if (this.#reservations.delete(reservation)) this.#hold(part, -partitions, -part.subscription.batchSize);
+    if (this.#reservations.delete(reservation)) this.#hold(part, -partitions, -POP_WEIGHT);
   }
 
   #receive(report: Report | null, reservation: Reservation): void {
@@ -443,12 +458,16 @@ export class Dispatcher {
       const lease = subscription.keepLease(popped[0].leaseId, report, reservation.sent);
       // An attempt that waits for the rate limit delays its whole request.
       if (!report.limited) lease.share = (steps) => this.#share(part, steps);
+      // The message that has crashed a worker may come later. In a small batch, its next crash isolates it.
+      if (lease.suspicion) this.#size.reset(lease.terms.seconds);
+      const deadline = now() + START_SECONDS;
       for (const messages of divide(popped)) {
-        const batch = new Batch(lease, messages);
-        this.#waiting.push({ part, batch, messages, deadline: now() + START_SECONDS });
+        const weight = Math.floor((messages.length * POP_WEIGHT) / reservation.messages);
+        this.#waiting.push({ part, batch: new Batch(lease, messages), weight, deadline });
+        this.#hold(part, 1, weight);
       }
+      lease.width = lease.batches.size;
       this.#leases.add(lease);
-      this.#hold(part, lease.batches.size, popped.length);
       this.#count(part, lease.batches.size, 0);
     }
     part.popAfter = Math.max(part.popAfter, now() + subscription.checkReport(report));

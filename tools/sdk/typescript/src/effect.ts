@@ -93,12 +93,16 @@ export class Effect extends Subscription<EffectOptions> {
     return { shard: this.source.shard, partition };
   }
 
-  protected handle(batch: Batch, message: Delivery): Promise<boolean> {
-    return this.#handle(batch, message).catch((error: unknown) => {
+  protected async handle(batch: Batch, message: Delivery): Promise<boolean> {
+    try {
+      const isComplete = await this.#handle(batch, message);
+      if (isComplete) batch.complete();
+      return isComplete;
+    } catch (error) {
       // The daemon was restored after the pop.
       if (hasCode(error, "no_such_operation")) return retry(batch, message, CONTENTION_SECONDS);
       throw error;
-    });
+    }
   }
 
   async #handle(batch: Batch, message: Delivery): Promise<boolean> {

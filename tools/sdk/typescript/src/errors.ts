@@ -1,7 +1,7 @@
 /** Errors that the library throws, and errors with which a handler reports an outcome. */
 
 import type { Directions } from "./deployment.js";
-import type { PushResult } from "./messages.js";
+import type { Message, PushResult } from "./messages.js";
 
 export const MAX_SECONDS = 7 * 24 * 3600;
 
@@ -122,6 +122,22 @@ export class DeadLetter extends Failure {
 
   constructor(reason: string) {
     super(String(reason), { permanent: true }, ["permanent"]);
+  }
+}
+
+/**
+ * Thrown by a batch handler to name the first message that failed. The earlier ones are complete.
+ *
+ * `error` counts as if a handler of that message alone had thrown it, so it can be a `Retry` or a `DeadLetter`. The later
+ * messages are delivered again without using a retry.
+ */
+export class MessageFailed extends Error {
+  override name = "MessageFailed";
+  readonly messageId: string;
+
+  constructor(message: Message, error: unknown) {
+    super("a message has failed", { cause: error });
+    this.messageId = message?.id;
   }
 }
 

@@ -6,6 +6,7 @@ export {
   CombError,
   ConfigurationError,
   DeadLetter,
+  MessageFailed,
   NoEffect,
   Rejected,
   Retry,
@@ -23,6 +24,6 @@ export type {
   PushResult,
   ResultId,
 } from "./messages.js";
-export type { Call, ConsumerOptions, EffectOptions } from "./options.js";
+export type { BatchConsumerOptions, Call, ConsumerOptions, EffectOptions } from "./options.js";
 export type { ScheduleOptions } from "./recurring.js";
 export { type RunOptions, Worker, type WorkerOptions } from "./worker.js";

@@ -6,6 +6,7 @@
  */
 
 import { randomUUID } from "node:crypto";
+import type { Report } from "./messages.js";
 import { now, onAbort, sharedController, sleep } from "./time.js";
 import type { Limits, Target, Transport } from "./transport.js";
 
@@ -58,8 +59,8 @@ export class Intake {
   }
 
   /** Sends a pop. Each try has an id, so that the messages of a lost response can be returned. */
-  async pop<T>(path: string, body: unknown, shard: number, limits: Limits): Promise<T> {
-    let id = "";
+  async pop(path: string, body: unknown, shard: number, limits: Limits): Promise<Report> {
+    let [id, text] = ["", ""];
     const parameters = () => {
       this.#polls.delete(id);
       id = randomUUID();
@@ -68,18 +69,21 @@ export class Intake {
     };
     const onDoubt = () => void (id && this.#giveBack(id, shard));
     try {
-      return await this.transport.request<T>("POST", path, body, { ...limits, parameters, onDoubt });
+      const hooks = { parameters, onDoubt, onText: (received: string) => (text = received) };
+      const report = await this.transport.request<Report>("POST", path, body, Object.assign(hooks, limits));
+      report.text = text;
+      return report;
     } finally {
       if (!limits.signal?.aborted) this.#polls.delete(id);
     }
   }
 
   /** Waits for messages. Returns null if it is interrupted. */
-  async poll<T>(path: string, shard: number, target: Target): Promise<T | null> {
+  async poll(path: string, shard: number, target: Target): Promise<Report | null> {
     while (!this.isOpen) await sleep(0.02, this.stopping);
     const { signal } = this.#closed;
     const limits = { ...target, retryFor: Infinity, wait: POLL_SECONDS, timeout: POLL_MARGIN_SECONDS, signal };
-    return this.pop<T>(path, {}, shard, limits).catch((error: unknown) => {
+    return this.pop(path, {}, shard, limits).catch((error: unknown) => {
       if (signal.aborted) return null;
       throw error;
     });

@@ -114,19 +114,21 @@ export interface Report {
   alone?: boolean;
   expired?: boolean;
   limited?: boolean;
+  /** The JSON of this response, which `Intake.pop` adds. */
+  text?: string;
 }
 
 export function parseMessages(pop: Pop | undefined, queue: string): Message[] {
-  // In Node 20, a literal that begins with a spread and then adds fields is slow to create and to read.
-  return (pop?.messages ?? []).map(({ consumerGroup, headers, originalTransactionId, ...rest }) =>
-    Object.assign(rest, {
-      transactionId: originalTransactionId ?? rest.transactionId,
-      ackId: rest.transactionId,
-      queue,
-      group: consumerGroup,
-      headers: headers ?? {},
-    }),
-  );
+  // A copy of each message would cost as much as parsing it.
+  return (pop?.messages ?? []).map((delivered) => {
+    const message: { -readonly [Key in keyof Message]?: Message[Key] } = delivered;
+    message.ackId = delivered.transactionId;
+    message.transactionId = delivered.originalTransactionId ?? delivered.transactionId;
+    message.queue = queue;
+    message.group = delivered.consumerGroup;
+    message.headers ??= {};
+    return message as Message;
+  });
 }
 
 export function query(parameters: Record<string, string | number | boolean | undefined>): string {

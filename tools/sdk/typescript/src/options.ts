@@ -5,6 +5,7 @@ import * as is from "./checks.js";
 import { type Json } from "./json.js";
 import type { Message, MessageHeaders, ResultId } from "./messages.js";
 
+export const DEFAULT_BATCH = 10;
 export const DEFAULT_LEASE_SECONDS = 30;
 export const DEFAULT_CONSUMER_SECONDS = 3600;
 export const DEFAULT_EFFECT_SECONDS = 30;
@@ -40,7 +41,7 @@ export interface SubscriptionOptions<T = unknown> {
   start?: "all" | "new";
   /** Partitions processed at the same time. Default: 8. */
   concurrency?: number;
-  /** Maximum messages per pop. Default: 10. */
+  /** Maximum messages per pop. Default: 10, and up to 200 while the handler is fast. */
   batch?: number;
   /** The time until the messages of a crashed worker are released. Default: 30. */
   leaseSeconds?: number;
@@ -51,6 +52,15 @@ export interface SubscriptionOptions<T = unknown> {
 export interface ConsumerOptions<T = unknown> extends SubscriptionOptions<T> {
   /** Receives each message at least once. An error fails the message; see also `Retry` and `DeadLetter`. */
   handler: (message: Message<T>, call: Call) => unknown;
+}
+
+export interface BatchConsumerOptions<T = unknown> extends SubscriptionOptions<T> {
+  /**
+   * Receives one or more consecutive messages of one partition. `call.message` is the first.
+   *
+   * Throw `MessageFailed` to name the one that failed. After any other error, they are passed again one at a time.
+   */
+  handler: (messages: Message<T>[], call: Call) => unknown;
 }
 
 export interface EffectOptions<T = unknown> extends SubscriptionOptions<T> {

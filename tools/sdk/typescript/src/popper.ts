@@ -19,13 +19,7 @@ const MAX_GROUPS = 4096;
 /** The start of a group, and the shards that have it. */
 type Group = { path: string; start: string; shards: Set<number> };
 
-export function popQuery({
-  group = "",
-  batch = 1,
-  waitSeconds,
-  leaseSeconds = 0,
-  reserve = false,
-}: PopOptions): string {
+export function popQuery({ group = "", batch, waitSeconds, leaseSeconds = 0, reserve = false }: PopOptions): string {
   const wait = waitSeconds ? { wait: true, timeout: Math.ceil(waitSeconds * 1000) } : {};
   return query({ consumerGroup: group, batch, leaseSeconds, reserve, ...wait });
 }
@@ -75,7 +69,7 @@ export class Popper {
     const due = now() + (options.waitSeconds ?? 0);
     if (group && !group.shards.has(shard)) await transport.request("POST", group.path, { start: group.start }, limits);
     group?.shards.add(shard);
-    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery(options)}&subscriptionMode=all`;
+    const path = `/api/v1/pop/queue/${segment(queue)}?${popQuery({ ...options, batch: options.batch ?? 1 })}&subscriptionMode=all`;
     const messages = parseMessages(await transport.request<Pop>("GET", path, null, limits), queue);
     this.#latency.set(shard, messages.length && Math.max(0, now() - due));
     return messages;

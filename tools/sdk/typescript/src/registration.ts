@@ -3,14 +3,22 @@
 import { ConfigurationError, Rejected } from "./errors.js";
 import { type Json } from "./json.js";
 import { DEFAULT_GROUP } from "./messages.js";
-import { type ConsumerOptions, DEFAULT_EFFECT_SECONDS, DEFAULT_LEASE_SECONDS, type EffectOptions } from "./options.js";
+import {
+  type BatchConsumerOptions,
+  type ConsumerOptions,
+  DEFAULT_EFFECT_SECONDS,
+  DEFAULT_LEASE_SECONDS,
+  type EffectOptions,
+} from "./options.js";
 import { type Recurring } from "./recurring.js";
 import { type Session } from "./session.js";
 import { agreeOnStart, registerPath } from "./spread.js";
 import { type Agreement } from "./terms.js";
 
 export type Registration = { queue: string; schedule?: Recurring } & (
-  { kind: "consumer"; options: ConsumerOptions } | { kind: "effect"; options: EffectOptions }
+  | { kind: "consumer"; options: ConsumerOptions }
+  | { kind: "batch"; options: BatchConsumerOptions }
+  | { kind: "effect"; options: EffectOptions }
 );
 
 export interface Registered {

@@ -4,11 +4,11 @@ import { setImmediate } from "node:timers/promises";
 import { segment } from "./checks.js";
 import { ConfigurationError, type Failure, hasCode, isTransient, Rejected } from "./errors.js";
 import { BRIEF_SECONDS, DRAIN_SECONDS, POLL_SECONDS } from "./intake.js";
-import { type Json } from "./json.js";
+import { type Json, parse } from "./json.js";
 import { Batch, Lease, UNCOUNTED_SECONDS } from "./lease.js";
 import { show, typeOf } from "./log.js";
 import { ackItem, allSucceeded, type Message, parseMessages, query, type Report } from "./messages.js";
-import { DEFAULT_LEASE_SECONDS, type SubscriptionOptions } from "./options.js";
+import { DEFAULT_BATCH, DEFAULT_LEASE_SECONDS, type SubscriptionOptions } from "./options.js";
 import { popQuery } from "./popper.js";
 import type { Registered, Registrar } from "./registration.js";
 import { RATE_LIMIT_SECONDS, trySeconds } from "./renewal/protocol.js";
@@ -20,6 +20,8 @@ const PERMIT_SECONDS = 0.25;
 // The delay after a rejected ack, because the same batch may be rejected again.
 export const REJECTED_SECONDS = 0.1;
 const DELETED_SECONDS = 5;
+// Handlers that never wait let signals and responses in after this time.
+const YIELD_SECONDS = 0.002;
 const PREVIEW_PATH = "/api/v1/configure/preview";
 /** The daemon's limit on expired leases if `maxDeliveries` is not set. */
 const DEFAULT_DELIVERIES = 20;
@@ -50,6 +52,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   readonly session: Session;
   protected readonly run: Run;
   readonly concurrency: number;
+  /** The messages per pop, unless the size adapts and has grown. */
   readonly batchSize: number;
   readonly #lease: number;
   readonly #path: string;
@@ -63,8 +66,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     readonly reserve: boolean,
     lookup?: false,
   ) {
-    const { group, batch = 10, concurrency = 8, leaseSeconds = DEFAULT_LEASE_SECONDS } = options;
-    const pop = popQuery({ group, batch, leaseSeconds, reserve, waitSeconds: POLL_SECONDS });
+    const { group, batch = DEFAULT_BATCH, concurrency = 8, leaseSeconds = DEFAULT_LEASE_SECONDS } = options;
+    const pop = popQuery({ group, leaseSeconds, reserve, waitSeconds: POLL_SECONDS });
     const acks = { retryPerMessage: !reserve, acceptExpired: !reserve, longRetries: true };
     const { queue, shard, background } = source;
     this.queue = queue;
@@ -80,7 +83,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     return `${this.#path}&registration=${this.source.registered.registration}`;
   }
 
-  /** Processes a message and adds its outcome to the batch. Returns whether the next message may follow. */
+  /** Processes the batch's next message, or several, and adds the outcomes to it. Returns whether more may follow. */
   protected abstract handle(batch: Batch, message: Message): Promise<boolean>;
   /** Runs when the daemon has responded to the report of a batch. */
   abstract reported(batch: Batch, isAccepted: boolean): void;
@@ -136,7 +139,7 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   /** Whether the group's pause and rate limit allow a call that records no attempt. */
   protected async mayStart(batch: Batch): Promise<boolean> {
     const { lease } = batch;
-    if (now() < lease.permittedUntil) return true;
+    if (lease.isPermitted) return true;
     let permit: { granted: boolean; limited?: boolean } = { granted: true };
     try {
       const session = this.session.until(this.run.background.signal);
@@ -200,7 +203,8 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   /** A partition that is still running under a lost lease can be delivered again, and must wait for that. */
-  async handleAll(batch: Batch, messages: Message[]): Promise<void> {
+  async handleAll(batch: Batch): Promise<void> {
+    const { messages } = batch;
     const [partitions, ended] = [new Set(messages.map(({ partitionId }) => partitionId)), new Latch()];
     const earlier = [...partitions].flatMap((id) => this.#running.get(id) ?? []);
     // An effect does not wait, because the expiry of this lease would count against a message that has not started.
@@ -208,38 +212,37 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     for (const id of partitions) this.#running.set(id, ended);
     try {
       for (const each of earlier) await each.wait(Infinity, this.run.background.signal).catch(() => {});
-      await this.#handleBatch(batch, messages);
+      await this.#handleBatch(batch);
     } finally {
       for (const id of partitions) if (this.#running.get(id) === ended) this.#running.delete(id);
       ended.set();
     }
   }
 
-  async #handleBatch(batch: Batch, messages: Message[]): Promise<void> {
+  async #handleBatch(batch: Batch): Promise<void> {
     const { intake } = this.run;
-    const first = messages[0]!;
+    const first = batch.messages[0]!;
     const isSeparated = batch.lease.suspicion === "expired" ? now() >= intake.parallelUntil : batch.lease.suspicion;
-    if (!isSeparated || !intake.isOpen) return this.#handleEach(batch, messages, () => intake.isOpen);
+    if (!isSeparated || !intake.isOpen) return this.#handleEach(batch, () => intake.isOpen);
     if (!intake.takesSuspect) return batch.handBack(first, 1);
     this.session.log.warn(
       `running ${show(first.transactionId)} of ${show(this.queue)} alone, because its lease has expired`,
     );
-    return intake.whileClosed(() => this.#handleSuspect(batch, messages));
+    return intake.whileClosed(() => this.#handleSuspect(batch));
   }
 
-  async #handleSuspect(batch: Batch, messages: Message[]): Promise<void> {
-    const [{ intake }, first, isBrief] = [this.run, messages[0]!, batch.lease.suspicion === "expired"];
-    if (!isBrief && !this.reserve && (await this.#isNearLimit(first)))
-      return this.#handleInEmptyWorker(batch, messages);
+  async #handleSuspect(batch: Batch): Promise<void> {
+    const [{ intake }, first, isBrief] = [this.run, batch.messages[0]!, batch.lease.suspicion === "expired"];
+    if (!isBrief && !this.reserve && (await this.#isNearLimit(first))) return this.#handleInEmptyWorker(batch);
     const seconds = isBrief ? BRIEF_SECONDS : this.reserve ? DRAIN_SECONDS : intake.separation(first.deliveryAttempt);
     await intake.drain(Number(this.reserve), seconds);
     const endHeadStart = () => {
       intake.reopen(this.#lease);
-      if (isBrief && !batch.hasFinishedOne) intake.parallelUntil = now() + this.#lease;
+      if (isBrief && !batch.completed) intake.parallelUntil = now() + this.#lease;
     };
     // Each crash costs an effect a failure, and its timeout limits the wait.
     const timer = this.reserve && !isBrief ? undefined : setTimeout(endHeadStart, seconds * 1000);
-    await this.#handleEach(batch, messages, () => !this.run.isStopping).finally(() => clearTimeout(timer));
+    await this.#handleEach(batch, () => !this.run.isStopping).finally(() => clearTimeout(timer));
   }
 
   /** Whether this may be its last delivery. `deliveryAttempt` omits one that it shared with earlier messages. */
@@ -256,20 +259,21 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
   }
 
   /** Any other handler may kill the process, so the batch is not leased while one runs. */
-  async #handleInEmptyWorker(batch: Batch, messages: Message[]): Promise<void> {
+  async #handleInEmptyWorker(batch: Batch): Promise<void> {
     if (this.run.intake.held > 1) {
-      batch.handBack(messages[0]!);
+      const first = batch.messages[0]!;
+      batch.handBack(first);
       batch.lease.stopRenewal();
       await this.#sendAcks(batch);
       if (!(await this.run.intake.empty())) return;
-      const [path, sent] = [this.#partitionPath(messages[0]!.partition), now()];
+      const [path, sent] = [`${this.#partitionPath(first.partition)}&batch=${this.batchSize}`, now()];
       const report = await this.session.request<Report>("POST", path, {}, { wait: BRIEF_SECONDS });
-      messages = parseMessages(report.pop, this.queue);
+      const messages = parseMessages(report.pop, this.queue);
       if (!messages[0]) return;
       batch = new Batch(this.keepLease(messages[0].leaseId, report, sent), messages);
     }
     try {
-      await this.#handleEach(batch, messages, () => !this.run.isStopping);
+      await this.#handleEach(batch, () => !this.run.isStopping);
       await this.#sendAcks(batch);
     } finally {
       batch.lease.stopRenewal();
@@ -280,13 +284,20 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
     const report = await this.session.request<Report>("POST", this.path, { acknowledgments: batch.acks, pop: false });
     this.reported(batch, allSucceeded(report.acks));
     batch.acks = [];
-    batch.done.clear();
     batch.forget();
     this.checkReport(report);
   }
 
-  async #handleEach(batch: Batch, messages: Message[], mayContinue: () => boolean): Promise<void> {
-    for (const message of messages) {
+  async #handleEach(batch: Batch, mayContinue: () => boolean): Promise<void> {
+    // A consumer starts in its own turn of the event loop, so that no other handler can block before a result is passed on.
+    let yieldAt = this.reserve ? now() + YIELD_SECONDS : 0;
+    for (let message; (message = batch.messages[batch.completed]);) {
+      const time = now();
+      if (time >= batch.returnAt && batch.completed) return batch.handBack(message, UNCOUNTED_SECONDS);
+      if (time >= yieldAt) {
+        await setImmediate();
+        yieldAt = now() + YIELD_SECONDS;
+      }
       if (batch.lease.suspicion && batch.acks.length && !this.reserve) {
         // The next message may kill the process again, which must not repeat the finished ones.
         await this.#sendAcks(batch);
@@ -295,27 +306,29 @@ export abstract class Subscription<Options extends SubscriptionOptions = Subscri
       if (!mayContinue()) return batch.handBack(message);
       try {
         if (!(await this.handle(batch, message))) return;
-        batch.hasFinishedOne = true;
       } catch (error) {
         if (error instanceof SimulatedCrash) {
           // Without a contract, only an ack can end the lease.
-          [batch.acks, batch.steps, batch.crashed] = [this.reserve ? [] : [ackItem(messages[0]!, "retry")], [], true];
+          [batch.acks, batch.steps, batch.crashed] = [
+            this.reserve ? [] : [ackItem(batch.messages[0]!, "retry")],
+            [],
+            true,
+          ];
         } else if (!(error instanceof Interrupted)) throw error;
         else if (error.isRunning) batch.isAbandoned = true;
         else batch.handBack(message, UNCOUNTED_SECONDS);
         return;
       }
-      batch.finish("ack", ackItem(message, "completed"));
-      await setImmediate(); // lets signals and other partitions in between handlers that never wait
     }
   }
 
   /** Starts to renew the lease of a pop that was first sent at the time `sent`. */
-  keepLease(id: string, { alone, expired, limited }: Report, sent: number): Lease {
+  keepLease(id: string, { alone, expired, limited, text }: Report, sent: number): Lease {
     const { run, queue, path, source, reserve } = this;
     const [seconds, since] = [this.#lease, Math.max(sent, run.watchdog.arrival)];
     const suspicion = alone ? "alone" : expired ? "expired" : undefined;
-    const lease = new Lease(run, { id, queue, shard: source.shard, seconds, since, path, reserve }, suspicion);
+    const reread = () => parseMessages((parse(text!) as Report).pop, queue);
+    const lease = new Lease(run, { id, queue, shard: source.shard, seconds, since, path, reserve }, reread, suspicion);
     lease.permittedUntil = permittedUntil(limited);
     return lease;
   }

@@ -126,21 +126,26 @@ export async function sending(
   });
 }
 
-/** Traces a handler or a confirmed or failed step as a child of the message's context. */
+/** Traces a handler or a confirmed or failed step as a child of the message's context. Several only get links. */
 export async function handling<T>(
   operation: "process" | "confirm" | "conclude",
-  message: Message,
+  messages: Message[],
   attempt: number,
   run: () => Promise<T>,
 ): Promise<T> {
   const api = await installed;
   if (!api) return run();
-  const context = extract(api, message.headers);
+  const message = messages[0]!;
+  const contexts = messages.flatMap(({ headers }) => extract(api, headers) ?? []).slice(0, MAX_LINKS);
+  const [context] = messages.length === 1 ? contexts : [];
+  const subject =
+    messages.length === 1
+      ? Object.assign(identity(message), { "messaging.message.id": message.id })
+      : { "messaging.destination.partition.id": message.partition, "messaging.batch.message_count": messages.length };
   const options = {
     kind: operation === "process" ? api.SpanKind.CONSUMER : api.SpanKind.INTERNAL,
-    links: context ? [{ context }] : [],
-    attributes: Object.assign(identity(message), {
-      "messaging.message.id": message.id,
+    links: contexts.map((context) => ({ context })),
+    attributes: Object.assign(subject, {
       "messaging.consumer.group.name": message.group === DEFAULT_GROUP ? undefined : message.group,
       "messaging.comb.attempt": attempt,
       "messaging.comb.operation_id": message.operation?.id,

@@ -65,6 +65,8 @@ export interface Limits extends Target {
   signal?: AbortSignal;
   /** Runs for each failure after which the request may have been committed. */
   onDoubt?: () => void;
+  /** Receives the text of the successful response. */
+  onText?: (text: string) => void;
   /** Returns the end of the query for each try. */
   parameters?: () => string;
 }
@@ -214,12 +216,13 @@ export class Transport {
         if (offset !== undefined) headers["Comb-Start-By"] = ((offset + now() + START_SECONDS) * 1000).toFixed();
         const request = { method, path: path + (limits.parameters?.() ?? ""), body, headers, seconds: wait + allowed };
         const { status, text, position = "", warnings } = await exchange(request);
-        // Node reads the bytes of a header as Latin-1.
+        // The bytes of a header are read as Latin-1.
         for (const each of warnings) this.warnOnce(`the daemon warns: ${Buffer.from(each, "latin1").toString()}`);
         // A 421 may come from another shard.
         if (status !== 421 && /^[ -~]{1,99}$/.test(position)) deployment.positions.set(shard, position);
         const response = this.#decode(url, path, status, text) as T;
         deployment.failing.delete(shard);
+        limits.onText?.(text);
         return response;
       } catch (cause) {
         error = cause;

@@ -61,8 +61,8 @@ export class Watchdog {
     this.#patience.abort(this.run.background.signal.reason);
   }
 
-  enter(seconds: number): Watched {
-    const watched = { deadline: now() + seconds };
+  enter(deadline: number): Watched {
+    const watched = { deadline };
     this.#running.add(watched);
     this.shared[DEADLINE] = Math.max(this.shared[DEADLINE]!, watched.deadline);
     return watched;

@@ -3,13 +3,19 @@
 import * as is from "./checks.js";
 import { Breaker } from "./breaker.js";
 import { Client, type ClientOptions } from "./client.js";
-import { Consumer } from "./consumer.js";
+import { BatchConsumer, MessageConsumer } from "./consumer.js";
 import { Dispatcher } from "./dispatcher.js";
 import { Effect } from "./effect.js";
 import { ConfigurationError, Rerouted } from "./errors.js";
 import { show } from "./log.js";
 import { DEFAULT_GROUP } from "./messages.js";
-import { CONSUMER_CHECKS, type ConsumerOptions, EFFECT_CHECKS, type EffectOptions } from "./options.js";
+import {
+  type BatchConsumerOptions,
+  CONSUMER_CHECKS,
+  type ConsumerOptions,
+  EFFECT_CHECKS,
+  type EffectOptions,
+} from "./options.js";
 import { Recurring, type ScheduleOptions } from "./recurring.js";
 import { Registrar, type Registration } from "./registration.js";
 import { Run } from "./session.js";
@@ -49,7 +55,8 @@ async function join(run: Run, registrar: Registrar, add: (subscription: Subscrip
     const registered = await registrar.register(background);
     const source: Source = { queue, shard, shards: shards.length, background, registrar, registered };
     await run.keeper.ready.wait(Infinity, background.signal);
-    if (kind === "consumer") return add(new Consumer(source, options));
+    if (kind === "consumer") return add(new MessageConsumer(source, options));
+    if (kind === "batch") return add(new BatchConsumer(source, options));
     add(new Effect(source, options, (breaker ??= new Breaker(run.background, queue, options.pauseAfter ?? 5))));
   };
   await Promise.all(shards.map(prepare)).catch((error: unknown) => {
@@ -108,6 +115,13 @@ export class Worker {
     is.checkOptions(options, CONSUMER_CHECKS);
     is.checkCount(arguments.length, 2, "consume(queue, { handler, ...options })");
     return this.#add({ kind: "consumer", queue, options: is.copy(options, CONSUMER_CHECKS) as ConsumerOptions });
+  }
+
+  /** Like `consume`, but the handler receives a list of consecutive messages of one partition. */
+  consumeBatch<T = unknown>(queue: string, options: BatchConsumerOptions<T>): this {
+    is.checkOptions(options, CONSUMER_CHECKS);
+    is.checkCount(arguments.length, 2, "consumeBatch(queue, { handler, ...options })");
+    return this.#add({ kind: "batch", queue, options: is.copy(options, CONSUMER_CHECKS) as BatchConsumerOptions });
   }
 
   /**

@@ -7,12 +7,14 @@ import { textOf } from "../log.js";
 import type { Run } from "../session.js";
 import type { KnownMap } from "../shards.js";
 import { Latch } from "../time.js";
+import { Mailbox } from "./mailbox.js";
 import { PROGRAM } from "./program.js";
 import type { LeaseTerms, Notice, Order, Setup } from "./protocol.js";
 
 export class Keeper {
   readonly ready = new Latch();
   readonly #channel = new MessageChannel();
+  readonly #mailbox = new Mailbox<Order>(this.#channel.port1);
   readonly #leases = new Map<string, Lease>();
   #thread: Thread | undefined;
   #token: string | undefined;
@@ -25,7 +27,14 @@ export class Keeper {
     const { port1, port2: port } = this.#channel;
     const { credentials, tokenSource: token, deployment } = transport;
     const { mayExit, shared } = watchdog;
-    const setup: Setup = { urls: deployment.configured.urls, credentials, token, mayExit, shared };
+    const setup: Setup = {
+      urls: deployment.configured.urls,
+      credentials,
+      token,
+      mayExit,
+      shared,
+      mailbox: this.#mailbox.memory,
+    };
     const fail = (cause: unknown) => {
       const text = `the thread that renews leases has failed: ${textOf(cause)}; the worker needs node:worker_threads`;
       this.run.fail(new ConfigurationError(text, { cause }));
@@ -46,17 +55,17 @@ export class Keeper {
   }
 
   send(...order: Order): void {
-    this.#channel.port1.postMessage(order);
+    this.#mailbox.send(order);
   }
 
   /** Receives the token of each request of the worker, because the thread may need it while the loop is blocked. */
   readonly useToken = (token: string): void => {
-    if (token !== this.#token) this.send("token", (this.#token = token));
+    if (token !== this.#token) this.#mailbox.post(["token", (this.#token = token)]);
   };
 
   keep(lease: Lease, terms: LeaseTerms): void {
     const { deployment } = this.run.transport;
-    if (deployment.map !== this.#map) this.send("deployment", deployment.knowledge);
+    if (deployment.map !== this.#map) this.#mailbox.post(["deployment", deployment.knowledge]);
     this.#map = deployment.map;
     this.#leases.set(lease.id, lease);
     this.send("keep", terms);
@@ -82,7 +91,7 @@ export class Keeper {
     else {
       // The worker's own requests report a token function that fails.
       const fresh = transport.token().catch(() => undefined);
-      void fresh.then((token) => this.send("token", (this.#token = token ?? this.#token ?? "")));
+      void fresh.then((token) => this.#mailbox.post(["token", (this.#token = token ?? this.#token ?? "")]));
     }
   }
 }

@@ -22,6 +22,7 @@ export interface Setup {
   token: { file: string } | "passed" | undefined;
   mayExit: boolean;
   shared: Float64Array;
+  mailbox: SharedArrayBuffer;
 }
 
 export interface LeaseTerms {
@@ -37,11 +38,15 @@ export interface LeaseTerms {
   reserve: boolean;
 }
 
+/** A `cumulative` ack completes the earlier messages of its batch too, so it replaces their acks. */
+export type WorkKind = "step" | "ack" | "cumulative";
+
 /** Finished work has a number, which grows. Batches are numbered too. */
 export type Order =
   | [kind: "keep", lease: LeaseTerms]
   | [kind: "drop", lease: string]
   | [kind: "step" | "ack", lease: string, batch: number, number: number, work: Json]
+  | [kind: "cumulative", lease: string, batch: number, number: number, partitionId: unknown, transactionId: unknown]
   | [kind: "heartbeat", lease: string, batch: number, step: Step]
   | [kind: "forget", lease: string, batch: number, onlySteps: boolean]
   | [kind: "token", token: string]

@@ -13,7 +13,8 @@ import { show, textOf } from "../log.js";
 import { allSucceeded, type Report, type Step, STEPS_PATH } from "../messages.js";
 import { Latch, now } from "../time.js";
 import { Transport } from "../transport.js";
-import type { LeaseTerms, Notice, Order, Setup } from "./protocol.js";
+import { Mailbox } from "./mailbox.js";
+import type { LeaseTerms, Notice, Order, Setup, WorkKind } from "./protocol.js";
 import { DEADLINE, EXIT_SECONDS, PULSE, STUCK_SECONDS, trySeconds } from "./protocol.js";
 
 const TICK_SECONDS = 0.05;
@@ -22,7 +23,7 @@ const REPORT_SECONDS = 0.2;
 /** The wait for a fresh token, after which the previous one is used. */
 const TOKEN_SECONDS = 0.1;
 
-type Work = { kind: "step" | "ack"; number: number; work: Json; due: number };
+type Work = { kind: WorkKind; number: number; work: Json; due: number };
 
 const { port, ...setup } = workerData as Setup & { port: MessagePort };
 const notify = (...notice: Notice) => port.postMessage(notice);
@@ -115,7 +116,8 @@ class Kept {
   async #send(): Promise<boolean> {
     const sent = [...this.finished].map(([batch, list]) => [batch, [...list]] as const);
     const all = (kind: string) => sent.flatMap(([, list]) => list.flatMap((it) => (it.kind === kind ? it.work : [])));
-    const body = { steps: all("step"), acknowledgments: all("ack"), pop: false };
+    const latest = sent.flatMap(([, list]) => list.findLast(({ kind }) => kind === "cumulative")?.work ?? []);
+    const body = { steps: all("step"), acknowledgments: [...all("ack"), ...latest], pop: false };
     const { steps, acks } = await this.#post<Report>(this.terms.path, body);
     if (!allSucceeded([...steps, ...acks])) return false;
     for (const [batch, list] of sent) {
@@ -137,13 +139,18 @@ function obey(order: Order): void {
     passed.token = order[1];
     passed.arrived.set();
   } else {
-    const [kind, lease, batch, number, work] = order;
+    const [kind, lease, batch, number] = order;
+    const work =
+      kind === "cumulative"
+        ? { partitionId: order[4], transactionId: order[5], leaseId: lease, status: "completed" }
+        : order[4];
     const finished = leases.get(lease)?.finished;
     const entry = { kind, number, work, due: now() + REPORT_SECONDS };
     if (!finished?.get(batch)?.push(entry)) finished?.set(batch, [entry]);
   }
 }
 
+const readOrders = new Mailbox<Order>(port, setup.mailbox).listen(obey);
 let [pulse, previous, blockedFor, isReported] = [0, now(), 0, false];
 
 /** The worker's logger cannot run, so this writes to standard error too. */
@@ -162,6 +169,7 @@ function reportBlock(): void {
 }
 
 function tick(): void {
+  readOrders();
   const time = now();
   const deadline = setup.shared[DEADLINE]!;
   // A long interval means that the whole process was suspended.
@@ -176,6 +184,5 @@ function tick(): void {
   for (const lease of leases.values()) lease.tick(time, !isBlocked);
 }
 
-port.on("message", obey);
 setInterval(tick, TICK_SECONDS * 1000);
 notify("ready");

@@ -36,7 +36,8 @@ export async function listOperations(
 }
 
 function withoutDelays({ kind, queue, options }: Registration, callTimeout: number): Registration {
-  if (kind === "consumer") return { kind, queue, options: { ...options, backoffSeconds: 0, start: "all" } };
+  if (kind !== "effect")
+    return { kind, queue, options: { ...options, backoffSeconds: 0, start: "all" } } as Registration;
   const timeoutSeconds = Math.min(options.timeoutSeconds ?? DEFAULT_EFFECT_SECONDS, callTimeout);
   const changes = { timeoutSeconds, graceSeconds: 0, backoffSeconds: 0, pauseAfter: 0, start: "all" as const };
   const contract = { ...options.contract };
