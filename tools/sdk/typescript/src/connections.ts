@@ -1,22 +1,29 @@
 /**
- * Single HTTP/1.1 exchanges over pooled connections.
+ * Single HTTP exchanges over pooled connections.
  *
- * `node:http` would double the processor time of a request, and `fetch` has no options for certificates or a connect timeout.
+ * undici takes less processor time than `node:http`, and `fetch` has no options for certificates or a connect timeout.
  */
 
 import { readFileSync } from "node:fs";
-import net from "node:net";
-import tls, { createSecureContext, type SecureContext, TLSSocket } from "node:tls";
+import type { Socket } from "node:net";
+import { createSecureContext, TLSSocket } from "node:tls";
 import type { ClientOptions } from "./client.js";
 import { ConfigurationError, Unavailable } from "./errors.js";
 import { textOf } from "./log.js";
-import { ResponseParser } from "./response.js";
 import { now, onAbort } from "./time.js";
+import { buildConnector, Client } from "./undici.js";
 
 export const CONNECT_SECONDS = 3;
 const LATE_SECONDS = 0.25;
-const IDLE_SECONDS = 15;
 const MAX_IDLE = 256;
+// `limit` replaces undici's timeouts for a request. An idle connection closes a second before a proxy says it will.
+const TIMEOUTS = {
+  headersTimeout: 0,
+  bodyTimeout: 0,
+  keepAliveTimeout: 15_000,
+  keepAliveMaxTimeout: 15_000,
+  keepAliveTimeoutThreshold: 1000,
+};
 
 export class UntrustedCertificate extends Unavailable {}
 
@@ -27,6 +34,13 @@ export interface Exchange {
   headers?: Record<string, string>;
   body?: string;
   signal?: AbortSignal;
+}
+
+interface Reply {
+  status: number;
+  text: string;
+  position?: string;
+  warnings: string[];
 }
 
 /** The contents of PEM files. */
@@ -59,146 +73,116 @@ function limit(seconds: number, expire: () => void): () => void {
   return () => clearTimeout(timer);
 }
 
-/** A base URL and its idle connections. There is no limit on busy ones, because long polls must not delay a renewal. */
-type Origin = { url: URL; prefix: string; idle: Connection[] };
+/** The values of a header among alternating names and values. */
+function valuesOf(headers: Buffer[], name: string): string[] {
+  const values = [];
+  for (let index = 0; index < headers.length; index += 2) {
+    if (headers[index]!.length === name.length && headers[index]!.toString().toLowerCase() === name)
+      values.push(headers[index + 1]!.toString("latin1"));
+  }
+  return values;
+}
 
-/** Carries one request at a time. */
+/** Carries one request at a time, and connects when it needs to. */
 class Connection {
-  #current: { parser: ResponseParser; resolve(parser: ResponseParser): void; reject(error: unknown): void } | undefined;
-  /** While it is idle, the time until which it may be used again. */
-  usableUntil = 0;
+  socket: Socket | undefined;
+  readonly #client: Client;
+  readonly #prefix: string;
 
-  constructor(readonly socket: net.Socket) {
-    socket.setNoDelay().setKeepAlive(true, 1000);
-    const clearTimer = limit(CONNECT_SECONDS, () => this.fail(new Error("timed out")));
-    socket.once("connect", clearTimer).once("close", clearTimer);
-    socket.on("data", (data: Buffer) => this.#receive(data));
-    socket.on("error", (error) => this.fail(error));
-    socket.on("end", () =>
-      this.#current?.parser.mayEnd ? this.#finish() : this.fail(new Error("the connection was closed")),
-    );
+  constructor(base: string, connector: buildConnector.connector) {
+    const { origin, pathname } = new URL(base);
+    const connect: buildConnector.connector = (options, callback) => {
+      // undici's types omit the result.
+      this.socket = connector(options, callback) as unknown as Socket;
+      const clear = limit(CONNECT_SECONDS, () => this.destroy("timed out"));
+      this.socket.once("connect", clear).once("close", clear);
+    };
+    this.#prefix = pathname.replace(/\/$/, "");
+    this.#client = new Client(origin, { ...TIMEOUTS, connect });
+    // undici does not notice a socket that closes while its parser is still being compiled.
+    this.#client.on("connect", () => this.socket?.destroyed && this.destroy("other side closed"));
   }
 
-  send(request: string, parser: ResponseParser): Promise<ResponseParser> {
+  send({ method, path, headers, body }: Exchange): Promise<Reply> {
     return new Promise((resolve, reject) => {
-      this.#current = { parser, resolve, reject };
-      this.socket.ref().write(request);
+      const reply: Reply = { status: 0, text: "", warnings: [] };
+      const chunks: Buffer[] = [];
+      this.#client.dispatch(
+        { method: method.toUpperCase() as "GET", path: this.#prefix + path, headers, body },
+        {
+          onConnect() {},
+          onError: reject,
+          onHeaders(status, headers) {
+            reply.status = status;
+            reply.position = valuesOf(headers, "comb-position")[0];
+            reply.warnings = valuesOf(headers, "comb-warning");
+            return true;
+          },
+          onData: (chunk) => chunks.push(chunk) > 0,
+          onComplete() {
+            reply.text = Buffer.concat(chunks).toString();
+            resolve(reply);
+          },
+        },
+      );
     });
   }
 
-  fail(error: unknown): void {
-    this.socket.destroy();
-    this.#current?.reject(error);
-    this.#current = undefined;
-  }
-
-  #receive(data: Buffer): void {
-    try {
-      if (!this.#current) this.socket.destroy();
-      else if (this.#current.parser.add(data)) this.#finish();
-    } catch (error) {
-      this.fail(error);
-    }
-  }
-
-  #finish(): void {
-    const current = this.#current!;
-    this.#current = undefined;
-    // A rejection can arrive before the whole request is written.
-    if (!current.parser.keepsAlive || this.socket.writableLength) this.socket.destroy();
-    current.resolve(current.parser);
+  destroy(reason = "the connection was closed"): void {
+    void this.#client.destroy(new Error(reason));
+    // undici leaves a socket open that is still connecting.
+    this.socket?.destroy();
   }
 }
 
-function encodeRequest({ url, prefix }: Origin, method: string, { path, headers, body }: Exchange): string {
-  if (!/^[A-Z]+$/.test(method) || /[^!-~]/.test(path))
-    throw new ConfigurationError("the request has an invalid method, or a path that is not URL-encoded");
-  let head = `${method} ${prefix}${path} HTTP/1.1\r\nHost: ${url.host}\r\n`;
-  for (const name in headers) {
-    if (/[^ -~]/.test(headers[name]!)) throw new ConfigurationError(`the header ${name} is not printable ASCII text`);
-    head += `${name}: ${headers[name]}\r\n`;
-  }
-  if (body !== undefined || method !== "GET") head += `Content-Length: ${Buffer.byteLength(body ?? "")}\r\n`;
-  return `${head}\r\n${body ?? ""}`;
-}
-
+/**
+ * There is no connection limit, because long polls must not delay a lease renewal.
+ *
+ * undici's `Pool` cannot end a request that is still connecting, and it connects again after an abort.
+ */
 export class Connections {
-  readonly #origins = new Map<string, Origin>();
-  readonly #open = new Set<Connection>();
-  readonly #secureContext: SecureContext | undefined;
-  #sweeper: NodeJS.Timeout | undefined;
+  readonly #connector: buildConnector.connector;
+  readonly #busy = new Set<Connection>();
+  /** By base URL. */
+  readonly #idle = new Map<string, Connection[]>();
 
   constructor(credentials: Credentials) {
-    this.#secureContext = (credentials.ca ?? credentials.cert) ? createSecureContext(credentials) : undefined;
+    const secureContext = (credentials.ca ?? credentials.cert) ? createSecureContext(credentials) : undefined;
+    this.#connector = buildConnector({ secureContext, timeout: 0, keepAliveInitialDelay: 1000 });
   }
 
   close(): void {
-    for (const connection of this.#open) connection.fail(new Error("the client was closed"));
+    for (const connection of this.#busy) connection.destroy();
+    this.#closeIdle();
   }
 
-  #origin(base: string): Origin {
-    let origin = this.#origins.get(base);
-    if (origin) return origin;
-    const url = new URL(base);
-    this.#origins.set(base, (origin = { url, prefix: url.pathname.replace(/\/$/, ""), idle: [] }));
-    return origin;
+  #closeIdle(): void {
+    for (const idle of this.#idle.values()) for (const connection of idle.splice(0)) connection.destroy();
   }
 
-  #take({ url, idle }: Origin): Connection {
-    for (let connection; (connection = idle.pop()); connection.socket.destroy())
-      if (!connection.socket.destroyed && now() < connection.usableUntil) return connection;
-    const [host, isSecure] = [url.hostname.replace(/^\[|\]$/g, ""), url.protocol === "https:"];
-    const port = Number(url.port || (isSecure ? 443 : 80));
-    const security = { servername: net.isIP(host) ? undefined : host, secureContext: this.#secureContext };
-    const connection = new Connection(isSecure ? tls.connect({ host, port, ...security }) : net.connect(port, host));
-    this.#open.add(connection);
-    connection.socket.on("close", () => this.#open.delete(connection));
-    return connection;
-  }
-
-  #putBack({ idle }: Origin, connection: Connection, { headers }: ResponseParser): void {
-    // A proxy may announce when it closes an idle connection.
-    const announced = /timeout=(\d+)/.exec(headers.get("keep-alive")?.join() ?? "")?.[1];
-    connection.usableUntil = now() + Math.min(IDLE_SECONDS, Number(announced ?? Infinity) - 1);
-    connection.socket.unref();
-    if (idle.push(connection) > MAX_IDLE) idle.shift()!.socket.destroy();
-    this.#sweeper ??= setInterval(() => this.#sweep(), 1000).unref();
-  }
-
-  /** Closes the connections that have been idle for too long. */
-  #sweep(): void {
-    for (const { idle } of this.#origins.values())
-      while (idle[0] && now() >= idle[0].usableUntil) idle.shift()!.socket.destroy();
-    if (this.#open.size) return;
-    clearInterval(this.#sweeper);
-    this.#sweeper = undefined;
-  }
-
-  async exchange(
-    base: string,
-    exchange: Exchange,
-  ): Promise<{ status: number; text: string; position?: string; warnings: string[] }> {
+  async exchange(base: string, exchange: Exchange): Promise<Reply> {
     const { seconds, signal } = exchange;
     signal?.throwIfAborted();
-    const [origin, method] = [this.#origin(base), exchange.method.toUpperCase()];
-    const request = encodeRequest(origin, method, exchange);
-    const connection = this.#take(origin);
-    const clearTimer = limit(seconds, () => connection.fail(new Error("timed out")));
-    const unlisten = onAbort(signal, () => connection.fail(new Error("aborted")));
+    let idle = this.#idle.get(base);
+    if (!idle) this.#idle.set(base, (idle = []));
+    const connection = idle.pop() ?? new Connection(base, this.#connector);
+    this.#busy.add(connection);
+    const clearTimer = limit(seconds, () => connection.destroy("timed out"));
+    const unlisten = onAbort(signal, () => connection.destroy("aborted"));
     try {
-      const response = await connection.send(request, new ResponseParser(method));
-      this.#putBack(origin, connection, response);
-      const { status, text, headers } = response;
-      return {
-        status,
-        text,
-        position: headers.get("comb-position")?.join(),
-        warnings: headers.get("comb-warning") ?? [],
-      };
+      const reply = await connection.send(exchange);
+      if (idle.length < MAX_IDLE && !connection.socket?.destroyed) idle.push(connection);
+      else connection.destroy();
+      return reply;
     } catch (error) {
+      connection.destroy();
       signal?.throwIfAborted();
+      if ((error as { code?: string }).code === "UND_ERR_INVALID_ARG")
+        throw new ConfigurationError(
+          `cannot send the request: ${textOf(error)}; check its method and URL-encode its path`,
+        );
       // What has broken this connection has probably broken the idle ones too, so a resend gets a new one.
-      for (const { idle } of this.#origins.values()) for (const { socket } of idle.splice(0)) socket.destroy();
+      this.#closeIdle();
       if (connection.socket instanceof TLSSocket && connection.socket.authorizationError) {
         throw new UntrustedCertificate(
           `cannot verify the certificate of ${base}: ${textOf(error)}; ` +
@@ -207,6 +191,7 @@ export class Connections {
       }
       throw new Unavailable(`no response from ${base}: ${textOf(error)}`);
     } finally {
+      this.#busy.delete(connection);
       clearTimer();
       unlisten();
     }

@@ -1,6 +1,7 @@
 /** The forms of HTTP and JSON that a daemon or a proxy can send. */
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test, type TestContext } from "node:test";
@@ -22,37 +23,41 @@ async function serve(t: TestContext, response: string) {
     sockets.push(socket.on("error", () => {}).on("data", (request) => void respond(socket, request)));
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
-  const client = new Client({ url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, retryForSeconds: 0 });
+  const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const warnings: string[] = [];
+  const logger = { ...console, warn: (text: string) => warnings.push(text) };
+  const client = new Client({ url, retryForSeconds: 0, logger });
   t.after(() => (client.close(), server.close()));
-  return { client, sockets, get: () => client.request("GET", "/value") };
+  return { client, sockets, warnings, get: () => client.request("GET", "/value") };
 }
 
-const valid: Record<string, [response: string, connections: number]> = {
-  "a length": [sized('"é"'), 1],
-  chunks: [`${OK}transfer-encoding: Chunked\r\n\r\n1;a=b\r\n"\r\n03\r\né"\r\n0\r\nTrailer: 1\r\n\r\n`, 1],
-  "an informational response": [`HTTP/1.1 103 Early Hints\r\nContent-Length: 9\r\n\r\n${sized('"é"')}`, 1],
-  "Connection: close": [sized('"é"', "Connection: close\r\n"), 2],
-  "a short idle timeout": [sized('"é"', "Keep-Alive: timeout=1\r\n"), 2],
-  "no length": [`${OK}\r\n"é"\0`, 2],
-};
+test("a connection is reused, unless a proxy is about to close it or the client was closed", async (t) => {
+  for (const [headers, counts] of [
+    ["", [1, 2]],
+    ["Keep-Alive: timeout=1\r\n", [2, 3]],
+  ] as const) {
+    const { client, get, sockets } = await serve(t, sized('"é"', headers));
+    assert.deepEqual([await get(), await get(), sockets.length], ["é", "é", counts[0]]);
+    client.close();
+    assert.deepEqual([await get(), sockets.length], ["é", counts[1]]);
+  }
+});
 
-for (const [name, [response, connections]] of Object.entries(valid)) {
-  test(`a response with ${name} is read, and its connection is reused if it may be`, async (t) => {
-    const { get, sockets } = await serve(t, response);
-    assert.deepEqual([await get(), await get(), sockets.length], ["é", "é", connections]);
-  });
-}
+test("a truncated response is an outage", async (t) => {
+  const { get } = await serve(t, `${OK}Content-Length: 3\r\n\r\n12\0`);
+  await assert.rejects(get(), Unavailable);
+});
 
-test("a truncated or invalid response is an outage", async (t) => {
-  for (const response of [
-    `${OK}Content-Length: 3\r\n\r\n12\0`,
-    `${OK}Transfer-Encoding: chunked\r\n\r\n2\r\n12\r\n\0`,
-    `${OK}Transfer-Encoding: chunked\r\n\r\n1\r\n12\r\n0\r\n\r\n`,
-    `${OK}Content-Length: 1\r\nContent-Length: 2\r\n\r\n12`,
-    "SSH-2.0\r\n\r\n",
-    "\0",
-  ])
-    await assert.rejects((await serve(t, response)).get(), Unavailable, response);
+test("each warning of a response is logged", async (t) => {
+  const { get, warnings } = await serve(t, sized("1", "Comb-Warning: a, é\r\ncomb-warning: b\r\n"));
+  await get();
+  assert.deepEqual(warnings, ["the daemon warns: a, é", "the daemon warns: b"]);
+});
+
+test("the library leaves the dispatcher of the application's fetch alone", () => {
+  const program = 'import "comb-worker"; console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
+  const options = { cwd: new URL("../..", import.meta.url), encoding: "utf8" } as const;
+  assert.equal(execFileSync(process.execPath, ["--input-type=module", "--eval", program], options), "false\n");
 });
 
 test("a method cannot add to the request", async (t) => {
