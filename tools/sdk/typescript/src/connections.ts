@@ -1,18 +1,29 @@
-/** Single HTTP exchanges over pooled connections. `fetch` has no options for certificates or a connect timeout. */
+/**
+ * Single HTTP exchanges over pooled connections.
+ *
+ * undici takes less processor time than `node:http`, and `fetch` has no options for certificates or a connect timeout.
+ */
 
 import { readFileSync } from "node:fs";
-import http from "node:http";
-import https from "node:https";
+import type { Socket } from "node:net";
 import { createSecureContext, TLSSocket } from "node:tls";
 import type { ClientOptions } from "./client.js";
 import { ConfigurationError, Unavailable } from "./errors.js";
 import { textOf } from "./log.js";
 import { now, onAbort } from "./time.js";
+import { buildConnector, Client } from "./undici.js";
 
 export const CONNECT_SECONDS = 3;
 const LATE_SECONDS = 0.25;
-// No connection limit, because long polls must not delay a lease renewal. The timeout closes idle connections.
-const POOL = { keepAlive: true, timeout: 15_000 };
+const MAX_IDLE = 256;
+// `limit` replaces undici's timeouts for a request. An idle connection closes a second before a proxy says it will.
+const TIMEOUTS = {
+  headersTimeout: 0,
+  bodyTimeout: 0,
+  keepAliveTimeout: 15_000,
+  keepAliveMaxTimeout: 15_000,
+  keepAliveTimeoutThreshold: 1000,
+};
 
 export class UntrustedCertificate extends Unavailable {}
 
@@ -23,6 +34,13 @@ export interface Exchange {
   headers?: Record<string, string>;
   body?: string;
   signal?: AbortSignal;
+}
+
+interface Reply {
+  status: number;
+  text: string;
+  position?: string;
+  warnings: string[];
 }
 
 /** The contents of PEM files. */
@@ -55,52 +73,117 @@ function limit(seconds: number, expire: () => void): () => void {
   return () => clearTimeout(timer);
 }
 
+/** The values of a header among alternating names and values. */
+function valuesOf(headers: Buffer[], name: string): string[] {
+  const values = [];
+  for (let index = 0; index < headers.length; index += 2) {
+    if (headers[index]!.length === name.length && headers[index]!.toString().toLowerCase() === name)
+      values.push(headers[index + 1]!.toString("latin1"));
+  }
+  return values;
+}
+
+/** Carries one request at a time, and connects when it needs to. */
+class Connection {
+  socket: Socket | undefined;
+  readonly #client: Client;
+  readonly #prefix: string;
+
+  constructor(base: string, connector: buildConnector.connector) {
+    const { origin, pathname } = new URL(base);
+    const connect: buildConnector.connector = (options, callback) => {
+      // undici's types omit the result.
+      this.socket = connector(options, callback) as unknown as Socket;
+      const clear = limit(CONNECT_SECONDS, () => this.destroy("timed out"));
+      this.socket.once("connect", clear).once("close", clear);
+    };
+    this.#prefix = pathname.replace(/\/$/, "");
+    this.#client = new Client(origin, { ...TIMEOUTS, connect });
+    // undici does not notice a socket that closes while its parser is still being compiled.
+    this.#client.on("connect", () => this.socket?.destroyed && this.destroy("other side closed"));
+  }
+
+  send({ method, path, headers, body }: Exchange): Promise<Reply> {
+    return new Promise((resolve, reject) => {
+      const reply: Reply = { status: 0, text: "", warnings: [] };
+      const chunks: Buffer[] = [];
+      this.#client.dispatch(
+        { method: method.toUpperCase() as "GET", path: this.#prefix + path, headers, body },
+        {
+          onConnect() {},
+          onError: reject,
+          onHeaders(status, headers) {
+            reply.status = status;
+            reply.position = valuesOf(headers, "comb-position")[0];
+            reply.warnings = valuesOf(headers, "comb-warning");
+            return true;
+          },
+          onData: (chunk) => chunks.push(chunk) > 0,
+          onComplete() {
+            reply.text = Buffer.concat(chunks).toString();
+            resolve(reply);
+          },
+        },
+      );
+    });
+  }
+
+  destroy(reason = "the connection was closed"): void {
+    void this.#client.destroy(new Error(reason));
+    // undici leaves a socket open that is still connecting.
+    this.socket?.destroy();
+  }
+}
+
+/**
+ * There is no connection limit, because long polls must not delay a lease renewal.
+ *
+ * undici's `Pool` cannot end a request that is still connecting, and it connects again after an abort.
+ */
 export class Connections {
-  readonly #plain = new http.Agent(POOL);
-  readonly #secure: https.Agent;
+  readonly #connector: buildConnector.connector;
+  readonly #busy = new Set<Connection>();
+  /** By base URL. */
+  readonly #idle = new Map<string, Connection[]>();
 
   constructor(credentials: Credentials) {
     const secureContext = (credentials.ca ?? credentials.cert) ? createSecureContext(credentials) : undefined;
-    this.#secure = new https.Agent({ ...POOL, secureContext });
+    this.#connector = buildConnector({ secureContext, timeout: 0, keepAliveInitialDelay: 1000 });
   }
 
   close(): void {
-    this.#plain.destroy();
-    this.#secure.destroy();
+    for (const connection of this.#busy) connection.destroy();
+    this.#closeIdle();
   }
 
-  async exchange(
-    base: string,
-    { method, path, seconds, headers, body, signal }: Exchange,
-  ): Promise<{ status: number; text: string; position?: string; warnings: string[] }> {
+  #closeIdle(): void {
+    for (const idle of this.#idle.values()) for (const connection of idle.splice(0)) connection.destroy();
+  }
+
+  async exchange(base: string, exchange: Exchange): Promise<Reply> {
+    const { seconds, signal } = exchange;
     signal?.throwIfAborted();
-    const url = new URL(base);
-    const [protocol, agent] = url.protocol === "https:" ? [https, this.#secure] : [http, this.#plain];
-    const request = protocol.request(url, { method, path: url.pathname.replace(/\/$/, "") + path, headers, agent });
-    // Node does not frame the body of a DELETE by itself.
-    if (body !== undefined) request.setHeader("Content-Length", Buffer.byteLength(body));
-    const expire = () => request.destroy(new Error("timed out"));
-    const timers = [limit(seconds, expire), limit(CONNECT_SECONDS, () => request.socket?.connecting && expire())];
-    const unlisten = onAbort(signal, () => request.destroy(new Error("aborted")));
+    let idle = this.#idle.get(base);
+    if (!idle) this.#idle.set(base, (idle = []));
+    const connection = idle.pop() ?? new Connection(base, this.#connector);
+    this.#busy.add(connection);
+    const clearTimer = limit(seconds, () => connection.destroy("timed out"));
+    const unlisten = onAbort(signal, () => connection.destroy("aborted"));
     try {
-      return await new Promise((resolve, reject) => {
-        request.on("error", reject).on("response", (response) => {
-          const chunks: Buffer[] = [];
-          const position = response.headers["comb-position"]?.toString();
-          // `headers` would join them with commas.
-          const warnings = (response.headers["comb-warning"] && response.headersDistinct["comb-warning"]) || [];
-          response.on("error", reject).on("data", (chunk: Buffer) => chunks.push(chunk));
-          response.on("end", () =>
-            resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString(), position, warnings }),
-          );
-        });
-        request.end(body);
-      });
+      const reply = await connection.send(exchange);
+      if (idle.length < MAX_IDLE && !connection.socket?.destroyed) idle.push(connection);
+      else connection.destroy();
+      return reply;
     } catch (error) {
+      connection.destroy();
       signal?.throwIfAborted();
+      if ((error as { code?: string }).code === "UND_ERR_INVALID_ARG")
+        throw new ConfigurationError(
+          `cannot send the request: ${textOf(error)}; check its method and URL-encode its path`,
+        );
       // What has broken this connection has probably broken the idle ones too, so a resend gets a new one.
-      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
-      if (request.socket instanceof TLSSocket && request.socket.authorizationError) {
+      this.#closeIdle();
+      if (connection.socket instanceof TLSSocket && connection.socket.authorizationError) {
         throw new UntrustedCertificate(
           `cannot verify the certificate of ${base}: ${textOf(error)}; ` +
             "check the host name, and pass caFile or set COMB_CA_CERT",
@@ -108,7 +191,8 @@ export class Connections {
       }
       throw new Unavailable(`no response from ${base}: ${textOf(error)}`);
     } finally {
-      timers.forEach((clear) => clear());
+      this.#busy.delete(connection);
+      clearTimer();
       unlisten();
     }
   }

@@ -13,6 +13,14 @@ const TRACEPARENT = /^(?!ff)([\da-f]{2})-([\da-f]{32})-([\da-f]{16})-([\da-f]{2}
 // Not awaited here, because CommonJS cannot require a module with a top-level await.
 const installed: Promise<Api | undefined> = import("@opentelemetry/api").catch(() => undefined);
 
+/** All 1.x versions of the API keep the registered SDK under this key. */
+const REGISTRY = Symbol.for("opentelemetry.js.api.1");
+
+/** Without an SDK, a span would record nothing and pass on no context, but would still cost time. */
+export function isTracing(): boolean {
+  return REGISTRY in globalThis;
+}
+
 // The API package has no W3C propagator, and the global one may use another format or add baggage.
 function extract(api: Api, headers: MessageHeaders = {}): OpenTelemetry.SpanContext | undefined {
   const [, version, traceId = "", spanId = "", flags = "", rest] =
@@ -118,21 +126,26 @@ export async function sending(
   });
 }
 
-/** Traces a handler or a confirmed or failed step as a child of the message's context. */
+/** Traces a handler or a confirmed or failed step as a child of the message's context. Several only get links. */
 export async function handling<T>(
   operation: "process" | "confirm" | "conclude",
-  message: Message,
+  messages: Message[],
   attempt: number,
   run: () => Promise<T>,
 ): Promise<T> {
   const api = await installed;
   if (!api) return run();
-  const context = extract(api, message.headers);
+  const message = messages[0]!;
+  const contexts = messages.flatMap(({ headers }) => extract(api, headers) ?? []).slice(0, MAX_LINKS);
+  const [context] = messages.length === 1 ? contexts : [];
+  const subject =
+    messages.length === 1
+      ? Object.assign(identity(message), { "messaging.message.id": message.id })
+      : { "messaging.destination.partition.id": message.partition, "messaging.batch.message_count": messages.length };
   const options = {
     kind: operation === "process" ? api.SpanKind.CONSUMER : api.SpanKind.INTERNAL,
-    links: context ? [{ context }] : [],
-    attributes: Object.assign(identity(message), {
-      "messaging.message.id": message.id,
+    links: contexts.map((context) => ({ context })),
+    attributes: Object.assign(subject, {
       "messaging.consumer.group.name": message.group === DEFAULT_GROUP ? undefined : message.group,
       "messaging.comb.attempt": attempt,
       "messaging.comb.operation_id": message.operation?.id,
