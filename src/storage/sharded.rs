@@ -19,6 +19,31 @@ pub fn mix(first: u64, second: u64) -> u64 {
     product as u64 ^ (product >> 64) as u64
 }
 
+/// Consecutive ids whose entries are adjacent in a table. More would lengthen the searches.
+const NEIGHBOURS: u64 = 8;
+
+/// The hash of an id that the daemon assigns in ascending order, within an owner such as a consumer group.
+///
+/// Partitions are mostly used in the order of their creation. Consecutive ids therefore get adjacent slots of one shard,
+/// and share the cache misses of a large table. The hash is small, so that an entry can store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NeighbourHash(u32);
+
+impl NeighbourHash {
+    #[inline]
+    pub fn of(id: u64, owner: u64) -> NeighbourHash {
+        NeighbourHash((mix(id / NEIGHBOURS, owner) / NEIGHBOURS * NEIGHBOURS + id % NEIGHBOURS) as u32)
+    }
+
+    /// The value for a [`ShardedTable`]. Neighbours differ only in the lowest bits, which select the slot, and in the
+    /// highest seven, which `HashTable` compares before it reads an entry.
+    #[inline]
+    pub fn wide(self) -> u64 {
+        let (block, place) = (u64::from(self.0) / NEIGHBOURS, u64::from(self.0) % NEIGHBOURS);
+        mix(block, 1).wrapping_add(place | place << 57)
+    }
+}
+
 /// The table. As with `HashTable`, the caller supplies hashes and equality.
 #[derive(Debug)]
 pub struct ShardedTable<T> {
@@ -105,6 +130,17 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+
+    #[test]
+    fn consecutive_ids_share_a_shard_and_all_ids_use_the_shards_evenly() {
+        let hash = |id: &u64| NeighbourHash::of(*id, 3).wide();
+        for step in [1, 7, 8, 1 << 20] {
+            let mut table = ShardedTable::default();
+            (0..100_000).map(|n| n * step).for_each(|id| table.insert_unique(hash(&id), id, hash));
+            assert!(table.shards.iter().all(|shard| shard.len() < 3 * SPLIT_LOAD), "step {step}");
+            assert!((800..808).all(|id| table.shard_of(hash(&id)) == table.shard_of(hash(&800))));
+        }
+    }
 
     #[test]
     fn growing_and_shrinking_keep_every_entry_and_rehash_few_at_a_time() {

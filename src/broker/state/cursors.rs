@@ -10,7 +10,7 @@
 
 use comb_storage::chunked::Chunked;
 use comb_storage::format::delta::{CursorState, Lease};
-use comb_storage::sharded::{ShardedTable, mix};
+use comb_storage::sharded::{NeighbourHash, ShardedTable};
 use comb_storage::types::{GroupId, LogTime, Offset, PartitionId};
 
 /// A cursor's name.
@@ -46,7 +46,14 @@ impl Row for (CursorKey, CursorState) {
 #[derive(Debug)]
 pub(super) struct Rows<R> {
     rows: Chunked<R>,
-    index: ShardedTable<u32>,
+    index: ShardedTable<Slot>,
+}
+
+/// The position of a row, with its hash so that rehashing reads no rows.
+type Slot = (NeighbourHash, u32);
+
+fn rehash((hash, _): &Slot) -> u64 {
+    hash.wide()
 }
 
 impl<R> Default for Rows<R> {
@@ -60,8 +67,16 @@ fn key_at<R: Row>(rows: &Chunked<R>, position: u32) -> Option<CursorKey> {
 }
 
 impl<R: Row> Rows<R> {
-    fn position(&self, key: CursorKey) -> Option<usize> {
-        self.index.find(hash_of(key), |at| key_at(&self.rows, *at) == Some(key)).map(|at| *at as usize)
+    #[inline]
+    fn find(&self, key: CursorKey) -> Option<(usize, &R)> {
+        let (hash, mut found) = (hash_of(key), None);
+        let (_, at) = self.index.find(hash.wide(), |(other, at)| {
+            *other == hash && {
+                found = self.rows.get(*at as usize);
+                found.is_some_and(|row| row.key() == key)
+            }
+        })?;
+        Some((*at as usize, found?))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -73,40 +88,33 @@ impl<R: Row> Rows<R> {
     }
 
     pub(super) fn get_mut(&mut self, key: CursorKey) -> Option<&mut R> {
-        self.rows.get_mut(self.position(key)?)
+        self.rows.get_mut(self.find(key)?.0)
     }
 
     pub(super) fn get(&self, key: CursorKey) -> Option<&R> {
-        let mut found = None;
-        self.index.find(hash_of(key), |at| {
-            found = self.rows.get(*at as usize);
-            found.is_some_and(|row| row.key() == key)
-        })?;
-        found
+        Some(self.find(key)?.1)
     }
 
     pub(super) fn insert(&mut self, row: R) -> Option<R> {
-        if let Some(position) = self.position(row.key()) {
-            return self.rows.get_mut(position).map(|old| std::mem::replace(old, row));
+        if let Some(old) = self.get_mut(row.key()) {
+            return Some(std::mem::replace(old, row));
         }
         let at = u32::try_from(self.rows.len()).expect("cursors are counted in 32 bits");
-        self.index.insert_unique(hash_of(row.key()), at, |at| key_at(&self.rows, *at).map_or(0, hash_of));
+        let hash = hash_of(row.key());
+        self.index.insert_unique(hash.wide(), (hash, at), rehash);
         self.rows.push(row);
         None
     }
 
     pub(super) fn swap_remove(&mut self, key: CursorKey) -> Option<R> {
-        let stored = |at: &u32| key_at(&self.rows, *at);
-        let at = self.index.remove(
-            hash_of(key),
-            |at| stored(at) == Some(key),
-            |at| stored(at).map_or(0, hash_of),
-        )?;
+        let hash = hash_of(key);
+        let is_same = |(other, at): &Slot| *other == hash && key_at(&self.rows, *at) == Some(key);
+        let (_, at) = self.index.remove(hash.wide(), is_same, rehash)?;
         let row = self.rows.swap_remove(at as usize)?;
         // The last row has taken its position.
         if let Some(moved) = key_at(&self.rows, at)
-            && let Some(position) =
-                self.index.find_mut(hash_of(moved), |last| *last as usize == self.rows.len())
+            && let Some((_, position)) =
+                self.index.find_mut(hash_of(moved).wide(), |(_, last)| *last as usize == self.rows.len())
         {
             *position = at;
         }
@@ -137,12 +145,12 @@ fn state_of(&[.., c, d]: &Idle) -> CursorState {
 }
 
 /// The daemon assigns both ids, so a client cannot choose keys that collide.
-fn hash_of((partition, group): CursorKey) -> u64 {
-    mix(partition.0, group.0)
+fn hash_of((partition, group): CursorKey) -> NeighbourHash {
+    NeighbourHash::of(partition.0, group.0)
 }
 
 /// A cursor's share of the index.
-const SLOT_BYTES: u64 = 10;
+const SLOT_BYTES: u64 = 17;
 
 impl Cursors {
     /// The memory of a cursor that has a lease, a failure or a settled batch.

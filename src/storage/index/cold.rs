@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use smallvec::SmallVec;
 
 use super::runs::Run;
-use crate::sharded::ShardedTable;
+use crate::sharded::{NeighbourHash, ShardedTable};
 use crate::types::{FileNumber, Offset, PartitionId};
 
 /// The maximum size of the cache in bytes.
@@ -25,7 +25,7 @@ struct RunWindow {
 type PartitionWindows = (PartitionId, SmallVec<[RunWindow; 1]>);
 
 fn hash_of(partition: PartitionId) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(&partition.0.to_le_bytes())
+    NeighbourHash::of(partition.0, 0).wide()
 }
 
 /// A size-limited cache of the runs that lookups have returned, by partition.

@@ -38,6 +38,7 @@
 pub mod cold;
 pub(crate) mod demand;
 pub(crate) mod id_map;
+mod id_table;
 pub(crate) mod memory;
 mod row_lists;
 pub(crate) mod rows;

@@ -4,7 +4,7 @@
 //! previous one with the same id, which forms a *chain*, and names its run, which gives its offset.
 //!
 //! Copying or rehashing all rows of a large segment would block the storage thread for too long. So the rows are
-//! stored in chunks. When a large hash table is full, it is kept beside its successor, and each later append enters a
+//! stored in chunks. When the hash table is full, it is kept beside its successor, and each later append enters a
 //! few of the old messages there, from the newest to the oldest. Until that has finished, a search tries both tables.
 //!
 //! The rows must not change once the segment is sealed, because the maintenance thread then reads them to write the
@@ -12,9 +12,10 @@
 
 use std::collections::BTreeMap;
 
-use hashbrown::{HashMap, HashTable};
+use hashbrown::HashMap;
 use smallvec::SmallVec;
 
+use super::id_table::IdTable;
 use super::row_lists::RowLists;
 use super::runs::{Place, Run};
 use super::search::IdQuery;
@@ -25,9 +26,6 @@ use crate::types::{FileNumber, IdHash, LogTime, MessageId, Offset, PartitionId, 
 
 /// If an id has more messages than this in a segment, they are also indexed by offset in `SegmentRows::repeated`.
 const MAX_CHAIN: usize = 16;
-
-/// A hash table with fewer entries than this is rehashed at once when it grows, which takes fewer instructions.
-const REHASHED_MAX: usize = if cfg!(any(test, feature = "sim")) { 64 } else { 50_000 };
 
 /// The approximate memory of one entry in `SegmentRows::repeated`.
 const REPEATED_ROW_BYTES: usize = 28;
@@ -100,9 +98,9 @@ pub struct SegmentRows {
     runs: Chunked<ResidentRun>,
     ids: Chunked<ResidentId>,
     /// For each partition and transaction id hash, the index in `ids` of the newest message.
-    table: HashTable<u32>,
+    table: IdTable,
     /// The previous `table`, until its ids have moved.
-    outgrown: HashTable<u32>,
+    outgrown: IdTable,
     /// The messages before this index in `ids` may be missing from `table`.
     unmoved: usize,
     /// For each frequently repeated id, the indexes in `ids` of its messages, by offset.
@@ -119,7 +117,7 @@ impl SegmentRows {
     /// Creates empty rows whose hash table has capacity for `ids` messages.
     #[must_use]
     pub fn with_capacity(ids: usize) -> SegmentRows {
-        SegmentRows { table: HashTable::with_capacity(ids), ..SegmentRows::default() }
+        SegmentRows { table: IdTable::with_capacity(ids), ..SegmentRows::default() }
     }
 
     /// Replaces the hash table with an empty one. At least a third of that remains for new messages, and each of them
@@ -127,7 +125,7 @@ impl SegmentRows {
     #[cold]
     fn grow(&mut self, coming: usize) {
         self.move_ids(self.unmoved);
-        let larger = HashTable::with_capacity((self.ids.len() + coming).div_ceil(2) * 3);
+        let larger = IdTable::with_capacity((self.ids.len() + coming).div_ceil(2) * 3);
         (self.outgrown, self.unmoved) = (std::mem::replace(&mut self.table, larger), self.ids.len());
     }
 
@@ -136,28 +134,22 @@ impl SegmentRows {
         let rows = self.unmoved.saturating_sub(count)..self.unmoved;
         self.unmoved = rows.start;
         for row in rows.rev().map(number) {
-            if let Some(key) = key_of(&self.runs, &self.ids, row)
-                && self.find_in(&self.table, key).is_none()
-            {
-                self.insert(key, row);
-            }
+            key_of(&self.runs, &self.ids, row).and_then(|key| self.enter(key, row));
         }
         if self.unmoved == 0 {
-            self.outgrown = HashTable::new();
+            self.outgrown = IdTable::default();
         }
     }
 
-    /// Enters a message whose key the table does not have.
-    #[inline(always)]
-    fn insert(&mut self, (partition, hash): Key, row: u32) {
-        let rehash =
-            |row: &u32| key_of(&self.runs, &self.ids, *row).map_or(0, |key| fingerprint(key.0, key.1));
-        self.table.insert_unique(fingerprint(partition, hash), row, rehash);
+    /// Enters a message unless the table has a later one with its key, and returns the one that it had.
+    #[inline]
+    fn enter(&mut self, key: Key, row: u32) -> Option<u32> {
+        self.table.raise(fingerprint(key.0, key.1), row, |other| has_key(&self.runs, &self.ids, other, key))
     }
 
     #[inline]
-    fn find_in(&self, table: &HashTable<u32>, key: Key) -> Option<u32> {
-        table.find(fingerprint(key.0, key.1), |row| has_key(&self.runs, &self.ids, *row, key)).copied()
+    fn find_in(&self, table: &IdTable, key: Key) -> Option<u32> {
+        table.find(fingerprint(key.0, key.1), |row| has_key(&self.runs, &self.ids, row, key))
     }
 
     #[inline]
@@ -181,19 +173,12 @@ impl SegmentRows {
             bare: run.form == RunForm::Bare,
             packing: run.packing,
         });
-        if self.table.len() + self.unmoved + ids.len() > self.table.capacity().max(REHASHED_MAX) {
+        if self.ids.len() + ids.len() > self.table.capacity() {
             self.grow(ids.len());
         }
         for (hash, id) in ids {
             let (key, at) = ((run.partition, halves(hash.0)), number(self.ids.len()));
-            let is_same = |row: &u32| has_key(&self.runs, &self.ids, *row, key);
-            let previous = match self.table.find_mut(fingerprint(key.0, key.1), is_same) {
-                Some(newest) => Some(std::mem::replace(newest, at)),
-                None => {
-                    self.insert(key, at);
-                    self.find_unmoved(key)
-                }
-            };
+            let previous = self.enter(key, at).or_else(|| self.find_unmoved(key));
             let link = previous.map_or(0, |previous| previous + 1);
             self.ids.push(ResidentId { hash: key.1, id: halves(id.0), run: row, previous: link });
             if previous.is_some() {
@@ -228,20 +213,22 @@ impl SegmentRows {
         Some(Run { base, count, bytes, packing, created, logged, place })
     }
 
-    /// Returns whether a message of the partition may have this id, with one memory access. It compares only the hash
-    /// table's seven-bit tags, so `false` is certain, and about one absent id in ten returns `true`.
-    pub(super) fn may_have(&self, partition: PartitionId, hash: IdHash) -> bool {
-        let print = fingerprint(partition, halves(hash.0));
-        self.table.find(print, |_| true).is_some()
-            || (self.unmoved > 0 && self.outgrown.find(print, |_| true).is_some())
+    /// Loads what the searches for these ids need into the processor's cache.
+    pub(super) fn prefetch(&self, ids: impl Iterator<Item = (PartitionId, IdHash)>) {
+        let slots = ids.map(|(partition, hash)| fingerprint(partition, halves(hash.0)));
+        std::hint::black_box(
+            slots.fold(0, |all, print| all | self.table.touch(print) | self.outgrown.touch(print)),
+        );
     }
 
     /// Whether a message of a partition has this id.
+    #[inline]
     pub(super) fn has(&self, partition: PartitionId, hash: IdHash) -> bool {
         self.newest(partition, hash).is_some()
     }
 
     /// Returns the index in `ids` of the newest message with this partition and hash.
+    #[inline]
     fn newest(&self, partition: PartitionId, hash: IdHash) -> Option<u32> {
         let key = (partition, halves(hash.0));
         self.find_in(&self.table, key).or_else(|| self.find_unmoved(key))
@@ -377,11 +364,11 @@ mod tests {
             };
             let (run, offsets) = (run(base, count), base..base + u64::from(count));
             let ids: Vec<_> = offsets.clone().map(|offset| (hash(offset), MessageId(0))).collect();
-            let (entered, capacity) = (rows.table.len(), rows.table.capacity());
+            let (unmoved, capacity) = (rows.unmoved, rows.table.capacity());
             rows.push(&run, &ids, 0);
-            let newly_entered =
-                rows.table.len() - if rows.table.capacity() == capacity { entered } else { 0 };
-            assert!(newly_entered <= REHASHED_MAX + 3 * ids.len(), "at offset {base}");
+            let has_grown = rows.table.capacity() != capacity;
+            let moved = unmoved + if has_grown { base as usize } else { 0 } - rows.unmoved;
+            assert!(moved <= 4 * ids.len(), "at offset {base}");
             offsets
                 .for_each(|offset| model.entry((run.partition, hash(offset))).or_default().insert(0, offset));
             base += u64::from(count);
@@ -391,7 +378,6 @@ mod tests {
                 for key in (1..=3).map(|partition| (PartitionId(partition), hash(earlier))) {
                     let found: Vec<_> = rows.find(key.0, key.1).map(|hit| hit.offset.0).collect();
                     assert_eq!(found, model.get(&key).cloned().unwrap_or_default());
-                    assert!(found.is_empty() || rows.may_have(key.0, key.1));
                 }
             }
         }

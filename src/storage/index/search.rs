@@ -106,7 +106,7 @@ impl Index {
     /// overlap.
     pub fn prefetch_ids(&self, partition: PartitionId, ids: &[(IdHash, MessageId)]) {
         if let Some(rows) = self.with_rows.last().and_then(|newest| self.resident(*newest)) {
-            std::hint::black_box(ids.iter().filter(|(hash, _)| rows.may_have(partition, *hash)).count());
+            rows.prefetch(ids.iter().map(|(hash, _)| (partition, *hash)));
         }
     }
 
@@ -125,11 +125,8 @@ impl Index {
         let mut may = self.tiers.may_hold_each(&keys, not_before);
         // The filters have already covered the sealed segments, so only resident segments without a filter remain.
         for (_, rows) in self.resident_since(not_before).filter(|(number, _)| !self.tiers.knows(**number)) {
-            let like: SmallVec<[bool; 16]> =
-                hashes.clone().map(|(partition, hash)| rows.may_have(partition, hash)).collect();
-            for ((may, (partition, hash)), _) in
-                may.iter_mut().zip(hashes.clone()).zip(like).filter(|(_, like)| *like)
-            {
+            rows.prefetch(hashes.clone());
+            for (may, (partition, hash)) in may.iter_mut().zip(hashes.clone()) {
                 *may |= rows.has(partition, hash);
             }
         }

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use comb_storage::index::Lookup;
-use comb_storage::sharded::ShardedTable;
+use comb_storage::sharded::{NeighbourHash, ShardedTable};
 use comb_storage::types::{LogTime, PartitionId};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::Visibility;
 use super::cold::ColdList;
@@ -43,7 +42,7 @@ impl ListSlot {
 }
 
 fn hash(partition: PartitionId) -> u64 {
-    xxh3_64(&partition.0.to_le_bytes())
+    NeighbourHash::of(partition.0, 0).wide()
 }
 
 /// The ready list of one consumer group. A partition is in at most one of `order`, `timers` and `unknown`, and `slots`

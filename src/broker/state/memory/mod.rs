@@ -19,7 +19,7 @@ use crate::memory::{Part, Reserve, Sizes};
 const PARTITION_ENTRY_BYTES: u64 = 16 + size_of::<Partition>() as u64;
 
 /// A partition with a short name and one span, including its slots in the tables by id and by name.
-const PARTITION_BYTES: u64 = PARTITION_ENTRY_BYTES + 40;
+const PARTITION_BYTES: u64 = PARTITION_ENTRY_BYTES + 47;
 
 /// A queue without its texts, including its meters and its entries in the index of namespaces.
 const QUEUE_BYTES: u64 = size_of::<Queue>() as u64 + 1500;
