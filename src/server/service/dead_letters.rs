@@ -25,7 +25,7 @@ use super::{Error, Service, headers, read};
 const LOST: &str = "message_lost";
 
 pub(crate) use comb_broker::query::{DeadLetterRow, LetterFilter};
-pub(crate) use comb_broker::queue::{ReplayScope, Replayed, SelectLetters};
+pub(crate) use comb_broker::queue::{ReplayScope, Replayed, SelectLetters, Selection};
 
 /// Parses the `errorHash` of a filter.
 pub(crate) fn error_hash(text: &str) -> Result<u128, Error> {
@@ -47,11 +47,7 @@ impl Service {
         self.run(CountByError::new(filter)).await
     }
 
-    /// The keys of the first matching dead letters, and the number of all matches.
-    pub(crate) async fn select_letters(
-        &self,
-        select: SelectLetters,
-    ) -> Result<(VecDeque<LetterKey>, u64), Error> {
+    pub(crate) async fn select_letters(&self, select: SelectLetters) -> Result<Selection, Error> {
         self.run(select).await
     }
 

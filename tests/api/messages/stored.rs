@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use testkit::api::Api;
+use testkit::api::{Api, Message};
 use testkit::cluster::{eventually, metric};
 use testkit::lane::Lane;
 use testkit::letters::{assert_whole, fail, purge};
@@ -108,4 +108,74 @@ async fn stored_dead_letters_are_replayed_purged_and_deleted_with_their_queue() 
     assert_eq!(api.delete(&format!("/api/v1/resources/queues/{}", lane.queue)).await.status, 200);
     survives(20).await;
     assert_whole(&long, "", (0..30).filter(|n| n % 3 != 0)).await;
+}
+
+#[tokio::test]
+async fn a_replay_and_a_deep_page_read_few_of_the_stored_dead_letters() {
+    const LETTERS: usize = 4096;
+    let lane =
+        Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &["--memory-partitions=512"]].concat())), "many");
+    let (api, queue) = (&lane.api, &lane.queue);
+    // They fail in the order of their numbers, and every second one has the error "odd".
+    for first in (0..LETTERS).step_by(64) {
+        let item = |n| json!({"queue": queue, "partition": format!("p{}", n % 64), "transactionId": format!("m{n}"), "payload": n});
+        api.push_items((first..first + 64).map(item).collect()).await;
+        let query = [
+            ("partitions", "64"),
+            ("batch", "64"),
+            ("consumerGroup", &*lane.group),
+            ("subscriptionMode", "all"),
+        ];
+        let popped = api.pop(&format!("/queue/{queue}"), &query).await.messages;
+        let ack = |it: &Message| {
+            let error = ["even", "odd"][it.data.as_u64().unwrap() as usize % 2];
+            json!({"transactionId": it.transaction_id, "partitionId": it.partition_id, "leaseId": it.lease_id, "status": "dlq", "error": error})
+        };
+        assert_eq!(
+            lane.ack_raw(popped.iter().map(ack).collect()).await.iter().filter(|it| it.dlq).count(),
+            64
+        );
+    }
+    eventually(async || (metric(api, "queen_stored_dead_letters").await > 3900.0).then_some(())).await;
+    let ids =
+        |page: &Value| Vec::from_iter(page["messages"].as_array().unwrap().iter().map(|it| it["id"].clone()));
+    let mut all = Vec::new();
+    while all.len() < LETTERS {
+        // Without a queue, a filter by group reads every row.
+        all.extend(ids(&get(
+            api,
+            &format!("/api/v1/dlq?consumerGroup={}&limit=1000&offset={}", lane.group, all.len()),
+        )
+        .await));
+    }
+    let cheaply = async |route: String| {
+        let before = metric(api, "queen_dead_letter_loads_total").await;
+        let is_replay = route.contains("replay");
+        let body = if is_replay { api.post(&route, &json!({})).await.json() } else { get(api, &route).await };
+        let loads = metric(api, "queen_dead_letter_loads_total").await - before;
+        assert!(loads < LETTERS as f64 / 2.0, "{route} read {loads} dead letters");
+        body
+    };
+    for offset in [700, 2047, 4090] {
+        let page =
+            cheaply(format!("/api/v1/dlq?queue={queue}&to=2100-01-01T00:00:00Z&limit=5&offset={offset}"))
+                .await;
+        assert_eq!((&page["total"], &*ids(&page)), (&json!(LETTERS), &all[offset..offset + 5]));
+    }
+    let first = cheaply(format!("/api/v1/dlq/replay?queue={queue}&limit=64")).await;
+    assert_eq!([&first["matched"], &first["replayed"], &first["remaining"]], [LETTERS, 64, LETTERS - 64]);
+    let oldest = get(api, &format!("/api/v1/dlq?queue={queue}&offset={}", LETTERS - 65)).await;
+    assert_eq!(ids(&oldest), [all[LETTERS - 65].clone()]);
+
+    let (mut from, mut replayed) = (first["nextFrom"].clone(), 0);
+    while let Some(time) = from.as_str() {
+        let part =
+            cheaply(format!("/api/v1/dlq/replay?queue={queue}&error=odd&limit=200&from={}", encoded(time)))
+                .await;
+        assert_eq!(part["remaining"] == 0, part["nextFrom"].is_null());
+        replayed += part["replayed"].as_u64().unwrap() as usize;
+        from = part["nextFrom"].clone();
+    }
+    assert_eq!(replayed, (LETTERS - 64) / 2);
+    assert_eq!(get(api, &format!("/api/v1/dlq?queue={queue}&error=odd")).await["total"], 0);
 }

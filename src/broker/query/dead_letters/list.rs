@@ -9,7 +9,7 @@ use comb_storage::types::{DeadLetterId, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use super::stored::need_origin;
-use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, walk_letters};
+use super::{LetterFilter, UNITS_PER_STEP, Walk, letters_counted, origin, skip_letters, walk_letters};
 use crate::protocol::pop::Piece;
 use crate::protocol::step::{Interrupt, Wait};
 use crate::staging::Staging;
@@ -96,6 +96,8 @@ pub(crate) fn dead_letters(cx: &Staging<'_>, work: &mut ListWork) -> Result<Dead
             return Err(Wait::Yield.into());
         }
         walked = work.walk.is_begun();
+        let unlisted = if work.matched < end { work.offset.saturating_sub(work.matched) } else { u64::MAX };
+        work.matched += skip_letters(cx, &mut work.walk, unlisted)?;
         for key in walk_letters(cx, &mut work.walk)? {
             if (work.offset..end).contains(&work.matched) {
                 work.picked.push(key);

@@ -23,6 +23,7 @@ use comb_storage::types::{DeadLetterId, IdHash, Offset, PartitionId, WallTime};
 use smol_str::SmolStr;
 
 use self::reasons::Reasons;
+pub(crate) use self::stored::{is_countable, skip_letters};
 use crate::encryption::is_encrypted_text;
 use crate::protocol::step::Wait;
 use crate::staging::Staging;
@@ -61,6 +62,14 @@ pub struct LetterFilter {
     pub transaction: Option<IdHash>,
     /// Of messages that were in this partition.
     pub place: Option<PartitionId>,
+}
+
+impl LetterFilter {
+    /// The time before which the dead letters that match now have failed.
+    pub(crate) fn end(&self, state: &State) -> WallTime {
+        let now = WallTime(state.last_stamp().0 + 1);
+        self.to.map_or(now, |to| to.min(now))
+    }
 }
 
 /// A walk over the dead letters that match.
@@ -177,8 +186,7 @@ pub(crate) fn walk_letters(cx: &Staging<'_>, walk: &mut Walk) -> Result<Vec<Lett
 
 fn begin_walk(state: &State, walk: &mut Walk) {
     let filter = &walk.filter;
-    let now = WallTime(state.last_stamp().0 + 1);
-    walk.below = Some((filter.to.map_or(now, |to| to.min(now)), DeadLetterId(0)));
+    walk.below = Some((filter.end(state), DeadLetterId(0)));
     if let Some(id) = filter.id {
         walk.named = Some(state.letter_with_id(id).map(DeadLetter::key).into_iter().collect());
     } else if filter.transaction.is_some() {

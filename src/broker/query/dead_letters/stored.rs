@@ -1,12 +1,14 @@
-//! Merges the stored dead letters into a walk over those in memory.
+//! Merges the stored dead letters into a walk over those in memory, or counts them without reading them.
 
 use std::collections::BinaryHeap;
 use std::ops::Range;
 
-use comb_storage::format::table::{FIRST_LETTER, IdSet, RowKey};
+use comb_storage::format::table::{END, FIRST_LETTER, IdSet, RowKey};
+use comb_storage::types::{PartitionId, WallTime};
 
 use super::{LetterFilter, Walk};
 use crate::protocol::step::Wait;
+use crate::staging::Staging;
 use crate::state::{LetterKey, State};
 
 /// Bounds of the rows that one step reads. Each can have a long reason.
@@ -33,6 +35,43 @@ fn row_sets<'a>(state: &'a State, filter: &LetterFilter) -> Vec<&'a IdSet> {
     let groups =
         groups.filter(|(group, _)| filter.group.is_none() || filter.group.as_deref() == name(**group));
     groups.map(|(_, pairs)| &pairs.rows).collect()
+}
+
+/// Whether every row of `row_sets` matches, apart from its time. Matches can then be counted without reading them.
+pub(crate) fn is_countable(cx: &Staging<'_>, filter: &LetterFilter) -> bool {
+    let LetterFilter { id, queue, group, partition, error, error_hash, transaction, place, from: _, to: _ } =
+        filter;
+    let has_sets = match (queue, group, partition) {
+        (None, None, None) => cx.scope().is_none(),
+        (Some(queue), _, None) | (Some(queue), None, _) => cx.sees(queue),
+        _ => false,
+    };
+    has_sets && (id, error, error_hash, transaction, place) == (&None, &None, &None, &None, &None)
+}
+
+/// Moves a walk past at most `most` of its next matches without reading them, and returns their number. It passes none
+/// unless they are stored, and the walk has already reached the stored ones.
+pub(crate) fn skip_letters(cx: &Staging<'_>, walk: &mut Walk, most: u64) -> Result<u64, Wait> {
+    let (state, end) = (&*cx.state, walk.below_row);
+    let Some(below) = walk.below.filter(|_| end != END && !walk.over && is_countable(cx, &walk.filter))
+    else {
+        return Ok(0);
+    };
+    need_origin(state, &walk.filter)?;
+    // It stops before the next dead letter in memory, so that the order is the same however far a walk has skipped.
+    let unstored = state.dead_letters().range(..below).next_back().map(|((failed, _), _)| *failed);
+    let oldest = unstored.max(walk.filter.from).unwrap_or(WallTime(0));
+    let sets = row_sets(state, &walk.filter);
+    let count = |first: u64| sets.iter().map(|set| set.count_within(PartitionId(first)..end)).sum::<u64>();
+    let (mut low, mut high) = (state.store.letters.first_after(oldest).0.min(end.0), end.0);
+    if count(low) > most {
+        while low < high {
+            let middle = low.midpoint(high);
+            if count(middle) > most { low = middle + 1 } else { high = middle }
+        }
+    }
+    walk.below_row = PartitionId(low);
+    Ok(count(low))
 }
 
 /// The rows of some sets below a key, in descending order.

@@ -1,15 +1,14 @@
-//! The tasks of a replay: select dead letters, locate their payloads, and move them in order.
+//! The tasks of a replay that follow `select`: locate the payloads of dead letters, and move them in order.
 //!
-//! Payloads are read and re-encoded between the last two tasks, outside the storage thread.
+//! Payloads are read and re-encoded between the two tasks, outside the storage thread.
 
 use std::collections::VecDeque;
 
 use super::removal::{Replay, Replayed, replay_letter};
 use crate::evidence::EvidenceKeeper;
 use crate::protocol::BrokerError;
-use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::step::Interrupt;
 use crate::query::dead_letters::list::{DeadLetterRow, letter_row};
-use crate::query::dead_letters::{LetterFilter, Walk, walk_letters};
 use crate::reclaim::retention::Retention;
 use crate::staging::Staging;
 use crate::staging::task::Task;
@@ -29,39 +28,6 @@ pub enum ReplayScope {
     Group,
     /// The same while that group exists. Otherwise the replay is rejected, unless no other group is left to repeat it.
     ExistingGroup,
-}
-
-/// Finds the oldest dead letters that match a filter, and counts all matches.
-pub struct SelectLetters {
-    walk: Walk,
-    limit: usize,
-    oldest: VecDeque<LetterKey>,
-    matched: u64,
-}
-
-impl SelectLetters {
-    pub fn new(filter: LetterFilter, limit: usize) -> SelectLetters {
-        SelectLetters { walk: Walk::new(filter), limit, oldest: VecDeque::new(), matched: 0 }
-    }
-}
-
-impl Task for SelectLetters {
-    type Output = (VecDeque<LetterKey>, u64);
-    type Uses<'a> = ();
-    const READ_ONLY: bool = true;
-
-    fn step(&mut self, cx: &mut Staging<'_>, (): ()) -> Result<Self::Output, Interrupt> {
-        for key in walk_letters(cx, &mut self.walk)? {
-            self.matched += 1;
-            self.oldest.push_front(key);
-        }
-        self.oldest.truncate(self.limit);
-        if self.walk.is_over() {
-            Ok((std::mem::take(&mut self.oldest), self.matched))
-        } else {
-            Err(Wait::Yield.into())
-        }
-    }
 }
 
 /// Describes the next batch of selected dead letters, and returns the keys that are left. Dead letters that no

@@ -5,3 +5,4 @@
 
 pub(crate) mod bulk;
 pub(crate) mod removal;
+pub(crate) mod select;

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::queue::PushResult;
-use crate::service::json::schema::Timestamp;
+use crate::service::json::schema::{ExactTimestamp, Timestamp};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -106,6 +106,8 @@ pub(crate) struct DeadLettersReplayed {
     #[cfg_attr(test, schemars(extend("enum" = ["queue", "group"])))]
     pub(crate) scope: &'static str,
     pub(crate) dry_run: bool,
+    /// With `error` or `errorHash`, or with both `partition` and `consumerGroup`, the search ends soon after `limit`
+    /// matches, so this and `remaining` can be too low. A dry run counts all matches.
     pub(crate) matched: u64,
     pub(crate) replayed: u64,
     pub(crate) duplicates: u64,
@@ -113,6 +115,9 @@ pub(crate) struct DeadLettersReplayed {
     pub(crate) lost: u64,
     /// Matching dead letters that this request did not reach. Repeat it to continue.
     pub(crate) remaining: u64,
+    /// When the first of those failed. Pass it as `from`, so that the next request does not search the same ones again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next_from: Option<ExactTimestamp>,
     /// Set if no worker may get the replayed messages, if a group that gets them conflates, or if `lost` is not 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) warning: Option<String>,

@@ -72,6 +72,10 @@ impl IdSet {
         (self.count_below(range.start)..self.count_below(range.end)).filter_map(|rank| self.nth(rank))
     }
 
+    pub fn count_within(&self, range: Range<PartitionId>) -> u64 {
+        self.count_below(range.end).saturating_sub(self.count_below(range.start))
+    }
+
     pub fn insert_range(&mut self, range: RangeInclusive<PartitionId>) {
         self.len += self.bits.insert_range(range.start().0..=range.end().0);
     }

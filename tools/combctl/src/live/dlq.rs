@@ -435,29 +435,27 @@ impl Replay {
             self.create_destination(client)?;
             let progress = Progress::new("replaying");
             let (mut replayed, mut duplicates, mut lost) = (0, 0, 0);
-            for (search, share) in &parts {
-                let (end, mut kept) = (replayed + share, (0, 0));
-                while replayed + kept.0 + kept.1 < end {
+            for (search, share) in &mut parts {
+                let end = replayed + duplicates + lost + *share;
+                while let limit @ 1.. = end.saturating_sub(replayed + duplicates + lost) {
                     let stopped = |failure: Failure, replayed| {
                         failure
                             .note(format!("replayed {replayed} of {total}; repeat the command for the rest"))
                     };
-                    let route = search.route(&["dlq", "replay"]).with("limit", end - replayed);
+                    let route = search.route(&["dlq", "replay"]).with("limit", limit);
                     let response =
                         search.client.post(&route, &body).map_err(|failure| stopped(failure, replayed))?;
                     response["warning"].as_str().filter(|_| replayed == 0).into_iter().for_each(warn);
                     replayed += number(&response["replayed"]);
-                    // These are kept, so each request counts them again.
-                    kept = (number(&response["duplicates"]), number(&response["lost"]));
+                    duplicates += number(&response["duplicates"]);
+                    lost += number(&response["lost"]);
                     progress.set(replayed, total);
                     if let Some(error) = response["error"].as_str() {
                         return Err(stopped(Failure::unavailable(search.client.label(error)), replayed));
                     }
-                    if number(&response["replayed"]) == 0 {
-                        break;
-                    }
+                    let Ok(next) = text(&response["nextFrom"]).parse() else { break };
+                    search.filter.since = Some(next);
                 }
-                (duplicates, lost) = (duplicates + kept.0, lost + kept.1);
             }
             drop(progress);
             report(session, replayed, duplicates, lost)

@@ -21,7 +21,7 @@ const ROW_BYTES: usize = 150;
 /// With enough memory, the first table is written at this many dead letters.
 const FIRST_TABLE_LETTERS: usize = 65_536;
 /// Rows between two marks, which a lookup by time has to read.
-const MARK_ROWS: u64 = 128;
+pub(super) const MARK_ROWS: u64 = 128;
 /// A dead letter stays in memory if its partition would need more `Pairs`.
 const PAIRS_MAX: usize = 1024;
 

@@ -148,6 +148,12 @@ impl Letters {
         self.summary.marks.range(WallTime(time.0.saturating_add(1))..).next().map_or(END, |(_, row)| *row)
     }
 
+    /// A time before which about `count` more rows failed than before `time`. `None` if there are not as many.
+    pub(crate) fn time_after_rows(&self, time: WallTime, count: u64) -> Option<WallTime> {
+        let mut later = self.summary.marks.range(WallTime(time.0.saturating_add(1))..);
+        later.nth((count / flush::MARK_ROWS) as usize).map(|(time, _)| *time)
+    }
+
     /// The rows between the two marks around a time.
     fn rows_around(&self, time: WallTime) -> impl Iterator<Item = RowKey> {
         let first = self.summary.marks.range(..=time).next_back().map_or(END, |(_, row)| *row);

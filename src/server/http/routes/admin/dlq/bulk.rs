@@ -10,8 +10,9 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::dead_letters::DeadLettersReplayed;
 use crate::http::routing::{ApiError, Request};
 use crate::service::dead_letters::{
-    Progress, ReplayScope, SelectLetters, replay_batch, warn_of_absent_group, warn_of_conflation,
+    Progress, ReplayScope, SelectLetters, Selection, replay_batch, warn_of_absent_group, warn_of_conflation,
 };
+use crate::service::json::schema::ExactTimestamp;
 
 /// Default and maximum number of dead letters per request.
 const MAX_LETTERS: u64 = 10_000;
@@ -41,7 +42,7 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
     let scope = destination.scope(&queue);
     let named_group = filter.group.clone().filter(|_| dry_run && scope != ReplayScope::Queue);
     let select = SelectLetters::new(filter, if dry_run { 0 } else { limit as usize });
-    let (mut keys, matched) = app.select_letters(select).await?;
+    let Selection { mut keys, next, matched } = app.select_letters(select).await?;
     let (mut progress, mut stopped) = (Progress::default(), None);
     while !keys.is_empty() && stopped.is_none() {
         match replay_batch(app, &mut keys, (&destination, scope), &mut progress).await {
@@ -52,6 +53,8 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
             Err(error) => return Err(error.into()),
         }
     }
+    // A batch that ends in an error has taken keys that it did not reach.
+    let next = keys.front().map(|(failed, _)| *failed).or(next).filter(|_| stopped.is_none());
     match progress.unreadable.take().filter(|_| stopped.is_none()) {
         Some(error) if progress.replayed == 0 => return Err(error.into()),
         Some(error) => stopped = Some(error.into_text()),
@@ -81,6 +84,7 @@ pub(super) async fn replay_matching(request: &mut Request) -> Reply {
         duplicates: progress.duplicates,
         lost: progress.lost,
         remaining: matched - progress.replayed - progress.duplicates - progress.lost - progress.gone,
+        next_from: next.map(ExactTimestamp),
         warning: joined([warning, lost]),
     }))
 }
