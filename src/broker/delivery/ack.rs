@@ -333,12 +333,20 @@ impl Dispatcher {
         work: &mut AckWork,
     ) -> Result<Vec<AckVerdict>, Interrupt> {
         let AckWork { call, sets, done, verdicts } = work;
-        cx.check_owner(|parts| sets.iter().for_each(|set| parts.partition_id(set.partition)))?;
-        cx.state.need(sets.iter().map(|set| set.partition))?;
-        if *done == 0 {
+        let prepare = |cx: &Staging<'_>, sets: &[AckSet]| -> Result<(), Interrupt> {
+            cx.check_owner(|parts| sets.iter().for_each(|set| parts.partition_id(set.partition)))?;
+            Ok(cx.state.need(sets.iter().map(|set| set.partition))?)
+        };
+        // Each dead letter can suspend the task for a read, so a later step prepares only the sets that it reaches.
+        let is_resumed = *done > 0;
+        if !is_resumed {
+            prepare(cx, sets)?;
             merge_leaseless(cx, sets, |_| &call.group);
         }
         while let Some(set) = sets.get(*done) {
+            if is_resumed {
+                prepare(cx, std::slice::from_ref(set))?;
+            }
             let items: Vec<&AckItem> = set.items.iter().filter_map(|index| call.items.get(*index)).collect();
             let overlay = AckOverlay { is_single_set: true, ..AckOverlay::default() };
             match plan_ack(cx, keeper, &call.group, set, &items, &overlay) {
@@ -388,6 +396,9 @@ impl Dispatcher {
                 }
             }
             *done += 1;
+        }
+        if is_resumed {
+            cx.state.need(sets.iter().map(|set| set.partition))?;
         }
         count_acks(cx, &call.group, sets, verdicts, |item| call.items.get(item).map(|item| item.status));
         Ok(std::mem::take(verdicts))

@@ -198,7 +198,7 @@ impl Pager {
         // Request a checkpoint when enough table bytes have changed to justify its size. It shortens the next start,
         // and allows obsolete tables to be deleted.
         let pays = store.unlisted_bytes > 0
-            && (8 * store.unlisted_bytes >= engine.checkpoint_bytes() || engine.is_full());
+            && (store.justifies_checkpoint(engine.checkpoint_bytes()) || engine.is_full());
         if pays && store.checkpoints_owed == 0 {
             // Make sure that another step follows, which stages the commit that the checkpoint needs.
             self.is_tending_due = true;

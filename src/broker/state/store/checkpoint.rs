@@ -18,7 +18,21 @@ use crate::state::State;
 /// Partitions and spans that one `SpanList` covers.
 const LIST_UNITS: usize = 16;
 
+/// The bytes that a checkpoint takes for a changed partition, roughly.
+const CHANGED_BYTES: u64 = 100;
+
 impl Store {
+    /// Whether the tables that no checkpoint lists are worth a new one. `last_bytes` is the size of the last.
+    ///
+    /// Storing partitions makes the next checkpoint smaller. Storing dead letters does not, so their small, frequent
+    /// tables must add up to what it would write for the changed partitions.
+    pub(crate) fn justifies_checkpoint(&self, last_bytes: u64) -> bool {
+        8 * self.unlisted_bytes >= last_bytes
+            && (self.flush.unlisted > 0
+                || self.letters.is_empty()
+                || self.unlisted_bytes >= CHANGED_BYTES * self.changed.len())
+    }
+
     /// Begins a checkpoint. Without stored partitions it has no manifest, and holds everything itself.
     fn freeze(&mut self, index: &Index, active_segment: FileNumber) -> EncodedManifest {
         assert!(!self.is_flushing(), "a checkpoint would refer to a table that is not durable");
