@@ -96,3 +96,29 @@ async fn consumers_keep_working_while_slow_uploads_fill_the_pool() {
     assert_eq!(client.request("DELETE", "/api/v1/resources/queues/q", "{}").await.status, 200);
     assert_eq!(client.get("/health").await.status, 200);
 }
+
+#[tokio::test]
+async fn consumers_that_do_not_read_stop_neither_producers_nor_other_consumers() {
+    const FLAGS: &[&str] = &["--memory-limit=256MiB", "--limits-body-timeout-ms=600000"];
+    let daemon = tokio::task::spawn_blocking(|| Daemon::start(FLAGS)).await.unwrap();
+    let mut client = Client::connect(daemon.address()).await;
+    for _ in 0..16 {
+        assert_eq!(client.push(push(10, 100_000)).await.status, 201);
+    }
+    let pop = |group| format!("/api/v1/pop/queue/q?batch=1000&subscriptionMode=all&consumerGroup=g{group}");
+    let mut slow = Vec::new();
+    for group in 0..12 {
+        let mut reader = Client::connect(daemon.address()).await;
+        reader.write(format!("GET {} HTTP/1.1\r\nHost: x\r\n\r\n", pop(group))).await;
+        tokio::time::timeout(PATIENCE, reader.socket.peek(&mut [0]))
+            .await
+            .expect("a response begins")
+            .unwrap();
+        slow.push(reader);
+    }
+    assert_eq!(client.push(push(10, 100_000)).await.status, 201);
+    assert_eq!(client.get(&pop(12)).await.status, 200);
+    for mut reader in slow {
+        assert_eq!(reader.answer().await.unwrap().status, 200);
+    }
+}

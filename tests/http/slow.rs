@@ -6,6 +6,7 @@ use comb_broker::config::Config;
 use comb_broker::protocol::{PopReply, Source};
 use comb_broker::runtime::{Phase, PopTask};
 use testkit::wait;
+use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Act, PATIENCE, claim, run, scripted, start};
@@ -102,6 +103,29 @@ async fn an_answer_that_nobody_reads_is_given_up_and_its_claims_go_back() {
     server.task::<PopTask>().await;
     // The client stays connected and reads nothing.
     server.assert_returned().await;
+}
+
+#[tokio::test]
+async fn a_client_that_reads_slowly_gets_the_whole_response() {
+    let payload = vec![b'1'; 12 << 20];
+    let (run, bytes) = run(&[&payload]);
+    let mut config = Config::defaults();
+    config.limits.body_timeout_ms = 2000;
+    let server = scripted(config, move |task| match task.get::<PopTask>() {
+        Some(_) => Act::Claims(claim(run, Source::Memory(bytes.clone()), 40, 40)),
+        _ => Act::Usual,
+    })
+    .await;
+    let mut client = server.client().await;
+    client.write("GET /api/v1/pop/queue/q HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
+    // At this pace, the kernel does not report the server's socket as writable within the timeout.
+    let mut response = vec![0; 1 << 20];
+    for part in response.chunks_mut(16 << 10) {
+        client.socket.read_exact(part).await.unwrap();
+        sleep(Duration::from_millis(80)).await;
+    }
+    client.socket.read_to_end(&mut response).await.unwrap();
+    assert!(response.len() > payload.len(), "only {} bytes arrived", response.len());
 }
 
 #[tokio::test]

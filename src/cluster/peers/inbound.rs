@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use comb_broker::tasks;
 use comb_storage::sync::Mutex;
 use rustls::server::{Accepted, Acceptor};
-use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -18,6 +18,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tracing::{debug, warn};
 
 use super::ClusterMeters;
+use super::Socket;
 use super::socket::{HANDSHAKE_TIMEOUT, RECORD_BYTES, configure, timed_out};
 use super::tls::{PeerTls, Protocol, tls_failure};
 use crate::replication::PACKET_BYTES_MAX;
@@ -32,7 +33,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 type Receive = Box<dyn Fn(Bytes) + Send + Sync>;
-type Stream = TlsStream<BufReader<TcpStream>>;
+type Stream = TlsStream<Socket>;
 
 struct Inbound {
     tls: Arc<PeerTls>,
@@ -125,7 +126,7 @@ impl Inbound {
     }
 
     async fn handshake(&self, hello: Accepted, socket: TcpStream, read_bytes: usize) -> io::Result<Stream> {
-        let start = StartHandshake::from_parts(hello, BufReader::with_capacity(read_bytes, socket));
+        let start = StartHandshake::from_parts(hello, Socket::new(socket, read_bytes));
         let handshake = timeout(HANDSHAKE_TIMEOUT, start.into_stream(self.tls.server()));
         handshake.await.map_err(|_| timed_out("the TLS handshake"))?
     }

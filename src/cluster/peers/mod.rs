@@ -5,11 +5,13 @@
 //!
 //! Must not: interpret packets or requests.
 
+mod accepted;
 mod inbound;
 mod outbound;
 pub mod socket;
 pub(crate) mod tls;
 
+pub use self::accepted::Socket;
 pub use self::inbound::ForwardConnection;
 pub use self::tls::{PeerTls, Protocol};
 

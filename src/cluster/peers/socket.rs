@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Holds a full TLS record. Without a buffer, rustls makes one system call per 4 KiB.
-pub(super) const RECORD_BYTES: usize = 17 << 10;
+pub const RECORD_BYTES: usize = 17 << 10;
 
 pub(crate) type Dialed = TlsStream<BufReader<TcpStream>>;
 

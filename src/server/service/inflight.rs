@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Memory is charged before it is allocated, and released when its [`Charge`] is dropped.
 //! - Producers and large requests leave a quarter of the pool to the requests that drain queues.
+//! - Responses that wait for their clients take about half of the pool at most, so slow readers cannot stop producers.
 //! - Lowering the ceiling never revokes a charge.
 
 pub(crate) mod account;
@@ -39,7 +40,11 @@ pub(crate) struct Pool {
     /// At most `limit`.
     ceiling: AtomicU64,
     used: AtomicU64,
-    /// Bytes that responses are waiting for. New requests of normal priority leave them free.
+    /// The part of `used` in finished responses that are being sent.
+    sending: AtomicU64,
+    /// Bytes that responses are waiting for.
+    waiting: AtomicU64,
+    /// The part of `waiting` that new requests of normal priority leave free.
     wanted: AtomicU64,
     released: Notify,
 }
@@ -50,6 +55,8 @@ impl Pool {
             limit,
             ceiling: AtomicU64::new(limit),
             used: AtomicU64::new(0),
+            sending: AtomicU64::new(0),
+            waiting: AtomicU64::new(0),
             wanted: AtomicU64::new(0),
             released: Notify::new(),
         })
@@ -70,7 +77,11 @@ impl Pool {
 
     /// An empty charge, which grows with its request.
     pub(crate) fn charge(self: &Arc<Pool>, priority: Priority) -> Charge {
-        Charge { pool: Arc::clone(self), bytes: AtomicU64::new(0), priority }
+        self.charged(0, priority)
+    }
+
+    fn charged(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Charge {
+        Charge { pool: Arc::clone(self), bytes: AtomicU64::new(bytes), priority, sending: 0 }
     }
 
     /// Waits until a response of this size fits.
@@ -82,36 +93,44 @@ impl Pool {
             return charge;
         }
         Box::pin(self.wait(account::held_bytes(), bytes, priority)).await;
-        Charge { pool: Arc::clone(self), bytes: AtomicU64::new(bytes), priority }
+        self.charged(bytes, priority)
     }
 
     /// Like `wait_for`, if the response fits now.
     pub(crate) fn try_response(self: &Arc<Pool>, bytes: u64, priority: Priority) -> Option<Charge> {
-        self.admit_response(account::held_bytes(), bytes, priority).then(|| Charge {
-            pool: Arc::clone(self),
-            bytes: AtomicU64::new(bytes),
-            priority,
-        })
+        self.admit_response(account::held_bytes(), bytes, priority).then(|| self.charged(bytes, priority))
     }
 
     async fn wait(&self, held: u64, bytes: u64, priority: Priority) {
-        struct Wanted<'a>(&'a AtomicU64, u64);
-        impl Drop for Wanted<'_> {
+        struct Counted<'a>(&'a AtomicU64, u64);
+        impl Drop for Counted<'_> {
             fn drop(&mut self) {
                 self.0.fetch_sub(self.1, SeqCst);
             }
         }
-        // Only responses that drain queues hold back new requests. One byte is enough to be notified.
-        let wanted = Wanted(&self.wanted, if priority == Priority::Drain { bytes.max(1) } else { 1 });
-        self.wanted.fetch_add(wanted.1, SeqCst);
+        fn count(total: &AtomicU64, bytes: u64) -> Counted<'_> {
+            total.fetch_add(bytes, SeqCst);
+            Counted(total, bytes)
+        }
+        let _waiting = count(&self.waiting, bytes.max(1));
+        let mut _wanted = None;
         loop {
             let mut released = pin!(self.released.notified());
             released.as_mut().enable();
             if self.admit_response(held, bytes, priority) {
                 return;
             }
+            // Only responses that drain queues hold back new requests, and only if that makes them fit.
+            _wanted =
+                (priority == Priority::Drain && self.may_send(bytes)).then(|| count(&self.wanted, bytes));
             released.await;
         }
+    }
+
+    /// Whether the responses that are being sent leave capacity for this one. A small one never waits for them.
+    fn may_send(&self, bytes: u64) -> bool {
+        let (ceiling, sending) = (self.ceiling.load(SeqCst), self.sending.load(SeqCst));
+        bytes <= ceiling / 32 || sending <= ceiling / 16 || sending + bytes <= ceiling / 2
     }
 
     /// Adds `bytes` to a response that already holds `held`.
@@ -119,10 +138,11 @@ impl Pool {
         let ceiling = self.ceiling.load(SeqCst);
         let shared = ceiling - ceiling / 4;
         let full = if priority == Priority::Drain { ceiling } else { shared };
-        self.add_if(bytes, |used| {
-            let others = used.saturating_sub(held);
-            others + (held + bytes).min(shared) <= full || others <= ceiling / 16
-        })
+        self.may_send(bytes)
+            && self.add_if(bytes, |used| {
+                let others = used.saturating_sub(held);
+                others + (held + bytes).min(shared) <= full || others <= ceiling / 16
+            })
     }
 
     /// Adds `bytes` to a request that already holds `held`.
@@ -149,7 +169,7 @@ impl Pool {
 
     fn release(&self, bytes: u64) {
         self.used.fetch_sub(bytes, SeqCst);
-        if self.wanted.load(SeqCst) > 0 {
+        if self.waiting.load(SeqCst) > 0 {
             self.released.notify_waiters();
         }
     }
@@ -186,7 +206,10 @@ impl ResponseMemory for Pool {
     fn free_bytes(&self) -> u64 {
         let ceiling = self.ceiling.load(Relaxed);
         // In a full pool, a small pop waits for the next release.
-        ceiling.saturating_sub(self.used.load(Relaxed)).max(ceiling / 16)
+        let free = ceiling.saturating_sub(self.used.load(Relaxed)).max(ceiling / 16);
+        // A response is charged about half of the result, so this keeps it within `may_send`.
+        let unsent = self.sending.load(Relaxed) + self.waiting.load(Relaxed);
+        free.min(ceiling.saturating_sub(2 * unsent).max(ceiling / 64))
     }
 }
 
@@ -196,6 +219,8 @@ pub(crate) struct Charge {
     pool: Arc<Pool>,
     bytes: AtomicU64,
     priority: Priority,
+    /// Its share of `Pool::sending`.
+    sending: u64,
 }
 
 impl Charge {
@@ -249,10 +274,18 @@ impl Charge {
         }
     }
 
+    /// Turns it into the charge of a finished response of this size, which is held until the client has read that.
+    pub(crate) fn for_sending(mut self, bytes: u64) -> Charge {
+        // It is counted first, because the release can wake a response that checks it.
+        self.pool.sending.fetch_add(bytes, SeqCst);
+        self.sending += bytes;
+        self.resize(bytes);
+        self
+    }
+
     /// Moves all bytes to a new charge.
     fn take(&self) -> Charge {
-        let bytes = AtomicU64::new(self.bytes.swap(0, Relaxed));
-        Charge { pool: Arc::clone(&self.pool), bytes, priority: self.priority }
+        self.pool.charged(self.bytes.swap(0, Relaxed), self.priority)
     }
 
     /// Releases whatever exceeds `bytes`.
@@ -266,6 +299,9 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
+        if self.sending > 0 {
+            self.pool.sending.fetch_sub(self.sending, SeqCst);
+        }
         match *self.bytes.get_mut() {
             0 => {}
             bytes => self.pool.release(bytes),

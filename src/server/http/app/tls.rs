@@ -1,7 +1,5 @@
 //! TLS for accepted connections. A reload affects only later handshakes.
 
-mod socket;
-
 use std::io;
 use std::sync::Arc;
 
@@ -10,6 +8,8 @@ use comb_broker::auth::certificates::{authorities, certificate_key, certificates
 use comb_broker::auth::files::parse_file;
 use comb_broker::auth::{KeyError, Validity};
 use comb_broker::config::TlsSettings;
+use comb_cluster::peers::Socket;
+use comb_cluster::peers::socket::RECORD_BYTES;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{RootCertStore, ServerConfig};
@@ -19,7 +19,6 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use self::socket::Socket;
 use crate::http::wire::ApiError;
 
 /// How much of a plain HTTP request is discarded, so that a reset does not overtake the error response.
@@ -73,7 +72,7 @@ impl Tls {
         }
         let _permit = self.handshakes.acquire().await.map_err(io::Error::other)?;
         let config = Arc::clone(&self.config.load().server);
-        TlsAcceptor::from(config).accept(Socket::new(socket)).await
+        TlsAcceptor::from(config).accept(Socket::new(socket, RECORD_BYTES)).await
     }
 }
 

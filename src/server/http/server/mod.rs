@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use comb_broker::config::Limits;
 use comb_broker::tasks;
+use comb_cluster::peers::Socket;
 use comb_storage::io::Clock;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CACHE_CONTROL, CONNECTION, HeaderValue};
@@ -203,7 +204,8 @@ async fn accept(
         // Plain and TLS connections use different futures, so that a plain connection does not allocate the TLS state.
         match security.tls.clone() {
             None => tokio::spawn(async move {
-                connection(socket, Some(peer), handler, limits, stopping).await;
+                // hyper has a read buffer of its own.
+                connection(Socket::new(socket, 1), Some(peer), handler, limits, stopping).await;
                 drop(permit);
             }),
             Some(tls) => tokio::spawn(async move {

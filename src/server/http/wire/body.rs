@@ -184,8 +184,7 @@ impl ResponseBody {
 
     /// Resizes a memory charge to the size of the body, and holds it until the body has been sent.
     pub(crate) fn hold(&mut self, permit: Charge) {
-        permit.resize(self.len() as u64);
-        self.permit = Some(permit);
+        self.permit = Some(permit.for_sending(self.len() as u64));
     }
 
     /// Creates a body whose memory was charged in advance. The charge is adjusted to the actual size, and held until
@@ -194,7 +193,7 @@ impl ResponseBody {
         if body.capacity() > UNCHARGED_BYTES.max(4 * body.len()) {
             body.shrink_to_fit();
         }
-        permit.resize(body.capacity() as u64);
+        let permit = permit.for_sending(body.capacity() as u64);
         ResponseBody { rest: body.into(), later: Vec::new(), guard: None, permit: Some(permit), conn: None }
     }
 

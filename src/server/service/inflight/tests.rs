@@ -67,6 +67,19 @@ fn a_waiting_pop_holds_back_producers_but_not_acks() {
 }
 
 #[test]
+fn responses_that_wait_for_their_clients_shrink_and_do_not_hold_back_producers() {
+    let pool = Pool::new(6400);
+    let pop = |bytes| Some(pool.try_response(2 * bytes, Drain)?.for_sending(bytes));
+    let unread: Vec<_> = (0..20).map(|_| pop(pool.message_bytes()).unwrap()).collect();
+    let mut large = Box::pin(pool.wait_for(2000, Drain));
+    assert!(large.as_mut().now_or_never().is_none());
+    assert!(take(&pool, 1200, Normal).is_ok() && pop(pool.message_bytes()).is_some());
+    drop(unread);
+    assert!(large.now_or_never().is_some());
+    assert_eq!(pool.message_bytes(), 1600);
+}
+
+#[test]
 fn a_response_larger_than_the_pool_is_admitted_and_charged_in_full() {
     let pool = Pool::new(1600);
     let _ack = take(&pool, 50, Drain).unwrap();
