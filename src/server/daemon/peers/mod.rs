@@ -133,7 +133,10 @@ fn mark(marker: Option<PathBuf>, shard: u8, deployment: String) {
     tasks::spawn_blocking(move || {
         if let Err(error) = shard_marker::write(&path, shard, &deployment) {
             let path = path.display();
-            info!(%error, "cannot write {path}, so only the other shards can notice a missing volume");
+            error!(
+                %error,
+                "cannot write {path}, so only the other shards can notice a missing volume; make its directory writable"
+            );
         }
     });
 }
