@@ -86,6 +86,8 @@ pub struct Survey {
     pub traces: (u64, u64),
     /// Contracts and operations.
     pub ledger: LedgerCounts,
+    /// Wall time at the start.
+    pub began: WallTime,
     /// Wall time at the end.
     pub now: WallTime,
 }
@@ -152,6 +154,8 @@ pub struct QueueRow {
     pub dead_letter_bytes: u64,
     /// Whether the group of the query is registered and gets newest messages only.
     pub conflating: bool,
+    /// Whether `Survey::groups` has a group of this queue.
+    pub has_group_rows: bool,
 }
 
 /// A partition.
@@ -303,7 +307,7 @@ fn survey(
         if work.query.groups && work.query.group.is_none() && queue.is_none() {
             work.survey.groups.reserve(cx.state.groups().len());
         }
-        work.queues = Some(queues.into_iter());
+        (work.queues, work.survey.began) = (Some(queues.into_iter()), cx.wall_of(cx.now));
     }
     let mut left = PAIRS_PER_STEP;
     while left > 0 {
@@ -347,15 +351,16 @@ fn survey(
                 left = left.saturating_sub(2);
             } else if let Some(Open { row, groups, weighing, .. }) = work.open.take() {
                 let Weighing { bytes, consumed_bytes, dead_letter_bytes, .. } = weighing;
-                work.survey.queues.push(QueueRow { bytes, consumed_bytes, dead_letter_bytes, ..row });
-                if work.query.groups {
-                    for (consumer, row) in groups {
-                        if consumer.id().is_none() && row.lag == 0 && work.named.is_none() {
-                            work.idle_subscribers.insert(work.survey.groups.len());
-                        }
-                        work.survey.groups.push(row);
+                let mut row = QueueRow { bytes, consumed_bytes, dead_letter_bytes, ..row };
+                for (consumer, group) in groups.into_iter().filter(|_| work.query.groups) {
+                    if consumer.id().is_none() && group.lag == 0 && work.named.is_none() {
+                        work.idle_subscribers.insert(work.survey.groups.len());
+                    } else {
+                        row.has_group_rows = true;
                     }
+                    work.survey.groups.push(group);
                 }
+                work.survey.queues.push(row);
             }
             continue;
         }
@@ -378,7 +383,7 @@ fn survey(
 }
 
 /// The queues that match whatever is given, in the order of their creation.
-pub(super) fn queues_with(
+pub(crate) fn queues_with(
     cx: &Staging<'_>,
     queue: Option<&str>,
     namespace: Option<&str>,
@@ -440,6 +445,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
             consumed_bytes: 0,
             dead_letter_bytes: 0,
             conflating: query.group.is_some() && groups.values().any(|group| group.conflating),
+            has_group_rows: false,
         },
         partitions: PartitionWalk::default(),
         groups,
@@ -474,23 +480,33 @@ fn count_partition(
     open: &mut Open,
     (survey, unsure): (&mut Survey, &mut Vec<Unsure>),
 ) -> Result<usize, Lookup> {
-    let mut cursors = Vec::with_capacity(open.groups.len());
     // Expired messages that the sweep has not removed yet are not delivered, so they are not counted.
     let unexpired = retention.first_unexpired(cx, partition);
     let queue = cx.state.queues().get(&partition.queue);
     let start = queue.map_or(partition.start, |queue| first_kept(cx, keeper, queue, partition, unexpired));
+    // Without rows for groups, a cursor needs a closer look only if it has a lease or has passed parked messages.
+    let needs_all = query.groups || query.pairs > 0 || open.groups.len() == 1;
+    let (ledger, mut cursors, mut lowest) = (cx.state.ledger(), Vec::new(), None::<Offset>);
+    let has_ledger = !ledger.contracts.is_empty() || ledger.has_originals();
     for (at, consumer) in open.groups.keys().enumerate() {
         let mut cursor = cx.state.position(partition, *consumer)?;
-        let has_contract = consumer.id().is_some_and(|id| cx.state.ledger().contract(id).is_some());
+        let id = consumer.id().filter(|_| has_ledger);
+        let has_contract = id.is_some_and(|id| ledger.contract(id).is_some());
         cursor.next = cursor.next.max(if has_contract { start } else { unexpired });
-        cursors.push((survey.groups.len() + at, *consumer, cursor));
+        lowest = Some(lowest.map_or(cursor.next, |lowest| lowest.min(cursor.next)));
+        let has_parked = |id| cx.state.unresolved(partition.id, id, cursor.next).next().is_some();
+        if needs_all || cursor.lease.is_some() || id.is_some_and(has_parked) {
+            cursors.push((survey.groups.len() + at, *consumer, cursor));
+        }
     }
-    let mut looks = cursors.len() + (unexpired.0 - partition.start.0).min(PAIRS_PER_STEP as u64) as usize / 8;
+    let expired = (unexpired.0 - partition.start.0).min(PAIRS_PER_STEP as u64) as usize;
+    let mut looks = cursors.len() + (open.groups.len() - cursors.len() + expired) / 8;
     let total = partition.next.0.saturating_sub(start.0);
     let is_read = query.group.is_some() || queue.is_some_and(|queue| !queue.groups.is_empty());
-    let slowest = cursors.iter().map(|(_, _, cursor)| cursor.next).min().filter(|_| is_read).unwrap_or(start);
+    let slowest = lowest.filter(|_| is_read).unwrap_or(start);
     let mut unread = partition.next.0.saturating_sub(slowest.0);
     let delay_us = queue.map_or(0, intended_delay_us);
+    let is_only_group = open.groups.len() == 1;
     let mut leased: Vec<(u64, u64)> = Vec::new();
     let mut parked_offsets = BTreeSet::new();
     for (at, consumer, cursor) in &cursors {
@@ -511,7 +527,7 @@ fn count_partition(
         let Some(row) = open.groups.get_mut(consumer) else { continue };
         let (foreign, marks) = cx.state.count_foreign(partition.id, &row.name, cursor.next);
         looks += marks / 8;
-        if cursors.len() == 1 && is_read {
+        if is_only_group && is_read {
             unread -= foreign;
         }
         let lag = partition.next.0.saturating_sub(cursor.next.0 + foreign) + parked.len() as u64;

@@ -145,11 +145,6 @@ pub(crate) fn plan_change(
             .and_then(|()| check_delay(known.map(|queue| &queue.options), &resolved.effective))
             .map_err(|cause| BrokerError::InvalidOptions(format!("in queue {:?}, {cause}", change.queue)))?;
     }
-    let shown = |own: &Forced| {
-        let mut values = own.values.clone();
-        own.fields().for_each(|field| (field.copy)(&own_defaults, &mut values));
-        values
-    };
     let forced = forcing.fields().map(|(field, policy)| ForcedOption {
         name: field.name,
         policy: policy.to_owned(),
@@ -174,12 +169,19 @@ pub(crate) fn plan_change(
         after: labelled(&new, resolved.effective.clone()),
         defaults: labelled(&none, defaults),
         own: OwnChange {
-            before: labelled(&old, shown(&before)),
-            after: labelled(&new, shown(&resolved.own.0)),
+            before: labelled(&old, shown(&before, &own_defaults)),
+            after: labelled(&new, shown(&resolved.own.0, &own_defaults)),
             defaults: labelled(&none, own_defaults),
         },
     };
     Ok((planned, resolved))
+}
+
+/// Own options, with the defaults in place of the unknown ones.
+pub(super) fn shown(own: &Forced, defaults: &QueueOptions) -> QueueOptions {
+    let mut values = own.values.clone();
+    own.fields().for_each(|field| (field.copy)(defaults, &mut values));
+    values
 }
 
 /// Stages a planned change. The caller has checked that [`QueueChange::bytes`] fit the open commit.

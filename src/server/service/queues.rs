@@ -8,8 +8,8 @@ use comb_broker::deletion::DeletePartition;
 pub(crate) use comb_broker::deletion::{Contents, Mode};
 pub(crate) use comb_broker::query::{Catalog, Counts, GroupRow, QueueRow, Survey, SurveyQuery};
 use comb_broker::query::{ListCatalog, MeasureEvidence, TakeSurvey};
-pub(crate) use comb_broker::queue::QueueUsers;
-use comb_broker::queue::{DeleteQueue, FindQueueUsers};
+use comb_broker::queue::{DeleteQueue, FindQueueUsers, ListOwnOptions};
+pub(crate) use comb_broker::queue::{OwnOptionsList, QueueUsers};
 use comb_broker::reclaim::RequestCompaction;
 use comb_storage::types::QueueId;
 
@@ -44,6 +44,17 @@ impl Service {
         let (catalog, survey) = self.within(Duration::ZERO, both).await?;
         survey.as_deref().inspect(|survey| note_if_partial(survey));
         Ok((catalog, survey))
+    }
+
+    /// The latest survey of everything, or `None` while the first is in progress. The caller must apply its queue scope.
+    pub(crate) async fn latest_survey(&self, surveys: &Arc<Surveys>) -> Result<Option<Arc<Survey>>, Error> {
+        let survey = self.within(Duration::ZERO, surveys.get(self.handle()?, Subject::All)).await?;
+        Ok(survey.inspect(|survey| note_if_partial(survey)))
+    }
+
+    /// The own options of every queue that the caller may see.
+    pub(crate) async fn own_options(&self) -> Result<OwnOptionsList, Error> {
+        self.run(ListOwnOptions::default()).await
     }
 
     /// The bytes of each queue's settled operations.

@@ -30,6 +30,17 @@ impl List {
         worst.truncate(ROWS_PER_CODE);
     }
 
+    /// Counts a problem of a queue as omitted if `add` would omit it, and returns whether it did. That saves its texts.
+    pub fn omits(&mut self, code: Code, queue: &str, count: u64) -> bool {
+        let Some(Alike { worst, omitted }) = self.0.get_mut(&(code.severity(), code)) else { return false };
+        let is_omitted = worst.get(ROWS_PER_CODE - 1).is_some_and(|last| {
+            (Reverse((last.seconds, last.count)), last.affected.queue.as_deref())
+                < (Reverse((None, Some(count))), Some(queue))
+        });
+        *omitted += u64::from(is_omitted);
+        is_omitted
+    }
+
     /// Most severe first.
     pub fn rows(&self) -> impl Iterator<Item = &Problem> {
         self.0.values().flat_map(|alike| &alike.worst)

@@ -16,7 +16,7 @@ pub const LATER_RETRY_MS: u64 = 1000;
 pub const DEFAULT_IDLE_SECONDS: u64 = 30 * 86_400;
 
 /// All options of a queue, except its namespace and task labels.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct QueueOptions {
     /// Duration of a lease.
     pub lease_seconds: u32,
@@ -185,7 +185,7 @@ impl QueueOptions {
 }
 
 /// Exponential backoff between the redeliveries of a failed message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Backoff {
     /// Delay after the first failure.
     pub initial_ms: u32,
@@ -215,7 +215,7 @@ impl Default for Backoff {
 }
 
 /// The stored value of `retryScope`. With either value, each message has its own retry budget.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RetryScope {
     /// `batch`.
     #[default]
@@ -225,7 +225,7 @@ pub enum RetryScope {
 }
 
 /// Limits on a queue's unacknowledged messages; 0 means unlimited.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct BacklogLimit {
     /// The maximum number of unacknowledged messages.
     pub messages: u64,

@@ -89,6 +89,11 @@ impl State {
 }
 
 impl super::Ledger {
+    /// False if no cursor has passed an unresolved message.
+    pub(crate) fn has_originals(&self) -> bool {
+        !self.originals.0.is_empty()
+    }
+
     /// Whether an operation in memory, or a floor, refers to this cursor.
     pub(in crate::state) fn refers_to(&self, partition: PartitionId, group: GroupId) -> bool {
         let keys = (group, partition, Offset(0))..=(group, partition, Offset(u64::MAX));

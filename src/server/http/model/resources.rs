@@ -127,13 +127,32 @@ pub(crate) struct ListedQueue<'a> {
     pub(crate) summary: QueueSummary<'a>,
     #[serde(flatten)]
     pub(crate) storage: QueueStorage,
+    /// With `own`: the index of its options in `ownOptions`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) own: Option<usize>,
+}
+
+/// The options that some queues would have without any policy. The labels are empty, because each queue has its own.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct OwnOptions<'a> {
+    pub(crate) own: QueueSettings<'a>,
+    /// The names of the options that a policy forces.
+    pub(crate) forced: &'a [&'static str],
 }
 
 /// All queues.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub(crate) struct QueueList<Rows> {
+#[serde(rename_all = "camelCase")]
+pub(crate) struct QueueList<'a, Rows> {
     pub(crate) queues: Rows,
+    /// With `own`: each distinct set of options.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) own_options: Option<Vec<OwnOptions<'a>>>,
+    /// With `own`: the defaults without any policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) own_defaults: Option<QueueSettings<'a>>,
 }
 
 /// A page of queues.
@@ -238,7 +257,7 @@ pub(crate) struct Overview {
     pub(crate) lag: GroupLag,
     pub(crate) throughput: Throughput,
     pub(crate) timestamp: Timestamp,
-    /// Always 0: the figures are counted for each request.
+    /// Maximum age of the counts, in seconds. It is 0 unless the request has `recent`.
     pub(crate) stats_age: u64,
     /// Warnings about the ten queues without retention that keep the most consumed data.
     #[serde(skip_serializing_if = "Vec::is_empty")]

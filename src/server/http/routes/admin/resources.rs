@@ -5,10 +5,13 @@
 //! Lists of partitions are bounded by `limits.list_rows`; an answer that left some out carries the header
 //! `x-comb-truncated: true`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use comb_storage::io::Clock;
 use comb_storage::meters::Event;
 use comb_storage::types::{QueueId, WallTime};
+use hashbrown::{HashMap, HashSet};
 use hyper::Response;
 use hyper::header::HeaderValue;
 use serde::Serialize;
@@ -20,8 +23,8 @@ use crate::http::codec::response::{Reply, json_value};
 use crate::http::model::Pagination;
 use crate::http::model::resources::{
     ConsumedCounts, GroupLag, LabelTotals, ListedPartition, ListedQueue, MessageStats, NamespaceList,
-    NamespaceSummary, Overview, PartitionDepth, PartitionDetail, PartitionList, PartitionStatus, QueueDepth,
-    QueueDetail, QueueList, QueuePage, QueueStatus, QueueStorage, QueueSummary, QueueWithConfig,
+    NamespaceSummary, Overview, OwnOptions, PartitionDepth, PartitionDetail, PartitionList, PartitionStatus,
+    QueueDepth, QueueDetail, QueueList, QueuePage, QueueStatus, QueueStorage, QueueSummary, QueueWithConfig,
     SegmentCounts, TaskList, TaskSummary, Throughput,
 };
 use crate::http::routes::observe::analytics::rate;
@@ -34,7 +37,7 @@ use crate::service::configure::QueueSettings;
 use crate::service::configure::effective::effective_options;
 use crate::service::json::schema::Timestamp;
 use crate::service::names::check_names;
-use crate::service::queues::{Counts, QueueRow, Survey, SurveyQuery};
+use crate::service::queues::{Counts, OwnOptionsList, QueueRow, Survey, SurveyQuery};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -51,7 +54,9 @@ pub(super) fn routes() -> Vec<Route> {
                  partitions on disk, the bytes of a partly consumed backlog are estimates.",
             )
             .ignores(&["queue", "namespace", "task", "limit", "offset"])
-            .returns::<QueueList<Vec<ListedQueue>>>(),
+            .query::<QueuesQuery>()
+            .returns::<QueueList<Vec<ListedQueue>>>()
+            .example_query("own=true"),
         Route::get("/api/v1/resources/queues/{queue}", queue)
             .rules(Level::ReadOnly, Scope::Named, Audit::Exempt, Limit::Listing)
             .revises(targets::queue)
@@ -80,7 +85,9 @@ pub(super) fn routes() -> Vec<Route> {
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("getOverview")
             .summary("Totals over all queues")
-            .returns::<Overview>(),
+            .query::<OverviewQuery>()
+            .returns::<Overview>()
+            .example_query("recent=false"),
         Route::get("/api/v1/resources/namespaces", namespaces)
             .rules(Level::ReadOnly, Scope::Filtered, Audit::Exempt, Limit::Listing)
             .id("listNamespaces")
@@ -148,14 +155,43 @@ fn rows(app: &App) -> usize {
     app.config.limits.list_rows as usize
 }
 
-/// `GET /api/v1/resources/queues`. Parameters are ignored, as the contract has it.
+parameters!(QueuesQuery {
+    /// Include the options that the queues would have without any policy.
+    "own" own: bool,
+});
+
+/// `GET /api/v1/resources/queues`
 async fn queues(request: &mut Request) -> Reply {
-    let app = &*request.app;
-    let (survey, evidence) = tokio::try_join!(app.survey(SurveyQuery::default()), app.evidence_bytes())?;
-    let listed =
-        |row| ListedQueue { summary: QueueSummary::from(row), storage: storage(app, &evidence, row) };
+    let (app, QueuesQuery { own }) = (&*request.app, QueuesQuery::read(&request.query()?)?);
+    let (mut survey, evidence) = tokio::try_join!(app.survey(SurveyQuery::default()), app.evidence_bytes())?;
+    let own = if own { Some(app.own_options().await?) } else { None };
+    let (own_options, indexes) = own.as_ref().map(distinct_options).unzip();
+    if let Some(indexes) = &indexes {
+        // A queue may have been deleted since the survey.
+        survey.queues.retain(|row| indexes.contains_key(&row.id));
+    }
+    let listed = |row| ListedQueue {
+        summary: QueueSummary::from(row),
+        storage: storage(app, &evidence, row),
+        own: indexes.as_ref().and_then(|indexes| indexes.get(&row.id)).copied(),
+    };
     let queues = Rows(|| survey.queues.iter().map(listed));
-    Ok(rendered(&survey, &QueueList { queues }))
+    let own_defaults = own.as_ref().map(|own| QueueSettings::new("", "", &own.defaults));
+    Ok(rendered(&survey, &QueueList { queues, own_options, own_defaults }))
+}
+
+/// The distinct sets of options, and the index of each queue's set.
+fn distinct_options(list: &OwnOptionsList) -> (Vec<OwnOptions<'_>>, HashMap<QueueId, usize>) {
+    let (mut distinct, mut known) = (Vec::new(), HashMap::new());
+    let indexes = list.queues.iter().map(|(id, options, forced)| {
+        let index = known.entry((options, forced)).or_insert_with(|| {
+            distinct.push(OwnOptions { own: QueueSettings::new("", "", options), forced });
+            distinct.len() - 1
+        });
+        (*id, *index)
+    });
+    let indexes = indexes.collect();
+    (distinct, indexes)
 }
 
 /// The queue of a survey of one queue.
@@ -274,12 +310,24 @@ async fn partitions(request: &mut Request) -> Reply {
     Ok(rendered(&survey, &PartitionList { partitions }))
 }
 
+parameters!(OverviewQuery {
+    /// Accept the latest counts that the daemon has taken for its list of problems, if it has too many partitions to
+    /// count them quickly. `statsAge` says how old they are. A scoped token always gets new counts.
+    "recent" recent: bool,
+});
+
 /// `GET /api/v1/resources/overview`
 async fn overview(request: &mut Request) -> Reply {
     let app = &*request.app;
     let scope = app.scope().cloned();
     let (lately, measured_us) = app.history(move |history| lately(history, scope.as_ref())).await?;
-    let survey = app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?;
+    let OverviewQuery { recent } = OverviewQuery::read(&request.query()?)?;
+    let latest = if recent && app.scope().is_none() { app.latest_survey(&app.surveys).await? } else { None };
+    let stats_age = latest.as_ref().and_then(|it| age(WallTime(Clock::system().wall_us()), Some(it.began)));
+    let survey = match latest {
+        Some(survey) => survey,
+        None => Arc::new(app.survey(SurveyQuery { groups: true, ..SurveyQuery::default() }).await?),
+    };
     let mut counts = Counts::default();
     let mut partitions = 0;
     for row in &survey.queues {
@@ -287,9 +335,7 @@ async fn overview(request: &mut Request) -> Reply {
         partitions += row.partitions;
     }
     let distinct = |label: fn(&QueueRow) -> &String| {
-        let labels: BTreeSet<&String> =
-            survey.queues.iter().map(label).filter(|label| !label.is_empty()).collect();
-        labels.len()
+        survey.queues.iter().map(label).filter(|label| !label.is_empty()).collect::<HashSet<_>>().len()
     };
     let ages: Vec<_> = survey.groups.iter().filter_map(|row| age(survey.now, row.unread_since)).collect();
     let lags: Vec<_> = survey.groups.iter().map(|row| row.lag).collect();
@@ -305,7 +351,7 @@ async fn overview(request: &mut Request) -> Reply {
             processed_per_second: rate(lately.get(Event::Processed), measured_us),
         },
         timestamp: Timestamp(survey.now),
-        stats_age: 0,
+        stats_age: stats_age.unwrap_or(0),
         warnings: app.consumed_warning.largest(&survey),
     };
     Ok(rendered(&survey, &body))

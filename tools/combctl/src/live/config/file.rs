@@ -1,6 +1,6 @@
 //! The configuration file: reads it, and exports it from a daemon.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use comb_server::telemetry::escape;
@@ -9,10 +9,10 @@ use serde_json::{Map, Value, json};
 
 use crate::failure::{Failure, bail};
 use crate::live::input::edits::UniqueKeys;
-use crate::live::print::{flatten, rows, text};
+use crate::live::print::{flatten, number, rows, text};
 use crate::live::queues::inventory::{count_schedules, is_paused};
 use crate::live::schedules::definition::{self, PAYLOAD_JSON};
-use crate::live::{Route, Session, contracts, input, policies, queues, schedules};
+use crate::live::{Client, Route, Session, contracts, deployment, input, policies, queues, schedules};
 use crate::output::warn;
 
 /// Options that are exported only if they differ from their defaults, because few queues use them.
@@ -40,6 +40,12 @@ pub(super) struct Config {
     /// Left out if empty.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) schedules: ByGroup,
+    /// Of a daemon: the queues in which a policy forces an option.
+    #[serde(skip)]
+    pub(super) forced: BTreeSet<String>,
+    /// Of a daemon: the options of a new queue, without any policy.
+    #[serde(skip)]
+    pub(super) defaults: Value,
 }
 
 /// An object without nulls and empty objects, which both stand for defaults.
@@ -66,10 +72,10 @@ fn export_retry_delay(options: &mut Table, own: &Value) {
     }
 }
 
-/// A queue's table, from its preview. A forced option is listed only if the queue has a value of its own for it.
-fn own_options(shown: &Value) -> Table {
-    let (own, defaults) = (&shown["own"], &shown["ownDefaults"]);
-    let is_forced = |key: &str| !shown["forced"][key].is_null();
+/// A queue's table, from an element of `ownOptions`. A forced option is listed only if the queue has a value of its own for it.
+fn own_options(shown: &Value, defaults: &Value) -> Table {
+    let own = &shown["own"];
+    let is_forced = |key: &str| rows(&shown["forced"]).iter().any(|name| name == key);
     let mut options = trimmed(own);
     // Without its value, an option that is switched off would get the daemon's default.
     for (key, off) in queues::optional_options() {
@@ -146,8 +152,50 @@ impl Config {
         })
     }
 
-    /// The daemon's configuration, without the options of its queues.
-    pub(super) fn outline(session: &Session) -> Result<Config, Failure> {
+    /// The queues of a daemon or a deployment.
+    fn stored_queues(client: &Client) -> Result<Config, Failure> {
+        let (route, mut config) = (Route::api(&["resources", "queues"]).with("own", true), Config::default());
+        let mut lists = Vec::new();
+        for shard in client.shards(None, None)? {
+            lists.push((shard.number().unwrap_or_default(), shard.get::<Value>(&route)?));
+        }
+        config.defaults = lists.first().map_or(Value::Null, |(_, list)| list["ownDefaults"].clone());
+        let mut parts: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for (shard, list) in &lists {
+            for row in rows(&list["queues"]) {
+                let index = number(&row["own"]) as usize;
+                parts.entry(text(&row["name"])).or_default().push((
+                    *shard,
+                    row,
+                    index,
+                    &list["ownOptions"][index],
+                ));
+            }
+        }
+        let (map, mut tables) = (client.map(), BTreeMap::new());
+        for (name, mut parts) in parts {
+            // A shard can keep a queue that it no longer owns.
+            let owns = |shard| map.as_ref().is_none_or(|map| map.shards_of(name).contains(&shard));
+            if parts.iter().any(|(shard, ..)| owns(*shard)) {
+                parts.retain(|(shard, ..)| owns(*shard));
+            }
+            let key = Vec::from_iter(parts.iter().map(|(shard, _, index, _)| (*shard, *index)));
+            let (table, is_forced) = tables.entry(key).or_insert_with(|| {
+                let shown = deployment::merge(&Vec::from_iter(parts.iter().map(|it| (it.0, it.3.clone()))));
+                (own_options(&shown, &config.defaults), !rows(&shown["forced"]).is_empty())
+            });
+            let mut table = table.clone();
+            table.extend(
+                ["namespace", "task"].map(|label| (label.to_owned(), text(&parts[0].1[label]).into())),
+            );
+            config.forced.extend(is_forced.then(|| name.to_owned()));
+            config.queues.insert(name.to_owned(), table);
+        }
+        Ok(config)
+    }
+
+    /// The daemon's configuration.
+    pub(super) fn stored(session: &Session) -> Result<Config, Failure> {
         let client = &session.client;
         let name = |row: &Value| text(&row["name"]).to_owned();
         let policy = |row: &Value| {
@@ -155,7 +203,7 @@ impl Config {
             table.retain(|key, value| key != "priority" || *value != 0);
             (name(row), table)
         };
-        let queues: Value = client.get(&Route::api(&["resources", "queues"]))?;
+        let queues = Config::stored_queues(client)?;
         let controls: Value = client.get(&Route::api(&["group-controls"]))?;
         let mut schedules = ByGroup::new();
         for row in schedules::all(client, None)? {
@@ -171,9 +219,9 @@ impl Config {
             schedules,
             // A scoped token sees only a part of a shared policy.
             policies: policies::all(client)?.iter().filter(|row| row["shared"] != true).map(policy).collect(),
-            queues: rows(&queues["queues"]).iter().map(|row| (name(row), Table::new())).collect(),
             contracts: by_group(&contracts::matching(client, None, None)?, "group", "contract"),
             limits: by_group(rows(&controls["groups"]), "consumerGroup", "limits"),
+            ..queues
         })
     }
 
@@ -187,7 +235,7 @@ impl Config {
                 row["queue"]
             );
         }
-        let mut config = Config::outline(session)?;
+        let mut config = Config::stored(session)?;
         let controls: Value = session.client.get(&Route::api(&["group-controls"]))?;
         if let paused @ 1.. = rows(&controls["groups"]).iter().filter(|row| is_paused(row)).count() {
             warn(&format!(
@@ -200,25 +248,20 @@ impl Config {
                  `combctl schedules list`"
             ));
         }
-        for (queue, options) in &mut config.queues {
-            let shown: Value = session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
-            *options = own_options(&shown);
-        }
         config.schedules.values_mut().flat_map(BTreeMap::values_mut).for_each(export_payload);
         Ok(config)
     }
 
     pub(super) fn to_toml(&self) -> Result<String, Failure> {
         let mut text = String::from("# Apply with `combctl config apply`.\n");
-        let all = json!(self);
-        for section in ["policies", "queues", "contracts", "limits", "schedules"] {
-            if all[section].is_object() {
-                write_tables(
-                    &mut text,
-                    section,
-                    &all[section],
-                    if matches!(section, "policies" | "queues") { 1 } else { 2 },
-                )?;
+        for (section, tables) in [("policies", &self.policies), ("queues", &self.queues)] {
+            write_tables(&mut text, section, tables)?;
+        }
+        for (section, queues) in
+            [("contracts", &self.contracts), ("limits", &self.limits), ("schedules", &self.schedules)]
+        {
+            for (queue, tables) in queues {
+                write_tables(&mut text, &format!("{section}.{}", literal(&json!(queue))), tables)?;
             }
         }
         Ok(text)
@@ -233,28 +276,32 @@ fn literal(value: &Value) -> String {
         Value::Object(members) => {
             format!("{{{}}}", members.iter().map(member).collect::<Vec<_>>().join(", "))
         }
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
         _ => escape::json(&value.to_string()).replace('\x7f', "\\u007f"),
     }
 }
 
-/// Writes a table for each object that is `depth` names below `path`, with one line for each value.
-fn write_tables(out: &mut String, path: &str, value: &Value, depth: usize) -> Result<(), Failure> {
-    if depth > 0 {
-        for (name, inner) in value.as_object().into_iter().flatten() {
-            write_tables(out, &format!("{path}.{}", literal(&json!(name))), inner, depth - 1)?;
+/// Writes each table under `parent`, with one line for each value.
+fn write_tables(out: &mut String, parent: &str, tables: &BTreeMap<String, Table>) -> Result<(), Failure> {
+    for (name, table) in tables {
+        let (path, start) = (format!("{parent}.{}", literal(&json!(name))), out.len());
+        out.extend(["\n[", &path, "]\n"]);
+        for (key, value) in table {
+            // The keys of payloads and headers need quotes, so those are written inline.
+            if value.is_object() && !parent.starts_with("schedules.") {
+                for (field, leaf) in flatten(value) {
+                    out.extend([key, ".", &field, " = ", &literal(leaf), "\n"]);
+                }
+            } else {
+                out.extend([key, " = ", &literal(value), "\n"]);
+            }
         }
-        return Ok(());
+        let is_plain = |value: &Value| value.is_boolean() || value.is_i64() || value.is_string();
+        if !table.values().all(is_plain)
+            && let Err(error) = toml::from_str::<Value>(&out[start..])
+        {
+            bail!("{path} cannot be written as TOML: {}; use --json", error.message());
+        }
     }
-    // The keys of payloads and headers need quotes, so those are written inline.
-    let values = match value.as_object().filter(|_| path.starts_with("schedules.")) {
-        Some(schedule) => schedule.iter().map(|(key, value)| (key.clone(), value)).collect(),
-        None => flatten(value),
-    };
-    let lines = values.into_iter().map(|(key, value)| format!("{key} = {}\n", literal(value)));
-    let table = format!("\n[{path}]\n{}", lines.collect::<String>());
-    if let Err(error) = toml::from_str::<Value>(&table) {
-        bail!("{path} cannot be written as TOML: {}; use --json", error.message());
-    }
-    out.push_str(&table);
     Ok(())
 }

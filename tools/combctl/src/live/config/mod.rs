@@ -80,12 +80,15 @@ impl Command {
         match self {
             Command::Export => {
                 let config = Config::export(session)?;
-                let text = if session.output.is_json { String::new() } else { config.to_toml()? };
+                let (json, text) = match session.output.is_json {
+                    true => (json!(config), String::new()),
+                    false => (Value::Null, config.to_toml()?),
+                };
                 let differences = differences::find(&session.client)?;
                 differences.values().for_each(|difference| warn(difference));
                 // The file has neither pauses nor registrations.
                 let is_exact = differences.keys().all(|(kind, ..)| matches!(*kind, "pause" | "registration"));
-                session.report(&json!(config), text).map(|_| is_exact)
+                session.report(&json, text).map(|_| is_exact)
             }
             Command::Diff(source) => {
                 let planned = source.planner(session)?.plan()?;

@@ -228,7 +228,7 @@ fn differs(old: Option<&Table>, new: Option<&Table>) -> bool {
 
 impl Planner<'_> {
     pub(super) fn plan(&self) -> Result<Planned, Failure> {
-        let stored = Config::outline(self.session)?;
+        let stored = Config::stored(self.session)?;
         let uneven = &differences::find(&self.session.client)?;
         let (mut batch, mut bodies, mut inherited) = (Batch::default(), BTreeMap::new(), BTreeSet::new());
         for (item, old, new) in pairs(&stored, &self.wanted) {
@@ -238,10 +238,14 @@ impl Planner<'_> {
             {
                 batch.policies.insert(item.name, json!(new));
             } else if item.kind == "queue" && new.is_some() {
-                let body = self.queue_request(&item.name, json!(new), &mut inherited);
+                let mut options = json!(new);
+                if old.is_none() {
+                    inherited.extend(queues::inherited_options(&options, &stored.defaults));
+                }
+                queues::keep_inferred_labels(&item.name, &json!(old), &mut options);
                 bodies.insert(
                     item.name.clone(),
-                    body.map_err(|failure| failure.note(format!("check {item}")))?,
+                    json!({"queue": item.name, "options": options, "mode": "replace"}),
                 );
             }
         }
@@ -276,7 +280,11 @@ impl Planner<'_> {
                 continue;
             }
             // Without a change, a read-only token is enough.
-            if item.kind != "queue" && !differs(old, new) && !item.is_in(uneven) {
+            let is_same = match item.kind {
+                "queue" => old == new && effect.is_none() && !stored.forced.contains(&item.name),
+                _ => !differs(old, new),
+            };
+            if is_same && !item.is_in(uneven) {
                 continue;
             }
             let has_queue = [stored, &self.wanted].iter().any(|side| side.queues.contains_key(&item.name));
@@ -345,21 +353,6 @@ impl Planner<'_> {
         let affects_discarding = forced.any(|(option, _)| discards(option))
             && change.values.iter().any(|value| !text(&value["key"]).starts_with("quotas."));
         Ok(Change { phase: Phase::Policy, affects_discarding, ..change })
-    }
-
-    /// It adds to `inherited` the warnings about options that a new queue takes from the daemon.
-    fn queue_request(
-        &self,
-        queue: &str,
-        mut options: Value,
-        inherited: &mut BTreeSet<String>,
-    ) -> Result<Value, Failure> {
-        let stored: Value = self.session.client.query(&queues::preview_route(), &json!({"queue": queue}))?;
-        if stored["current"].is_null() {
-            inherited.extend(queues::inherited_options(&options, &stored["ownDefaults"]));
-        }
-        queues::keep_inferred_labels(queue, &stored["current"], &mut options);
-        Ok(json!({"queue": queue, "options": options, "mode": "replace"}))
     }
 
     fn queue(

@@ -16,7 +16,7 @@ const SUMS: &str = "bytes completed concurrency consumedBytes deadLetter deadLet
 
 /// Numbers and times of which the largest counts, and flags that are set if any shard sets them.
 const MAXIMA: &str = "changed contracts deleted ended lastPopAt lastUsedAt max maxTimeLag measuring ok paused queues registered \
-    replaysIncomplete truncated version";
+    replaysIncomplete statsAge truncated version";
 
 /// The fields that identify a row of a list.
 const IDENTITY: [&str; 5] = ["name", "queueName", "queue", "group", "consumerGroup"];

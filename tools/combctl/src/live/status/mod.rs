@@ -40,6 +40,12 @@ const OVERVIEW: &[Column] = &[
     ("processed", "/throughput/processedPerSecond", rate),
 ];
 
+/// The counts, with their age if they are not new.
+fn overview(counts: &Value) -> String {
+    let age: &[Column] = &[("age of these counts", "/statsAge", seconds)];
+    print::summary(&[OVERVIEW, if number(&counts["statsAge"]) > 0 { age } else { &[] }].concat(), counts)
+}
+
 const DISK: &[Column] = &[("reclaimable disk space", "/reclaimableBytes", size)];
 
 const MEMORY: &[Column] = &[
@@ -139,8 +145,8 @@ impl Status {
     /// Reads the statistics of one daemon or shard.
     fn report(&self, client: &Client, (problems, health): (problems::Found, Value)) -> Report {
         let is_ready = state(&health) == "ready";
-        let overview =
-            serves(&health).then(|| client.get::<Value>(&Route::api(&["resources", "overview"]))).transpose();
+        let route = Route::api(&["resources", "overview"]).with("recent", true);
+        let overview = serves(&health).then(|| client.get::<Value>(&route)).transpose();
         // The health report is public, so it is printed even if the statistics are denied.
         let numbers = overview.as_ref().ok().and_then(Option::as_ref);
         let memory = numbers.map(|_| client.get::<Value>(&Route::api(&["status", "memory"]))).transpose();
@@ -175,7 +181,7 @@ impl Status {
         }
         let Report { json: report, problems, result } = self.report(&client.alone(), checked);
         let part = |key: &str| Some(&report[key]).filter(|part| !part.is_null());
-        let numbers = part("overview").map(|numbers| print::summary(OVERVIEW, numbers)).unwrap_or_default();
+        let numbers = part("overview").map(overview).unwrap_or_default();
         let [limit, parts] = part("memory").map(memory_sections).unwrap_or_default();
         let disk = part("compaction").map(|it| print::summary(DISK, it)).unwrap_or_default();
         let period = lost_interval::describe(&report["lookupPeriod"]);

@@ -6,7 +6,7 @@ use comb_cluster::replication::compare_settings;
 use comb_storage::shards::ShardMap;
 use serde_json::{Value, json};
 
-use super::{OVERVIEW, Report, Status};
+use super::{Report, Status};
 use crate::failure::Failure;
 use crate::live::contracts::lost_interval;
 use crate::live::deployment::{self, differences};
@@ -41,6 +41,7 @@ fn whole(session: &Session, reports: &[Value]) -> Result<(Value, Found), Failure
         "messages": sums["messages"],
         "lag": {"offset": {"max": sums["lag"]["offset"]["max"]}, "time": {"max": sums["lag"]["time"]["max"]}},
         "throughput": sums["throughput"],
+        "statsAge": sums["statsAge"],
     });
     let problem = |((kind, ..), cause): (differences::Item, String)| {
         let remedy = match kind {
@@ -135,7 +136,7 @@ pub(super) fn run(
         "overview": overview,
         "shards": reports,
     });
-    let numbers = if overview.is_null() { String::new() } else { print::summary(OVERVIEW, &overview) };
+    let numbers = if overview.is_null() { String::new() } else { super::overview(&overview) };
     let periods = reports.iter().filter(|report| !report["lookupPeriod"].is_null());
     let periods = periods
         .map(|it| format!("shard {}: {}\n", it["shard"], lost_interval::describe(&it["lookupPeriod"])));

@@ -1,6 +1,7 @@
 //! `config`, `policies`, previews of options, and pushes from CSV.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 use testkit::lane::Lane;
@@ -266,4 +267,29 @@ async fn a_stray_csv_quote_joins_no_rows_and_quoted_line_breaks_stay() {
     let joined = "id,note\n1,\"urgent\n2,pipe 5\"\n";
     assert!(cli.feed(push, joined, 2).error.contains("line 2 starts a quoted value"));
     assert_eq!(cli.feed(&format!("{push} --header-line 1"), joined, 0).lines().len(), 1);
+}
+
+#[tokio::test]
+async fn an_export_and_its_diff_need_no_request_for_each_queue() {
+    let lane = Lane::on(Arc::new(Daemon::start(SMALL_FILES)), "config");
+    for number in 0..60 {
+        let body = json!({"queue": format!("q{number}"), "task": format!("t{number}"), "options": {"leaseTime": 1 + number / 2}});
+        assert_eq!(lane.api.post("/api/v1/configure", &body).await.status, 200);
+    }
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&requests);
+    let url = super::releases::proxy(&lane, move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        None
+    });
+    let cli = Cli::of(&lane);
+    let exported = cli.text(&format!("config export --url {url}"));
+    let queues = &toml::from_str::<Value>(&exported).unwrap()["queues"];
+    for number in 0..60 {
+        let queue = &queues[format!("q{number}")];
+        assert_eq!(json!([queue["leaseTime"], queue["task"]]), json!([1 + number / 2, format!("t{number}")]));
+    }
+    let changed = exported.replacen("leaseTime = 30\n", "leaseTime = 31\n", 1);
+    assert!(cli.feed(&format!("config diff - --url {url}"), changed, 1).out.contains("1 change"));
+    assert!(requests.load(Ordering::Relaxed) < 40, "{requests:?}");
 }

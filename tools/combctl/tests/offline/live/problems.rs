@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use testkit::cluster::eventually;
 use testkit::desk::Desk;
 use testkit::lane::Lane;
 use testkit::problems::expect_none;
@@ -217,4 +218,28 @@ fn status_waits_for_the_check_of_the_queues() {
     ] {
         cli.fails(&format!("status --url {}{flags}", checks_slowly(requests)), status, message);
     }
+}
+
+#[tokio::test]
+async fn status_of_many_queues_has_their_totals_and_the_worst_of_their_problems() {
+    const QUEUES: usize = 4000;
+    let lane = start(&[]);
+    for first in (0..QUEUES).step_by(500) {
+        let item = |n| json!({"queue": format!("q{n:04}"), "payload": 1});
+        lane.api.push_items((first..first + 500).map(item).collect()).await;
+    }
+    lane.api.push_items(json!([{"queue": "q3999", "payload": 2}])).await;
+    let cli = Cli::of(&lane);
+    let is_counted = |status: &Value| status["overview"]["messages"]["pending"] == QUEUES + 1;
+    let status = eventually(async || Some(cli.json("status")).filter(is_counted)).await;
+    assert_eq!(status["overview"]["queues"], QUEUES);
+    let is_listed = |list: &Value| list["problems"][0]["count"] == 2;
+    let list =
+        eventually(async || Some(lane.api.get("/api/v1/problems").await.json()).filter(is_listed)).await;
+    let queues = [0, 1, 99].map(|row| &list["problems"][row]["queue"]);
+    assert_eq!(json!([queues, list["omitted"]]), json!([["q3999", "q0000", "q0098"], QUEUES - 100]));
+    // Without `recent`, the counts are always new.
+    lane.push(&["new"]).await;
+    let exact = lane.api.get("/api/v1/resources/overview").await.json();
+    assert_eq!([&exact["messages"]["pending"], &exact["statsAge"]], [QUEUES + 2, 0]);
 }

@@ -15,10 +15,10 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 const OLDER: &str = "0.5.0";
 
 /// A status and a body.
-type Canned = (u16, String);
+pub(super) type Canned = (u16, String);
 
 /// The URL of a proxy that itself responds to the paths for which `canned` has a response.
-fn proxy(lane: &Lane, canned: impl Fn(&str) -> Option<Canned> + Send + Sync + 'static) -> String {
+pub(super) fn proxy(lane: &Lane, canned: impl Fn(&str) -> Option<Canned> + Send + Sync + 'static) -> String {
     let (listener, daemon) = (TcpListener::bind("127.0.0.1:0").unwrap(), lane.api.daemon.address());
     let url = format!("http://{}", listener.local_addr().unwrap());
     let serve = Arc::new(move |mut client: TcpStream| -> io::Result<()> {

@@ -24,6 +24,7 @@ pub(super) fn list(app: &App, counted: &Counted) -> List {
     if let Some(survey) = &counted.survey {
         of_backlogs(app, counted, survey, &mut add);
         of_deleted_groups(counted, survey, &mut add);
+        of_unconsumed(app, survey, &mut list);
     }
     list
 }
@@ -97,15 +98,20 @@ fn of_backlogs(app: &App, counted: &Counted, survey: &Survey, add: &mut impl FnM
             add(queue, Code::ConsumerBehind.because(cause).group(group).count(row.lag).seconds(seconds));
         }
     }
-    let consumed: HashSet<&str> = survey.groups.iter().map(|row| &*row.queue).collect();
     for row in &survey.queues {
+        app.consumed_warning.problem(row).into_iter().for_each(|problem| add(&row.name, problem));
+    }
+}
+
+/// Every queue of a daemon can have this problem.
+fn of_unconsumed(app: &App, survey: &Survey, list: &mut List) {
+    for row in survey.queues.iter().filter(|row| row.counts.pending > 0 && !row.has_group_rows) {
         let (queue, pending) = (&*row.name, row.counts.pending);
-        if let Some(problem) = app.consumed_warning.problem(row) {
-            add(queue, problem);
-        }
-        if pending > 0 && !consumed.contains(queue) {
+        if app.scope().is_none_or(|scope| scope.contains(queue))
+            && !list.omits(Code::NoConsumer, queue, pending)
+        {
             let cause = format!("queue {queue:?} has {} and no consumer group", plural(pending, "message"));
-            add(queue, Code::NoConsumer.because(cause).count(pending));
+            list.add(Code::NoConsumer.because(cause).count(pending).queue(queue));
         }
     }
 }
