@@ -131,6 +131,12 @@ class Daemon:
     def cpu_seconds(self) -> float:
         return cpu_seconds(self.process.pid)
 
+    def storage_seconds(self) -> float:
+        """The CPU time of the storage thread."""
+        threads = Path(f"/proc/{self.process.pid}/task").iterdir()
+        storage = next(thread for thread in threads if (thread / "comm").read_text() == "storage\n")
+        return int((storage / "schedstat").read_text().split()[0]) / 1e9
+
     def settle(self, timeout: float = 10) -> None:
         """Waits for background work to end, so that it is not charged to the next measurement."""
         deadline, io = time.monotonic() + timeout, f"/proc/{self.process.pid}/io"
@@ -359,6 +365,15 @@ def paired_cells(rounds: list[Json]) -> list[str]:
     p99 = statistics.median(sample["p99_ms"] for sample in measured)
     cells = [median_range(ratios), f"{ratios[0]:.2f}", f"{p99:,.0f}", memory_cell(measured)]
     return [f"{rate:,.0f}" for rate in rates] + cells
+
+
+COST_COLUMNS = ("rate against the baseline (range)", *PAIRED_COLUMNS[4:])
+
+
+def cost_cells(rounds: list[Json]) -> list[str]:
+    """The cells under COST_COLUMNS. They omit the rates, which only the comparison with other queues publishes."""
+    _, _, ratio, _, *rest = paired_cells(rounds)
+    return [ratio, *rest]
 
 
 def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

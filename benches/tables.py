@@ -3,10 +3,11 @@
 
 import argparse
 
+from builds import ceiling
 from compare import comparison
-from features import archive, compressed, contracts, jobs, libraries, pool, security
+from features import archive, compressed, contracts, libraries, security
 from load import aged, steady
-from scale import offline, partitions, shards, steps
+from scale import partitions, shards
 
 from replication import cluster, failover
 
@@ -16,7 +17,8 @@ if __name__ == "__main__":
     check = parser.parse_args().check
     comparison.publish(check)
     failover.publish(check)
-    for module in (partitions, offline, aged, steady, contracts, security, archive, compressed, pool, jobs, cluster):
+    libraries.publish_headline(check)
+    for module in (libraries, ceiling, cluster, shards, partitions, aged, steady):
         module.BENCHMARK.publish(check)
-    for module in (shards, steps, libraries):
+    for module in (contracts, security, archive, compressed):
         module.BENCHMARK.publish(check)

@@ -2,7 +2,7 @@
 
 Each build gets the same requests in the same order from one client, with messages of 256 bytes. The storage thread is also counted alone.
 Counts include timed background work, which Callgrind's slowdown exaggerates. Needs Valgrind.
-CI runs --check on target/debug/combd, which is only partly optimized, and pauses between requests, so the recorded counts exceed the published ones.
+CI runs --check on target/debug/combd, which is only partly optimized, and pauses between requests, so the recorded counts exceed those of an optimized build.
 """
 
 import argparse

@@ -87,15 +87,15 @@ class Comparison:
         peers = (COMB, *self.present & {HTTP}, *QUEUES)
         shapes = [shape for shape in TITLES if any(line["shape"] == shape for line in self.lines)]
         rows = [[TITLES[shape], *(self.cell(peer, shape) for peer in peers)] for shape in shapes]
+        legend = "Messages per second; p50 / p99 in ms. A dash means not measured."
+        return f"{markdown(['load', *peers], rows)}\n\n{legend} {self.conditions()}"
+
+    def conditions(self) -> str:
         first, rounds = self.lines[0], len({line["round"] for line in self.lines})
         lengths = sorted({line["length_s"] for line in self.lines if "length_s" in line})
         length = f" of {' or '.join(f'{seconds:g}' for seconds in lengths)} s" if lengths else ""
         versions = "; ".join(sorted({line["conditions"]["version"] for line in self.lines}))
-        return (
-            f"{markdown(['load', *peers], rows)}\n\n"
-            f"Messages per second; p50 / p99 in ms. A dash means not measured. Medians of {rounds} rounds{length}.\n"
-            f"{caption(first['build'])}\nVersions: {versions}."
-        )
+        return f"Medians of {rounds} rounds{length}. {caption(first['build'])}\nVersions: {versions}."
 
     def by_round(self, peer: str, shape: str, key: str = "messages_per_s") -> dict[int, float]:
         wanted = (peer, shape if peer == COMB else usual_form(shape))
@@ -114,8 +114,9 @@ class Comparison:
         for shape, title, key in figures:
             ratios = [self.ratios(peer, shape, key) for peer in QUEUES]
             if any(ratios) and shape not in PACED:
-                rows.append([title, *(median_range(values) if values else "–" for values in ratios)])
-        return markdown(["Comb relative to", *QUEUES], rows)
+                own = f"{self.medians(COMB, shape)[key]:.1f} ms" if key == "p99_ms" else self.rate(COMB, shape)
+                rows.append([title, own, *(median_range(values) if values else "–" for values in ratios)])
+        return f"{markdown(['load', 'Comb', *QUEUES], rows)}\n\n{self.conditions()}"
 
     def svg(self) -> str:
         panels: chart.Panels = {}
@@ -146,8 +147,7 @@ class Comparison:
 
 def publish(check: bool = False) -> None:
     comparison = Comparison.read(RUN)
-    update_block(PAGE, "compare", comparison.table(), check)
-    update_block(PAGE, "ratios", comparison.ratio_table(), check)
+    update_block(PAGE, "compare", comparison.ratio_table(), check)
     update_block(ROOT / "README.md", "headline", comparison.headline(), check)
     if not check:
         CHART.write_text(comparison.svg())

@@ -6,7 +6,7 @@ measurement, less one upload interval, so an archive that falls behind lowers th
 
 import time
 
-from harness import PAIRED_COLUMNS, Benchmark, Daemon, Json, Options, interleave, paired_cells, running
+from harness import COST_COLUMNS, Benchmark, Daemon, Json, Options, interleave, cost_cells, running
 
 WARM_UP_SECONDS = 0.3
 INTERVAL_SECONDS = 0.5
@@ -19,7 +19,7 @@ SCENARIOS: dict[str, tuple[str, Json, dict[str, str]]] = {
     "snapshots": ("batches of 100, during snapshots", BATCHED, {"COMB_ARCHIVE_SNAPSHOT_INTERVAL_SECONDS": "1"}),
 }
 
-BENCHMARK = Benchmark("archive", {name: case[0] for name, case in SCENARIOS.items()}, PAIRED_COLUMNS, paired_cells)
+BENCHMARK = Benchmark("archive", {name: case[0] for name, case in SCENARIOS.items()}, COST_COLUMNS, cost_cells)
 
 
 def catch_up(daemon: Daemon) -> float:

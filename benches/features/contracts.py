@@ -3,12 +3,12 @@
 Every measurement drains the whole backlog of a fresh daemon. The pop reserves, and the ack carries the evidence.
 """
 
-from harness import PAIRED_COLUMNS, Benchmark, Json, Options, interleave, paired_cells, running, scaled
+from harness import COST_COLUMNS, Benchmark, Json, Options, interleave, cost_cells, running, scaled
 
 # Batch size and number of messages.
 SHAPES = {"batch-100": (100, 1_000_000), "batch-10": (10, 200_000), "batch-1": (1, 40_000)}
 TITLES = {name: f"pop and ack {batch}, {count:,} messages" for name, (batch, count) in SHAPES.items()}
-BENCHMARK = Benchmark("contracts", TITLES, PAIRED_COLUMNS, paired_cells)
+BENCHMARK = Benchmark("contracts", TITLES, COST_COLUMNS, cost_cells)
 
 
 def measure(options: Options, batch: int, count: int) -> list[Json]:

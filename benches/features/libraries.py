@@ -24,7 +24,21 @@ from functools import partial
 from pathlib import Path
 
 from compare.peers import Valkey, build_clients, payload, tool
-from harness import RELEASE, ROOT, Benchmark, BenchmarkError, Json, Options, interleave, median_range, running, scaled
+from harness import (
+    RELEASE,
+    ROOT,
+    Benchmark,
+    BenchmarkError,
+    Json,
+    Options,
+    caption,
+    interleave,
+    markdown,
+    median_range,
+    running,
+    scaled,
+    update_block,
+)
 
 # The last commit with a fixed pop size.
 BASELINE = "7e0416dc"
@@ -33,6 +47,7 @@ NAMES = {"python": "Python", "typescript": "TypeScript", "rust": "Rust"}
 PROGRAMS = {"python": "python/examples/load.py", "typescript": "typescript/examples/load.mjs"}
 RUST_LOAD = RELEASE / "examples/load"
 UNLIMITED = 10**12
+HEADLINES = ("many", "batch", "consume", "lone")
 
 
 @dataclass(frozen=True)
@@ -193,15 +208,30 @@ def cells(rounds: list[Json]) -> list[str]:
         return [format(statistics.median(each[side][key] for each in rounds), form) for side in sides]
 
     ratios = [each["measured"]["rate"] / each["baseline"]["rate"] for each in rounds]
-    return [*medians("rate", ",.0f"), median_range(ratios), " / ".join(medians("cpu_us", ",.1f"))]
+    return [medians("rate", ",.0f")[1], median_range(ratios), " / ".join(medians("cpu_us", ",.0f"))]
 
 
 BENCHMARK = Benchmark(
     "libraries",
     {name: f"{NAMES[name.split('-')[0]]}: {load.title}, against {peer}" for name, (load, peer, _) in SCENARIOS.items()},
-    ("baseline, msg/s", "library, msg/s", "ratio (range)", "client CPU, µs per message"),
+    ("msg/s", "ratio (range)", "client CPU of baseline / library, µs per message"),
     cells,
 )
+
+
+def publish_headline(check: bool = False) -> None:
+    """The README's table: each library against Valkey's client for its language."""
+    results = json.loads(BENCHMARK.path.read_text())
+
+    def cell(name: str) -> str:
+        rate, ratio, _ = cells(results["scenarios"][name]["rounds"])
+        return f"{rate}/s; {ratio}"
+
+    languages = ("python", "typescript")
+    rows = [[LOADS[load].title, *(cell(f"{each}-{load}") for each in languages)] for load in HEADLINES]
+    table = markdown(["load", *(NAMES[each] for each in languages)], rows)
+    update_block(ROOT / "README.md", "libraries", f"{table}\n\n{caption(results['build'])}", check)
+
 
 if __name__ == "__main__":
     parser = BENCHMARK.parser(__doc__, seconds=1.0)

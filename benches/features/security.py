@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from harness import PAIRED_COLUMNS, Benchmark, Daemon, Json, Options, interleave, paired_cells, running
+from harness import COST_COLUMNS, Benchmark, Daemon, Json, Options, interleave, cost_cells, running
 
 SINGLE = {"batch": 1, "connections": 64}
 BATCHED = {"batch": 100, "connections": 16}
@@ -72,7 +72,7 @@ SCENARIOS = {
     "encrypted-binary": Scenario("encryption, binary batches of 100", encrypted, {**BATCHED, "binary": True}),
 }
 
-BENCHMARK = Benchmark("security", {name: case.title for name, case in SCENARIOS.items()}, PAIRED_COLUMNS, paired_cells)
+BENCHMARK = Benchmark("security", {name: case.title for name, case in SCENARIOS.items()}, COST_COLUMNS, cost_cells)
 
 
 def measure(options: Options, scenario: Scenario) -> list[Json]:

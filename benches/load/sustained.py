@@ -6,18 +6,8 @@ A message takes 313 bytes in the log; the rest is padding, cursors, indexes and 
 """
 
 import os
-from pathlib import Path
 
-from harness import Benchmark, Daemon, Json, Options, device_counts, median_range, running
-
-
-def storage_cpu_seconds(daemon: Daemon) -> float:
-    """User and system time of the storage thread."""
-    for thread in Path(f"/proc/{daemon.process.pid}/task").iterdir():
-        name, _, fields = (thread / "stat").read_text().rpartition(")")
-        if name.endswith("(storage"):
-            return sum(map(int, fields.split()[11:13])) / os.sysconf("SC_CLK_TCK")
-    raise daemon.failure("combd has no storage thread")
+from harness import Benchmark, Json, Options, device_counts, median_range, running
 
 
 def measure(options: Options) -> Json:
@@ -28,7 +18,7 @@ def measure(options: Options) -> Json:
         return {
             **sample,
             "device_bytes": (device_counts(daemon.home)["device_bytes"] - written) / sample["messages"],
-            "storage_us": storage_cpu_seconds(daemon) * 1e6 / sample["messages"],
+            "storage_us": daemon.storage_seconds() * 1e6 / sample["messages"],
         }
 
 

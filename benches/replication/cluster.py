@@ -79,24 +79,17 @@ def cells(rounds: list[Json]) -> list[str]:
         return " / ".join(medians(lambda sample: sample[key] / sample["messages"], form)) if is_known else "–"
 
     return [
-        *medians(lambda sample: sample["rate"], ",.0f"),
         median_range([pair["measured"]["rate"] / pair["baseline"]["rate"] for pair in rounds]),
         " / ".join(medians(lambda sample: sample["p99_ms"], ",.1f")),
-        " / ".join(medians(lambda sample: sample["generator_cpu_s"] / sample["seconds"], ".2f")),
         optional("written_bytes", ",.0f"),
-        optional("flushes", ".2f"),
         optional("server_cpu_us", ",.1f"),
     ]
 
 
 COLUMNS = (
-    "baseline, msg/s",
-    "three nodes, msg/s",
-    "ratio (range)",
+    "rate against the baseline (range)",
     "p99 of both, ms",
-    "client of both, cores",
     "bytes written per message",
-    "device flushes per message",
     "server CPU per message, µs",
 )
 TITLES = {name: scenario.title for name, scenario in SCENARIOS.items()}

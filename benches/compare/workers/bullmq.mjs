@@ -1,4 +1,4 @@
-// BullMQ's side of benches/run.py workers: node bullmq.mjs PORT fill|consume CONCURRENCY JOBS
+// BullMQ's side of benches/run.py libraries: node bullmq.mjs PORT fill|consume CONCURRENCY JOBS
 
 import { randomBytes } from "node:crypto";
 import { performance } from "node:perf_hooks";
