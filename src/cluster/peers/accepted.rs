@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 pub struct Socket(BufReader<TcpStream>);
 
 impl Socket {
-    /// Reads go through a buffer of this size, which can be 0.
+    /// Reads go through a buffer of this size, which must not be 0. A buffer of 1 byte is never used.
     pub fn new(stream: TcpStream, read_bytes: usize) -> Socket {
         Socket(BufReader::with_capacity(read_bytes, stream))
     }
