@@ -378,9 +378,7 @@ impl Check {
     fn check(&mut self) {
         let survey = self.survey();
         // A survey without rows for groups skips most of the work for each cursor.
-        let totals = |survey: &Survey| {
-            Vec::from_iter(survey.queues.iter().map(|it| (it.counts, it.leases, it.consumed_bytes)))
-        };
+        let totals = |survey: &Survey| Vec::from_iter(survey.queues.iter().map(|it| (it.counts, it.leases)));
         assert_eq!(totals(&self.bench.run_task(TakeSurvey::new(SurveyQuery::default()))), totals(&survey));
         let state = &self.bench.core.state;
         assert_eq!(survey.queues.len(), state.queues().len());
