@@ -31,6 +31,7 @@ async fn with_queues(config: Config, queues: usize, name_bytes: usize) -> Server
         consumed_bytes: 0,
         dead_letter_bytes: 0,
         conflating: false,
+        has_group_rows: false,
     };
     let survey = Survey { queues: vec![row; queues], ..Survey::default() };
     scripted(config, move |_| output::<TakeSurvey>(survey.clone())).await
