@@ -207,9 +207,9 @@ impl ResponseMemory for Pool {
         let ceiling = self.ceiling.load(Relaxed);
         // In a full pool, a small pop waits for the next release.
         let free = ceiling.saturating_sub(self.used.load(Relaxed)).max(ceiling / 16);
-        // A response is charged about half of the result, so this keeps it within `may_send`.
+        // A response is charged somewhat more than half of the result. The third `unsent` keeps that within `may_send`.
         let unsent = self.sending.load(Relaxed) + self.waiting.load(Relaxed);
-        free.min(ceiling.saturating_sub(2 * unsent).max(ceiling / 64))
+        free.min(ceiling.saturating_sub(3 * unsent).max(ceiling / 64))
     }
 }
 
