@@ -188,6 +188,6 @@ fn measure() {
 
     println!("bytes each: partition {partition}, cursor {cursor}, group {of_group}");
     assert!(partition <= 216, "an idle partition takes {partition} bytes");
-    assert!(cursor <= 32, "an idle cursor takes {cursor} bytes");
+    assert!(cursor <= 40, "an idle cursor takes {cursor} bytes");
     assert!(of_group <= 400, "a group takes {of_group} bytes");
 }

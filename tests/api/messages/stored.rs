@@ -116,7 +116,8 @@ async fn a_replay_and_a_deep_page_read_few_of_the_stored_dead_letters() {
     let lane =
         Lane::on(Arc::new(Daemon::start(&[SMALL_FILES, &["--memory-partitions=512"]].concat())), "many");
     let (api, queue) = (&lane.api, &lane.queue);
-    // They fail in the order of their numbers, and every second one has the error "odd".
+    // Every second one has the error "odd". The list has the newest failure first.
+    let mut all = Vec::new();
     for first in (0..LETTERS).step_by(64) {
         let item = |n| json!({"queue": queue, "partition": format!("p{}", n % 64), "transactionId": format!("m{n}"), "payload": n});
         api.push_items((first..first + 64).map(item).collect()).await;
@@ -135,19 +136,14 @@ async fn a_replay_and_a_deep_page_read_few_of_the_stored_dead_letters() {
             lane.ack_raw(popped.iter().map(ack).collect()).await.iter().filter(|it| it.dlq).count(),
             64
         );
+        all.extend(popped.iter().map(|it| json!(it.transaction_id)));
     }
+    all.reverse();
     eventually(async || (metric(api, "queen_stored_dead_letters").await > 3900.0).then_some(())).await;
-    let ids =
-        |page: &Value| Vec::from_iter(page["messages"].as_array().unwrap().iter().map(|it| it["id"].clone()));
-    let mut all = Vec::new();
-    while all.len() < LETTERS {
-        // Without a queue, a filter by group reads every row.
-        all.extend(ids(&get(
-            api,
-            &format!("/api/v1/dlq?consumerGroup={}&limit=1000&offset={}", lane.group, all.len()),
-        )
-        .await));
-    }
+    let ids = |page: &Value| {
+        Vec::from_iter(page["messages"].as_array().unwrap().iter().map(|it| it["transactionId"].clone()))
+    };
+    // The metric lags, so some reads can count towards the next request. No expensive request may precede these.
     let cheaply = async |route: String| {
         let before = metric(api, "queen_dead_letter_loads_total").await;
         let is_replay = route.contains("replay");
