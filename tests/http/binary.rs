@@ -355,7 +355,7 @@ fn claims(lease: Option<LeaseId>) -> PopReply {
     let mut other = reply.claims[0].clone();
     second.base = Offset(0);
     (other.partition.0, other.partition_name, other.attempt) = (u64::MAX, "us/é".into(), 1);
-    other.pieces = vec![piece(second, &bytes, 1, 2)];
+    other.pieces = [piece(second, &bytes, 1, 2)].into();
     reply.claims.push(other);
     PopReply { lease, ..reply }
 }

@@ -420,7 +420,7 @@ pub(crate) fn claim(run: RunHeader, source: Source, first: u64, last: u64) -> Po
             partition: run.partition,
             partition_name: "eu".into(),
             attempt: 1,
-            pieces: vec![Piece { run, source, first: Offset(first), last: Offset(last), inflated: None }],
+            pieces: [Piece { run, source, first: Offset(first), last: Offset(last), inflated: None }].into(),
             contract: None,
         }],
         ..PopReply::default()

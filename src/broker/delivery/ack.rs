@@ -53,6 +53,7 @@ use comb_storage::index::{IdQuery, Ids, Lookup};
 use comb_storage::meters::Event;
 use comb_storage::types::{IdHash, LeaseId, Offset, OperationId, PartitionId, QUEUE_MODE_GROUP, QueueId};
 use hashbrown::HashMap;
+use smallvec::{SmallVec, smallvec};
 
 use super::Dispatcher;
 use super::lease::revived;
@@ -93,7 +94,7 @@ pub(crate) struct AckSet {
     /// The lease that these acks name.
     pub(crate) lease: Reference<LeaseId>,
     /// The positions of these acks in the request, in ascending order.
-    pub(crate) items: Vec<usize>,
+    pub(crate) items: SmallVec<[usize; 2]>,
     /// The `retryAfterMs` of every ack in the request, if any ack has one.
     delays: Option<Arc<[Option<RetryAfter>]>>,
     /// Whether the request also reports a failure in another set.
@@ -106,7 +107,7 @@ impl AckSet {
         AckSet {
             partition,
             lease,
-            items: vec![first],
+            items: smallvec![first],
             delays: None,
             fails_elsewhere: false,
             options: AckOptions::default(),
@@ -343,12 +344,14 @@ impl Dispatcher {
             prepare(cx, sets)?;
             merge_leaseless(cx, sets, |_| &call.group);
         }
+        let mut items: Vec<&AckItem> = Vec::new();
+        let overlay = AckOverlay { is_single_set: true, ..AckOverlay::default() };
         while let Some(set) = sets.get(*done) {
             if is_resumed {
                 prepare(cx, std::slice::from_ref(set))?;
             }
-            let items: Vec<&AckItem> = set.items.iter().filter_map(|index| call.items.get(*index)).collect();
-            let overlay = AckOverlay { is_single_set: true, ..AckOverlay::default() };
+            items.clear();
+            items.extend(set.items.iter().filter_map(|index| call.items.get(*index)));
             match plan_ack(cx, keeper, &call.group, set, &items, &overlay) {
                 AckOutcome::Load(block) => return Err(block.into()),
                 AckOutcome::Refused(refusal) => {

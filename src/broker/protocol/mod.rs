@@ -56,7 +56,7 @@ pub struct PushGroup {
 
 impl PushGroup {
     /// The items with their entries. The entry of a repeat is empty.
-    pub(crate) fn messages(&self) -> impl Iterator<Item = (&PushItem, &[u8])> {
+    pub(crate) fn messages(&self) -> impl Iterator<Item = (&PushItem, &[u8])> + Clone {
         self.items.iter().scan(0, |start, item| {
             let bytes = std::mem::replace(start, item.end as usize)..item.end as usize;
             Some((item, self.entries.get(bytes).expect("ends lie within the entries")))

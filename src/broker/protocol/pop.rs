@@ -7,6 +7,7 @@ pub use comb_storage::engine::Source;
 use comb_storage::format::packed::Inflated;
 use comb_storage::format::run::RunHeader;
 use comb_storage::types::{LeaseId, Offset, PartitionId, WallTime};
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::evidence::Contracted;
@@ -232,8 +233,8 @@ pub struct Claim {
     pub partition_name: SmolStr,
     /// Which delivery of the first message this is, from 1.
     pub attempt: u32,
-    /// The messages, in offset order.
-    pub pieces: Vec<Piece>,
+    /// The messages, in offset order. Freeing an allocation of the storage thread elsewhere costs that thread a cache miss.
+    pub pieces: SmallVec<[Piece; 1]>,
     /// The contract of its group: then the messages are entered into the ledger before they are delivered.
     pub contract: Option<Contracted>,
 }

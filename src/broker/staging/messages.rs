@@ -232,7 +232,7 @@ impl Staging<'_> {
     }
 
     /// Where the messages of a span are to be had.
-    pub(crate) fn pieces(&self, partition: PartitionId, span: &Span) -> Vec<Piece> {
+    pub(crate) fn pieces(&self, partition: PartitionId, span: &Span) -> SmallVec<[Piece; 1]> {
         span.parts.iter().map(|(run, first, last)| self.piece(partition, run, *first, *last)).collect()
     }
 

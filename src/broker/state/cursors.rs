@@ -8,6 +8,8 @@
 //! - Both have positions as `state::Table` has: a walk downwards over first one, then the other meets every cursor
 //!   that did not change meanwhile.
 
+use std::cell::Cell;
+
 use comb_storage::chunked::Chunked;
 use comb_storage::format::delta::{CursorState, Lease};
 use comb_storage::sharded::{NeighbourHash, ShardedTable};
@@ -47,7 +49,12 @@ impl Row for (CursorKey, CursorState) {
 pub(super) struct Rows<R> {
     rows: Chunked<R>,
     index: ShardedTable<Slot>,
+    /// The partition and the position of the row that was found last.
+    last: Cell<(PartitionId, usize)>,
 }
+
+/// A guess this many rows from the last one would read memory that is not in the processor's cache.
+const GUESS_ROWS: u64 = 4096;
 
 /// The position of a row, with its hash so that rehashing reads no rows.
 type Slot = (NeighbourHash, u32);
@@ -58,7 +65,7 @@ fn rehash((hash, _): &Slot) -> u64 {
 
 impl<R> Default for Rows<R> {
     fn default() -> Self {
-        Rows { rows: Chunked::default(), index: ShardedTable::default() }
+        Rows { rows: Chunked::default(), index: ShardedTable::default(), last: Cell::default() }
     }
 }
 
@@ -69,6 +76,19 @@ fn key_at<R: Row>(rows: &Chunked<R>, position: u32) -> Option<CursorKey> {
 impl<R: Row> Rows<R> {
     #[inline]
     fn find(&self, key: CursorKey) -> Option<(usize, &R)> {
+        self.guess(key).or_else(|| self.search(key))
+    }
+
+    /// Finds a row without the index. A request uses one row many times, and rows are mostly in the order of their ids.
+    #[inline]
+    fn guess(&self, key: CursorKey) -> Option<(usize, &R)> {
+        let (last, at) = self.last.get();
+        let at = at.wrapping_add(key.0.0.wrapping_sub(last.0) as usize);
+        let row = self.rows.get(at).filter(|_| key.0.0.abs_diff(last.0) < GUESS_ROWS)?;
+        (row.key() == key).then(|| self.last.set((key.0, at))).map(|()| (at, row))
+    }
+
+    fn search(&self, key: CursorKey) -> Option<(usize, &R)> {
         let (hash, mut found) = (hash_of(key), None);
         let (_, at) = self.index.find(hash.wide(), |(other, at)| {
             *other == hash && {
@@ -76,6 +96,7 @@ impl<R: Row> Rows<R> {
                 found.is_some_and(|row| row.key() == key)
             }
         })?;
+        self.last.set((key.0, *at as usize));
         Some((*at as usize, found?))
     }
 
@@ -102,6 +123,7 @@ impl<R: Row> Rows<R> {
         let at = u32::try_from(self.rows.len()).expect("cursors are counted in 32 bits");
         let hash = hash_of(row.key());
         self.index.insert_unique(hash.wide(), (hash, at), rehash);
+        self.last.set((row.key().0, at as usize));
         self.rows.push(row);
         None
     }
@@ -164,7 +186,9 @@ impl Cursors {
     /// A cursor.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
-        self.full.get(*key).map(|(_, state)| *state).or_else(|| self.idle.get(*key).map(state_of))
+        let full = || self.full.get(*key).map(|(_, state)| *state);
+        let guessed = self.idle.guess(*key).map(|(_, row)| state_of(row));
+        guessed.or_else(full).or_else(|| self.idle.search(*key).map(|(_, row)| state_of(row)))
     }
 
     /// Whether there is one.

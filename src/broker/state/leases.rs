@@ -52,7 +52,7 @@ impl Leases {
         let Some((_, cursors)) = self.0.find_mut(hash(lease), |(id, _)| *id == lease) else {
             return Removal::default();
         };
-        cursors.retain(|cursor| *cursor != key);
+        cursors.iter().position(|cursor| *cursor == key).map(|at| cursors.remove(at));
         let removal = Removal { was_last_of_group: !has_group(cursors, key.1), was_last: cursors.is_empty() };
         if removal.was_last {
             self.0.remove(hash(lease), |(id, _)| *id == lease, |(id, _)| hash(*id));

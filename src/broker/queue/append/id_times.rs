@@ -40,8 +40,8 @@ pub(super) fn earliest<'a>(
 /// Updates [`IdTimes`] for the ids of these entries, if necessary. Call it before the entries are staged. The record
 /// fits the space that `batch_cost` reserves.
 #[inline]
-pub(super) fn record(cx: &mut Staging<'_>, entries: &[&[u8]]) {
-    let (ids, now) = (entries.iter().filter_map(|entry| id_seconds(entry)), seconds(cx.now.0));
+pub(super) fn record<'a>(cx: &mut Staging<'_>, entries: impl Iterator<Item = &'a [u8]> + Clone) {
+    let (ids, now) = (entries.filter_map(id_seconds), seconds(cx.now.0));
     let stored = cx.state.attributes().get::<IdTimes>(Owner::Log);
     if stored.is_some_and(|stored| ids.clone().max().is_none_or(|newest| stored.is_usual(newest, now))) {
         return;

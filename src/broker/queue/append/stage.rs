@@ -21,23 +21,21 @@ pub(crate) fn stage_append(cx: &mut Staging<'_>, append: AdmittedAppend<'_>) {
             continue;
         }
         let count = plan.added.messages as usize;
-        let mut entries: SmallVec<[&[u8]; 4]> = SmallVec::with_capacity(count);
+        let new = || batch.messages().zip(&plan.verdicts).filter(|(_, it)| !it.duplicate).map(|(new, _)| new);
         let mut ids: SmallVec<[(IdHash, MessageId); 4]> = SmallVec::with_capacity(count);
-        for ((item, entry), verdict) in batch.messages().zip(&plan.verdicts) {
-            if !verdict.duplicate {
-                entries.push(entry);
-                ids.push((item.hash, item.id));
-            }
-        }
+        ids.extend(new().map(|(item, _)| (item.hash, item.id)));
         let partition =
             plan.partition.unwrap_or_else(|| partition_on_use(cx, &batch.queue, &batch.partition));
         if let Some(predecessors) = &plan.predecessors {
             cx.set_attribute(Owner::Partition(partition), Predecessors::clone(predecessors));
         }
-        id_times::record(cx, &entries);
+        id_times::record(cx, new().map(|(_, entry)| entry));
         let base = match plan.compressed(batch) {
             Some(compressed) => cx.stage_run(partition, compressed.packing(), &compressed.parts(), &ids),
-            None => cx.stage_run(partition, Packing::NONE, &entries, &ids),
+            None if plan.added.bytes == batch.entries.len() as u64 => {
+                cx.stage_run(partition, Packing::NONE, &[&batch.entries], &ids)
+            }
+            None => cx.stage_run(partition, Packing::NONE, &Vec::from_iter(new().map(|it| it.1)), &ids),
         };
         debug_assert_eq!(base, plan.base, "a plan is staged in the step that made it, once per partition");
     }
