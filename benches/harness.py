@@ -488,9 +488,11 @@ class Benchmark:
         return [self.titles[name], *self.cells(result["rounds"])]
 
     def table(self, results: Json) -> str:
-        rows = [self.row(name, results["scenarios"].get(name)) for name in self.titles]
         command = " ".join([f"benches/run.py {self.name}", *flags(results["settings"])])
-        return f"{markdown(['scenario', *self.columns], rows)}\n\n`{command}`. {caption(results['build'])}"
+        return f"{self.grid(results['scenarios'])}\n\n`{command}`. {caption(results['build'])}"
+
+    def grid(self, scenarios: Json) -> str:
+        return markdown(["scenario", *self.columns], [self.row(name, scenarios.get(name)) for name in self.titles])
 
     def publish(self, check: bool = False) -> None:
         absent = f"No results are recorded. Run `benches/run.py {self.name}`."

@@ -70,6 +70,7 @@ LOADS = {
     "lone": Load("one sequential caller", "push", 1),
     "jobs": Load("jobs at concurrency 50", "consume", 50, 10_000, is_timed=False),
     "effects": Load("effects with a lookup at concurrency 50", "effects", 50, 20_000),
+    "daemon": Load("500 concurrent pushes, against `combload` in batches of 100", "push", 500),
     "sync-consume": Load("consume a backlog on threads", "sync-consume", 8, 160_000, 16),
     "sync-lone": Load("one caller of the blocking client", "sync-push", 1),
 }
@@ -162,11 +163,11 @@ def scenarios() -> Iterator[tuple[str, tuple[Load, str, Side]]]:
         others: dict[str, tuple[str, Side]] = {"jobs": (queue, job_queue)}
         others["effects"] = "the earlier library", earlier_library
         for name, load in LOADS.items():
-            if language == "python" or not name.startswith("sync-"):
+            if name != "daemon" and (language == "python" or not name.startswith("sync-")):
                 yield f"{language}-{name}", (load, *others.get(name, (driver, streams)))
     for name in ("consume", "batch", "many", "push", "lone"):
         yield f"rust-{name}", (LOADS[name], "redis-rs" if LOADS[name].mode == "push" else "redis-benchmark", streams)
-    yield "rust-daemon", (LOADS["push"], "`combload push` in batches of 100", daemon_batches)
+    yield "rust-daemon", (LOADS["daemon"], "combload", daemon_batches)
 
 
 SCENARIOS = dict(scenarios())
@@ -211,7 +212,24 @@ def cells(rounds: list[Json]) -> list[str]:
     return [medians("rate", ",.0f")[1], median_range(ratios), " / ".join(medians("cpu_us", ",.0f"))]
 
 
-BENCHMARK = Benchmark(
+def by_language(scenarios: Json, loads: Sequence[str], languages: Sequence[str]) -> str:
+    """A row for each load, and a column for each language. A cell has the rate and the ratio."""
+
+    def cell(result: Json | None) -> str:
+        if result is None:
+            return "–"
+        return "failed" if "error" in result else "{}/s; {}".format(*cells(result["rounds"]))
+
+    rows = [[LOADS[load].title, *(cell(scenarios.get(f"{each}-{load}")) for each in languages)] for load in loads]
+    return markdown(["load", *(NAMES[each] for each in languages)], rows)
+
+
+class Libraries(Benchmark):
+    def grid(self, scenarios: Json) -> str:
+        return by_language(scenarios, list(LOADS), list(NAMES))
+
+
+BENCHMARK = Libraries(
     "libraries",
     {name: f"{NAMES[name.split('-')[0]]}: {load.title}, against {peer}" for name, (load, peer, _) in SCENARIOS.items()},
     ("msg/s", "ratio (range)", "client CPU of baseline / library, µs per message"),
@@ -222,14 +240,7 @@ BENCHMARK = Benchmark(
 def publish_headline(check: bool = False) -> None:
     """The README's table: each library against Valkey's client for its language."""
     results = json.loads(BENCHMARK.path.read_text())
-
-    def cell(name: str) -> str:
-        rate, ratio, _ = cells(results["scenarios"][name]["rounds"])
-        return f"{rate}/s; {ratio}"
-
-    languages = ("python", "typescript")
-    rows = [[LOADS[load].title, *(cell(f"{each}-{load}") for each in languages)] for load in HEADLINES]
-    table = markdown(["load", *(NAMES[each] for each in languages)], rows)
+    table = by_language(results["scenarios"], HEADLINES, ("python", "typescript"))
     update_block(ROOT / "README.md", "libraries", f"{table}\n\n{caption(results['build'])}", check)
 
 
