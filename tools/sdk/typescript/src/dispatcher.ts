@@ -105,7 +105,8 @@ function divide(messages: Message[]): Message[][] {
     if (own) own.push(message);
     else partitions.set(message.partitionId, [message]);
   }
-  if (!messages[0]?.operation) return [...partitions.values()];
+  const isShared = messages[0]?.operation && new Set(messages.map((it) => it.operation?.id)).size < messages.length;
+  if (!isShared) return [...partitions.values()];
   let batches: Message[][] = [];
   for (const own of partitions.values()) {
     const ids = new Set(own.map(({ operation }) => operation?.id));

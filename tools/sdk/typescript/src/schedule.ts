@@ -94,6 +94,17 @@ function concernsAll(error: Error): boolean {
   return error.status >= 500 && !["encryption_key_missing", "storage_full"].includes(error.code);
 }
 
+/** The calls that may join a request. `followers` and `ids` grow while it is filled. */
+function* candidates({ channel, partitions }: Request, followers: Entry[], ids: Set<string>): Generator<Entry> {
+  yield* channel.ready;
+  for (const entry of followers) {
+    const isNext = (each: Partition) => each.entries[each.sent] === entry && (!each.sent || partitions.has(each));
+    if (entry.channel !== channel || !entry.partitions.every(isNext)) continue;
+    // The daemon merges equal ids within a request, even in a queue without deduplication.
+    if (!entry.ids.some((id) => ids.has(id))) yield entry;
+  }
+}
+
 export class Schedule {
   readonly #partitions = new Map<string, Partition>();
 
@@ -214,18 +225,8 @@ export class Schedule {
     const request: Request = { channel, entries: [], partitions: new Set(), messages: 0 };
     const followers: Entry[] = [];
     const ids = new Set<string>();
-    function* candidates() {
-      yield* channel.ready;
-      for (const entry of followers) {
-        const isNext = (each: Partition) =>
-          each.entries[each.sent] === entry && (!each.sent || request.partitions.has(each));
-        if (entry.channel !== channel || !entry.partitions.every(isNext)) continue;
-        // The daemon merges equal ids within a request, even in a queue without deduplication.
-        if (!entry.ids.some((id) => ids.has(id))) yield entry;
-      }
-    }
     let bytes = 0;
-    for (const entry of candidates()) {
+    for (const entry of candidates(request, followers, ids)) {
       bytes += Buffer.byteLength(entry.items);
       if (request.messages && (bytes > MAX_BYTES || request.messages + entry.pushes.length > this.maxMessages)) {
         channel.busyUntil = 0;
