@@ -245,7 +245,7 @@ def publish_headline(check: bool = False) -> None:
 
 
 if __name__ == "__main__":
-    parser = BENCHMARK.parser(__doc__, seconds=1.0)
+    parser = BENCHMARK.parser(__doc__, seconds=5.0)
     add = parser.add_argument
     add("--baseline", default=BASELINE, metavar="COMMIT", help="whose effects to compare with (%(default)s)")
     add("--rust-load", type=Path, default=RUST_LOAD, metavar="FILE", help="a build of Rust's example `load` to use")
