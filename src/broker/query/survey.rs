@@ -489,6 +489,11 @@ fn count_partition(
     let (ledger, mut cursors, mut lowest) = (cx.state.ledger(), Vec::new(), None::<Offset>);
     let has_ledger = !ledger.contracts.is_empty() || ledger.has_originals();
     for (at, consumer) in open.groups.keys().enumerate() {
+        // Once a group has read nothing, no other can be slower.
+        let is_leased = |id| cx.state.has_lease((partition.id, id));
+        if lowest == Some(unexpired) && !(needs_all || has_ledger || consumer.id().is_some_and(is_leased)) {
+            continue;
+        }
         let mut cursor = cx.state.position(partition, *consumer)?;
         let id = consumer.id().filter(|_| has_ledger);
         let has_contract = id.is_some_and(|id| ledger.contract(id).is_some());

@@ -191,6 +191,12 @@ impl Cursors {
         guessed.or_else(full).or_else(|| self.idle.search(*key).map(|(_, row)| state_of(row)))
     }
 
+    /// Whether a cursor has a lease, live or expired. It searches only the smaller table.
+    #[inline]
+    pub(super) fn has_lease(&self, key: CursorKey) -> bool {
+        self.full.get(key).is_some_and(|(_, state)| state.lease.is_some())
+    }
+
     /// Whether there is one.
     #[must_use]
     pub fn contains_key(&self, key: &CursorKey) -> bool {

@@ -49,6 +49,12 @@ impl State {
         self.checked(self.resident_cursor(key), || self.is_cold(key.0))
     }
 
+    /// Whether a cursor of a partition in memory has a lease, live or expired.
+    #[inline]
+    pub(crate) fn has_lease(&self, key: CursorKey) -> bool {
+        self.cursors.has_lease(key)
+    }
+
     #[inline]
     pub(crate) fn resident(&self, id: PartitionId) -> Option<&Partition> {
         self.partitions.get(&id)
