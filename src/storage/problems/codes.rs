@@ -248,7 +248,7 @@ codes! {
         "start the workers, so that their lookups find what has happened; terminate what was cancelled meanwhile, then run `combctl contracts release`";
     OperationsIndeterminate "operations_indeterminate" Warning "operations-need-attention"
         "the outcome of operations is unknown"
-        "ask the provider, and record the results with `combctl operations reconcile`";
+        "a running worker with a lookup resolves them after its timeout and grace; otherwise ask the provider, and record the results with `combctl operations reconcile`";
     /// Of the partitions on disk it counts only a sample, and after a restart none; `combctl groups lag` diagnoses
     /// all that it lists.
     PartitionStuck "partition_stuck" Warning "a-partition-is-stuck"

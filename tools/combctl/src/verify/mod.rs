@@ -662,7 +662,7 @@ impl Check {
         let lost = Unreadable::find(&mut self.messages, &mut directory.state, segment, remote);
         let text = match lost.count() {
             0 if self.lost.is_minimum => "an unknown number of messages".to_owned(),
-            0 => "no message that this directory still lists".to_owned(),
+            0 => "none of the retained messages".to_owned(),
             _ => format!(
                 "cannot be read any more: {}",
                 lost.summary(&directory.state, "`combctl --json verify` lists all").join("; ")
