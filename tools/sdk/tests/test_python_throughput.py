@@ -328,11 +328,12 @@ async def test_the_example_of_the_manual_stores_each_valid_click_once(
     monkeypatch.setenv("COMB_URL", shop.url)
     (program := shop.directory / "clicks.py").write_text(PAGE.read_text().split("```")[1].removeprefix("python"))
     example, stored = runpy.run_path(str(program)), []
-    first, last = ({"site": "a", "url": url} for url in ("/first", "/last"))
-    await example["ingest"](shop.client, [first, {"site": "a"}, last])
+    first, *rest = ({"id": number, "site": "a", "url": "/"} for number in range(1001))
+    for _ in range(2):
+        await example["ingest"](shop.client, [first, {"id": "invalid", "site": "a"}, *rest])
     async with example["worker"].running():
         await shop.drained(queue="clicks")
-    assert (stored, await shop.dead_letters()) == ([first, last], ["no url"])
+    assert (stored, await shop.dead_letters()) == ([first, *rest], ["no url"])
 
 
 async def test_a_stuck_list_is_separated_by_the_next_worker(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

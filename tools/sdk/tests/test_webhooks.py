@@ -28,14 +28,16 @@ async def test_the_webhooks_of_the_manual_keep_the_order_of_a_tenant_that_is_dow
     subprocess.run([os.environ["COMBCTL"], *shlex.split(command)[1:]], env=environment, check=True)
     (program := shop.directory / "webhooks.py").write_text(source)
     received: dict[str, list[int]] = defaultdict(list)
-    rejections = {"down": [503] * FAILURES, "busy": [429], "healthy": []}
+    rejections = {"down": [503] * FAILURES, "busy": [429], "moved": [301], "healthy": []}
     delivered_meanwhile: list[int] = []
 
     async def endpoint(request: web.Request) -> web.Response:
+        if request.method == "GET":  # a redirect was followed
+            return web.Response()
         if statuses := rejections[tenant := request.path.strip("/")]:
             if tenant == "down":
                 delivered_meanwhile[:] = received["healthy"]
-            return web.Response(status=statuses.pop())
+            return web.Response(status=statuses.pop(), headers={"Location": request.path})
         received[tenant].append(await request.json())
         return web.Response()
 
