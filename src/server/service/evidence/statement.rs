@@ -228,7 +228,7 @@ fn missing(view: &OperationView) -> Vec<String> {
         Effect::Unknown if is_over => missing.push("nobody knows whether the effect happened".to_owned()),
         Effect::Unknown => {
             let who = match view.contract.reconciler.as_str() {
-                "" => "a worker's lookup or an operator has to find out".to_owned(),
+                "" => "somebody has to find out".to_owned(),
                 owner => format!("{owner} has to find out"),
             };
             missing.push(format!("{}; {who}", because("nobody knows whether the effect happened")));
