@@ -19,6 +19,9 @@ fi
 COMB_BIN="$(realpath "${COMB_BIN:-${CARGO_TARGET_DIR:-target}/debug}")"
 export COMB_BIN
 
+# The tests of a restore run a worker.
+(cd tools/sdk/typescript && npm ci --silent && npm run --silent build)
+
 cd tools/console
 npm ci --ignore-scripts --no-audit --no-fund
 npm run --silent lint

@@ -299,10 +299,12 @@ for (const [index, [title, it]] of Object.entries(CASES).entries()) {
     if (it.preview) await ready(it.preview).then(() => click(it.preview));
     await ready(it.verb);
     await it.change(name);
-    const before = await daemon.call(named(it.state));
+    // The daemon converts this time from a monotonic clock for each response, so its last digit varies.
+    const read = async () => (await daemon.call(named(it.state))).replace(/"lastPopAt":"[^"]*"/, "");
+    const before = await read();
     await click(it.verb);
     assert.match(await dialog().getByRole("alert").innerText(), it.error ?? /nothing was changed/i);
-    assert.equal(await daemon.call(named(it.state)), before);
+    assert.equal(await read(), before);
     assert.equal(await page.locator(".toast").count(), 0);
   });
 }
