@@ -8,7 +8,7 @@
 full="${1:-}"
 [[ "$full" =~ ^(--full)?$ ]] || { echo "usage: $0 [--full]" >&2; exit 2; }
 with_node_modules
-with_worker_crates base64 crc32fast fastrand futures_util jiff percent_encoding regex_lite reqwest serde serde_json thiserror tokio tracing uuid
+with_worker_crates base64 crc32fast fastrand futures_util jiff percent_encoding regex_lite reqwest serde serde_json smallvec thiserror tokio tracing uuid
 git clone --quiet "$root" "$scratch/clone"
 repo="file://$scratch/clone" sdk="$scratch/clone/tools/sdk"
 build_daemon
