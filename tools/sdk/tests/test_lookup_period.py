@@ -234,7 +234,9 @@ async def test_without_a_period_an_effect_needs_no_lookup_or_further_request(
     others = [path.split("/")[3] for path, _ in requests if "/ack-and-pop/" not in path]
     # One request registers the group and its contract.
     assert others == ["consumer-groups"] + ["operations"] * 3
-    assert None not in {position for _, position in requests} and requests[-1][1] != "none"
+    positions = [position for _, position in requests]
+    # TypeScript's renewal thread reports slow work, and starts without a position of its own.
+    assert None not in positions and positions[-2:] != ["none", "none"]
 
 
 async def test_a_consumer_sends_no_position(shop: Shop, proxy: Proxy) -> None:

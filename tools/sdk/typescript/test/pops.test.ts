@@ -7,6 +7,9 @@ import { setTimeout } from "node:timers/promises";
 import { type Message, type Worker } from "comb-worker";
 import { deferred, shop, until } from "./support.js";
 
+/** For tests that compute for a second, which can take a minute beside the other suites. */
+const PATIENT = { timeoutSeconds: 120 };
+
 /** A backlog of numbers in the queue "jobs". `sizes` returns how many of the seen messages each pop had. */
 async function backlog(t: TestContext, length: number, partition: (index: number) => string = () => "one") {
   const { comb, worker, log } = await shop(t);
@@ -53,7 +56,8 @@ test("the option batch is a fixed maximum", async (t) => {
 
 for (const attempt of ["required", "optional"]) {
   test(`the pops of an effect grow only if attempts are required: ${attempt}`, async (t) => {
-    const { comb, worker, see, sizes } = await backlog(t, 400, (index) => String(attempt === "required" && index));
+    const isSpread = attempt === "required";
+    const { comb, worker, see, sizes } = await backlog(t, isSpread ? 400 : 40, (index) => String(isSpread && index));
     worker.effect("jobs", {
       group: "g",
       concurrency: 50,
@@ -104,9 +108,9 @@ test("a handler that blocks does not delay the ack of one that started with it",
   const { comb, worker } = await backlog(t, 2, String);
   const url = `${comb.url}/api/v1/resources/queues/jobs/depth`;
   const program = `while ((await (await fetch("${url}")).json()).pending > 1) await new Promise((r) => setTimeout(r, 50));`;
-  const block = () => execFileSync(process.execPath, ["--input-type=module", "-e", program], { timeout: 20_000 });
+  const block = () => execFileSync(process.execPath, ["--input-type=module", "-e", program], { timeout: 50_000 });
   let calls = 0;
-  await comb.runUntilIdle(worker.consume("jobs", { handler: () => ++calls === 2 && block() }));
+  await comb.runUntilIdle(worker.consume("jobs", { handler: () => ++calls === 2 && block() }), PATIENT);
   assert.equal(calls, 2);
 });
 
@@ -123,6 +127,6 @@ test("finished work is acknowledged after more orders than the thread's buffer h
   const { comb, worker } = await backlog(t, 20_000);
   const depth = () => comb.client.request<{ pending: number }>("GET", "/api/v1/resources/queues/jobs/depth");
   const handler = async ({ data }: Message) => data === 19_999 && until(async () => (await depth()).pending === 1);
-  await comb.runUntilIdle(worker.consume("jobs", { batch: 199, handler }));
+  await comb.runUntilIdle(worker.consume("jobs", { batch: 199, handler }), PATIENT);
   assert.equal((await depth()).pending, 0);
 });

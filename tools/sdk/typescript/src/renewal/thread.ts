@@ -130,6 +130,7 @@ class Kept {
 }
 
 function obey(order: Order): void {
+  if (order[0] === "keep") transport.sendsPositions ||= order[1].reserve;
   if (order[0] === "keep") leases.set(order[1].id, new Kept(order[1]));
   else if (order[0] === "drop") leases.delete(order[1]);
   else if (order[0] === "deployment") transport.deployment.knowledge = order[1];
