@@ -150,12 +150,13 @@ class Shop:
         """Pushes one order per character."""
         await self.client.push_many(Push(QUEUE, {"id": order}, partition=partition) for order in orders)
 
-    async def reaches(self, order: str, state: str = "acknowledged") -> dict[str, Any]:
+    async def reaches(self, order: str, *states: str) -> dict[str, Any]:
+        """Waits for one of the states, by default `acknowledged`."""
         key = await until(lambda: self.provider.keys.get(order))
 
         async def operation() -> dict[str, Any] | None:
             record = await self.client.operation(key)
-            return record if record["state"] == state else None
+            return record if record["state"] in (states or ["acknowledged"]) else None
 
         return dict(await until(operation))
 

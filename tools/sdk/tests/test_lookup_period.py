@@ -133,7 +133,7 @@ async def test_a_slow_lookup_keeps_the_lease_and_follows_the_previous_result(sho
     await push(shop, "ab")
     shop.provider.lookup_delay = 2.5
     shop.worker(timeout=4, grace=0, lease=2)
-    first = await shop.reaches("a", "effect_confirmed")
+    first = await shop.reaches("a", "effect_confirmed", "acknowledged")
     assert shop.provider.calls == ["a"] and first["failures"] == 0
     assert (await shop.reaches("b"))["failures"] == 0
 
