@@ -33,7 +33,7 @@ use crate::reclaim::retention::on_demand::first_kept;
 use crate::staging::Staging;
 use crate::staging::task::tasks;
 use crate::state::consumers::Consumer;
-use crate::state::cursors::live_lease;
+use crate::state::cursors::{LastRow, live_lease};
 use crate::state::store::loads::PartitionWalk;
 use crate::state::{Partition, Queue, State};
 
@@ -266,6 +266,8 @@ struct Open {
     /// Partitions that are not counted yet.
     partitions: PartitionWalk,
     groups: BTreeMap<Consumer, GroupRow>,
+    /// The keys of `groups`, each with the row of its cursor in the previous partition.
+    readers: Vec<(Consumer, LastRow)>,
     weighing: Weighing,
 }
 
@@ -448,6 +450,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
             has_group_rows: false,
         },
         partitions: PartitionWalk::default(),
+        readers: groups.keys().map(|consumer| (*consumer, LastRow::default())).collect(),
         groups,
         weighing: Weighing::new(state, queue),
     }
@@ -488,11 +491,18 @@ fn count_partition(
     let needs_all = query.groups || query.pairs > 0 || open.groups.len() == 1;
     let (ledger, mut cursors, mut lowest) = (cx.state.ledger(), Vec::new(), None::<Offset>);
     let has_ledger = !ledger.contracts.is_empty() || ledger.has_originals();
-    for (at, consumer) in open.groups.keys().enumerate() {
-        // Once a group has read nothing, no other can be slower.
-        let is_leased = |id| cx.state.has_lease((partition.id, id));
-        if lowest == Some(unexpired) && !(needs_all || has_ledger || consumer.id().is_some_and(is_leased)) {
-            continue;
+    for (at, (consumer, last)) in open.readers.iter().enumerate() {
+        if !(needs_all || has_ledger) {
+            let key = consumer.id().map(|id| (partition.id, id));
+            if lowest == Some(unexpired) {
+                // Once a group has read nothing, no other can be slower.
+                if !key.is_some_and(|key| cx.state.has_lease(key)) {
+                    continue;
+                }
+            } else if let Some(next) = key.and_then(|key| cx.state.idle_offset(key, last)) {
+                lowest = Some(lowest.map_or(next, |lowest| lowest.min(next)).max(unexpired));
+                continue;
+            }
         }
         let mut cursor = cx.state.position(partition, *consumer)?;
         let id = consumer.id().filter(|_| has_ledger);

@@ -49,9 +49,12 @@ impl Row for (CursorKey, CursorState) {
 pub(super) struct Rows<R> {
     rows: Chunked<R>,
     index: ShardedTable<Slot>,
-    /// The partition and the position of the row that was found last.
-    last: Cell<(PartitionId, usize)>,
+    last: LastRow,
 }
+
+/// The partition and the position of the row that a reader found last. Any value is safe, because a guess is checked.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastRow(Cell<(PartitionId, usize)>);
 
 /// A guess this many rows from the last one would read memory that is not in the processor's cache.
 const GUESS_ROWS: u64 = 4096;
@@ -65,7 +68,7 @@ fn rehash((hash, _): &Slot) -> u64 {
 
 impl<R> Default for Rows<R> {
     fn default() -> Self {
-        Rows { rows: Chunked::default(), index: ShardedTable::default(), last: Cell::default() }
+        Rows { rows: Chunked::default(), index: ShardedTable::default(), last: LastRow::default() }
     }
 }
 
@@ -76,19 +79,19 @@ fn key_at<R: Row>(rows: &Chunked<R>, position: u32) -> Option<CursorKey> {
 impl<R: Row> Rows<R> {
     #[inline]
     fn find(&self, key: CursorKey) -> Option<(usize, &R)> {
-        self.guess(key).or_else(|| self.search(key))
+        self.guess(key, &self.last).or_else(|| self.search(key, &self.last))
     }
 
     /// Finds a row without the index. A request uses one row many times, and rows are mostly in the order of their ids.
     #[inline]
-    fn guess(&self, key: CursorKey) -> Option<(usize, &R)> {
-        let (last, at) = self.last.get();
+    fn guess(&self, key: CursorKey, LastRow(hint): &LastRow) -> Option<(usize, &R)> {
+        let (last, at) = hint.get();
         let at = at.wrapping_add(key.0.0.wrapping_sub(last.0) as usize);
         let row = self.rows.get(at).filter(|_| key.0.0.abs_diff(last.0) < GUESS_ROWS)?;
-        (row.key() == key).then(|| self.last.set((key.0, at))).map(|()| (at, row))
+        (row.key() == key).then(|| hint.set((key.0, at))).map(|()| (at, row))
     }
 
-    fn search(&self, key: CursorKey) -> Option<(usize, &R)> {
+    fn search(&self, key: CursorKey, LastRow(hint): &LastRow) -> Option<(usize, &R)> {
         let (hash, mut found) = (hash_of(key), None);
         let (_, at) = self.index.find(hash.wide(), |(other, at)| {
             *other == hash && {
@@ -96,7 +99,7 @@ impl<R: Row> Rows<R> {
                 found.is_some_and(|row| row.key() == key)
             }
         })?;
-        self.last.set((key.0, *at as usize));
+        hint.set((key.0, *at as usize));
         Some((*at as usize, found?))
     }
 
@@ -123,7 +126,7 @@ impl<R: Row> Rows<R> {
         let at = u32::try_from(self.rows.len()).expect("cursors are counted in 32 bits");
         let hash = hash_of(row.key());
         self.index.insert_unique(hash.wide(), (hash, at), rehash);
-        self.last.set((row.key().0, at as usize));
+        self.last.0.set((row.key().0, at as usize));
         self.rows.push(row);
         None
     }
@@ -187,8 +190,15 @@ impl Cursors {
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
         let full = || self.full.get(*key).map(|(_, state)| *state);
-        let guessed = self.idle.guess(*key).map(|(_, row)| state_of(row));
-        guessed.or_else(full).or_else(|| self.idle.search(*key).map(|(_, row)| state_of(row)))
+        let guessed = self.idle.guess(*key, &self.idle.last).map(|(_, row)| state_of(row));
+        guessed.or_else(full).or_else(|| self.idle.search(*key, &self.idle.last).map(|(_, row)| state_of(row)))
+    }
+
+    /// The offset of a cursor that is only a number. A reader of many groups passes a `last` for each.
+    #[inline]
+    pub(super) fn idle_offset(&self, key: CursorKey, last: &LastRow) -> Option<Offset> {
+        let (_, row) = self.idle.guess(key, last).or_else(|| self.idle.search(key, last))?;
+        Some(state_of(row).next)
     }
 
     /// Whether a cursor has a lease, live or expired. It searches only the smaller table.

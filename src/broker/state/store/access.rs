@@ -14,11 +14,11 @@
 use std::panic::Location;
 
 use comb_storage::format::delta::CursorState;
-use comb_storage::types::{LeaseId, PartitionId};
+use comb_storage::types::{LeaseId, Offset, PartitionId};
 
 use crate::protocol::error::MissedLoad;
 use crate::protocol::step::Wait;
-use crate::state::cursors::CursorKey;
+use crate::state::cursors::{CursorKey, LastRow};
 use crate::state::{Partition, Queue, State};
 
 impl State {
@@ -53,6 +53,12 @@ impl State {
     #[inline]
     pub(crate) fn has_lease(&self, key: CursorKey) -> bool {
         self.cursors.has_lease(key)
+    }
+
+    /// The offset of a cursor of a partition in memory, if it has no lease or other state.
+    #[inline]
+    pub(crate) fn idle_offset(&self, key: CursorKey, last: &LastRow) -> Option<Offset> {
+        self.cursors.idle_offset(key, last)
     }
 
     #[inline]
