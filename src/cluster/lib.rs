@@ -26,3 +26,19 @@ pub mod archive;
 pub mod peers;
 pub mod replication;
 pub mod scrub;
+
+use std::sync::Arc;
+
+use comb_broker::runtime::Status;
+use comb_broker::runtime::start::{BrokerSettings, Running, StartError, start};
+
+/// Starts the broker of a node that is not in a cluster.
+///
+/// The storage thread is generic over the file system, so every crate that starts it compiles a copy. With this
+/// function, single nodes share the copy that cluster members need.
+///
+/// # Errors
+/// The data directory cannot be used.
+pub fn start_single(settings: BrokerSettings, status: Arc<Status>) -> Result<Running, StartError> {
+    start(settings, status)
+}

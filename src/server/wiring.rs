@@ -8,7 +8,7 @@ use comb_broker::config::{Config, ConfigError};
 use comb_broker::encryption::Keyring;
 use comb_broker::memory::{LIMIT_MIN, Limit, mib};
 use comb_broker::protocol::Patch;
-use comb_broker::runtime::start::{BrokerSettings, Repair, Running, StartError, start};
+use comb_broker::runtime::start::{BrokerSettings, Repair, Running, StartError};
 use comb_broker::runtime::{Status, broker_settings};
 
 /// The settings with which the daemon starts its broker. It reads the encryption keys, and fits the defaults to the
@@ -132,5 +132,5 @@ pub fn fit_node_connections(mut config: Config) -> Config {
 /// The data directory cannot be used; the text says which file and why.
 pub(crate) fn start_storage(settings: BrokerSettings, status: Arc<Status>) -> Result<Running, StartError> {
     crate::service::configure::warn_about_defaults(&settings.queue_defaults);
-    start(settings, status)
+    comb_cluster::start_single(settings, status)
 }

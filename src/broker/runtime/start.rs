@@ -112,8 +112,11 @@ pub struct Running {
 /// Starts the storage thread and waits until it has recovered the data directory. Progress and phase are reported
 /// through the status.
 ///
+/// It is inline, so that only its caller compiles the storage thread. Call it through `comb_cluster::start_single`.
+///
 /// # Errors
 /// The data directory cannot be used; nothing in it was changed unless the error says so.
+#[inline]
 pub fn start(settings: BrokerSettings, status: Arc<Status>) -> Result<Running, StartError> {
     let (ready, is_ready) = std_mpsc::sync_channel(1);
     let shared = Arc::clone(&status);
@@ -334,6 +337,7 @@ pub fn reject_member(fs: &OsFs, root: &std::path::Path) -> io::Result<()> {
 }
 
 /// The body of the storage thread. It sends the handle through `ready` once it has recovered.
+#[inline]
 fn run(
     settings: BrokerSettings,
     status: Arc<Status>,

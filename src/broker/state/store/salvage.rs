@@ -24,10 +24,11 @@ use comb_storage::types::{FileNumber, IdHash, LogId, MessageId, Offset, Partitio
 
 use crate::state::State;
 
-/// Like `recover`, and replaces the partitions whose rows are lost.
+/// Like `recover`, and replaces the partitions whose rows are lost. It is inline, so that only the tools compile it.
 ///
 /// # Errors
 /// Something else is damaged.
+#[inline]
 pub fn recover_salvaging(
     view: &View,
     layout: &Layout,
