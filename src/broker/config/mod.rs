@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
 
 use self::raw::Values;
 
@@ -306,13 +307,21 @@ impl Config {
         Ok(config)
     }
 
+    /// The levels that `log_filter` selects.
+    ///
+    /// # Errors
+    /// It is not a list of levels and `target=level` pairs.
+    pub fn log_targets(&self) -> Result<Targets, tracing_subscriber::filter::ParseError> {
+        let parts = self.log_filter.split(',').map(str::trim).filter(|part| !part.is_empty());
+        parts.collect::<Vec<_>>().join(",").parse()
+    }
+
     fn check(&self) -> Result<(), ConfigError> {
         let refused = |why: String| {
             let allowed = "error, warn, info, debug, trace, off, or target=level pairs with commas";
             ConfigError::invalid("log_filter", &format!("{:?} ({why})", self.log_filter), allowed)
         };
-        tracing_subscriber::EnvFilter::try_new(&self.log_filter)
-            .map_err(|error| refused(error.to_string()))?;
+        self.log_targets().map_err(|error| refused(error.to_string()))?;
         // A word alone would be taken for a target, and nothing else would be heard.
         let mut alone = self.log_filter.split(',').filter(|part| !part.contains('='));
         if let Some(word) = alone.find(|part| part.trim().parse::<LevelFilter>().is_err()) {

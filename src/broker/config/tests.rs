@@ -98,6 +98,23 @@ fn errors_name_the_setting_the_value_and_what_is_allowed() {
 }
 
 #[test]
+fn a_log_filter_selects_levels_by_the_start_of_the_target() {
+    use tracing::Level;
+
+    for text in ["warn,comb=info,comb::steps=debug", " WARN, comb=info , comb::steps=debug,"] {
+        let targets = read(&[], &[("COMB_LOG_FILTER", text)]).unwrap().settings.log_targets().unwrap();
+        for (target, highest, above) in [
+            ("raft", Level::WARN, Level::INFO),
+            ("comb_cluster::replication", Level::INFO, Level::DEBUG),
+            ("comb::steps", Level::DEBUG, Level::TRACE),
+        ] {
+            assert!(targets.would_enable(target, &highest), "{text}: {target}");
+            assert!(!targets.would_enable(target, &above), "{text}: {target}");
+        }
+    }
+}
+
+#[test]
 fn truth_values_in_the_environment() {
     for (text, value) in
         [("true", true), ("1", true), ("YES", true), (" on ", true), ("0", false), ("off", false)]
