@@ -191,7 +191,9 @@ impl Cursors {
     pub fn get(&self, key: &CursorKey) -> Option<CursorState> {
         let full = || self.full.get(*key).map(|(_, state)| *state);
         let guessed = self.idle.guess(*key, &self.idle.last).map(|(_, row)| state_of(row));
-        guessed.or_else(full).or_else(|| self.idle.search(*key, &self.idle.last).map(|(_, row)| state_of(row)))
+        guessed
+            .or_else(full)
+            .or_else(|| self.idle.search(*key, &self.idle.last).map(|(_, row)| state_of(row)))
     }
 
     /// The offset of a cursor that is only a number. A reader of many groups passes a `last` for each.

@@ -65,6 +65,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
 }
 
 /// Text of a field that may be absent or null; empty counts as absent.
+#[inline]
 pub(crate) fn given<'a>(field: &'a Option<Option<Text<'_>>>) -> Option<&'a str> {
     field.as_ref().and_then(Option::as_ref).map(Text::as_str).filter(|text| !text.is_empty())
 }

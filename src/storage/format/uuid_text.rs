@@ -13,12 +13,20 @@ pub fn write(id: u128, text: &mut [u8; BYTES]) {
         (values + u8x16::splat(b'0') + (is_letter & u8x16::splat(b'a' - b'9' - 1))).to_array()
     };
     let (first, second) = (digits(u8x16::unpack_low(high, low)), digits(u8x16::unpack_high(high, low)));
-    text[..8].copy_from_slice(&first[..8]);
-    text[9..13].copy_from_slice(&first[8..12]);
-    text[14..18].copy_from_slice(&first[12..]);
-    text[19..23].copy_from_slice(&second[..4]);
-    text[24..].copy_from_slice(&second[4..]);
+    copy::<8>(text, &first);
+    copy::<4>(&mut text[9..], &first[8..]);
+    copy::<4>(&mut text[14..], &first[12..]);
+    copy::<4>(&mut text[19..], &second);
+    copy::<12>(&mut text[24..], &second[4..]);
     (text[8], text[13], text[18], text[23]) = (b'-', b'-', b'-', b'-');
+}
+
+/// Copies the first `N` bytes. `copy_from_slice` is not inline, and so would call `memcpy`.
+#[inline]
+fn copy<const N: usize>(to: &mut [u8], from: &[u8]) {
+    if let (Some(to), Some(from)) = (to.first_chunk_mut::<N>(), from.first_chunk()) {
+        *to = *from;
+    }
 }
 
 #[cfg(test)]

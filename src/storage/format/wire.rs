@@ -216,6 +216,7 @@ impl<'a> FieldWriter<'a> {
     }
 
     /// Writes the next field. It panics if the buffer is too short.
+    #[inline]
     pub(super) fn put<const N: usize>(&mut self, field: [u8; N]) {
         let rest = std::mem::take(&mut self.0);
         let (head, tail) = rest.split_first_chunk_mut::<N>().expect("the fields fit in the buffer");

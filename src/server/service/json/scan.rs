@@ -98,8 +98,8 @@ impl<'a> Scanner<'a> {
     /// Consumes the key of a member and its colon, if it is this one. Comparing with a constant costs less than scanning.
     #[inline(always)]
     pub(crate) fn key(&mut self, key: &'static str) -> bool {
-        let after = self.rest().strip_prefix(key.as_bytes()).and_then(|after| after.strip_prefix(b"\""));
-        let after = after.and_then(|after| after_space(after).strip_prefix(b":"));
+        let after = after_literal(self.rest(), key.as_bytes()).and_then(|after| after_literal(after, b"\""));
+        let after = after.and_then(|after| after_literal(after_space(after), b":"));
         after.inspect(|after| self.at = self.text.len() - after.len()).is_some()
     }
 
@@ -122,9 +122,9 @@ impl<'a> Scanner<'a> {
         self.token(close)
     }
 
-    #[inline]
+    #[inline(always)]
     fn literal(&mut self, bytes: &[u8]) -> Option<()> {
-        self.rest().starts_with(bytes).then(|| self.at += bytes.len())
+        after_literal(self.rest(), bytes).map(|_| self.at += bytes.len())
     }
 
     #[inline]
@@ -147,6 +147,13 @@ impl<'a> Scanner<'a> {
     fn rest(&self) -> &'a [u8] {
         self.text.as_bytes().get(self.at..).unwrap_or_default()
     }
+}
+
+/// Like `strip_prefix`, which is not inline and so calls `memcmp` even for one constant byte.
+#[inline(always)]
+fn after_literal<'a>(rest: &'a [u8], literal: &[u8]) -> Option<&'a [u8]> {
+    let (start, after) = rest.split_at_checked(literal.len())?;
+    (start == literal).then_some(after)
 }
 
 /// What follows the value at the start of `rest`, if it is nested at most `depth` levels deep.
@@ -188,7 +195,7 @@ fn after_value(mut rest: &[u8], depth: u32) -> Option<&[u8]> {
 /// What follows a key and its colon.
 #[inline(always)]
 fn after_key(rest: &[u8]) -> Option<&[u8]> {
-    after_space(after_string(after_space(rest).strip_prefix(b"\"")?)?).strip_prefix(b":")
+    after_literal(after_space(after_string(after_literal(after_space(rest), b"\"")?)?), b":")
 }
 
 /// What follows a string. `rest` starts after its opening quote.
@@ -205,7 +212,7 @@ fn after_string(mut rest: &[u8]) -> Option<&[u8]> {
 }
 
 fn after_number(number: &[u8]) -> Option<&[u8]> {
-    let mut rest = match number.strip_prefix(b"-").unwrap_or(number) {
+    let mut rest = match after_literal(number, b"-").unwrap_or(number) {
         [b'0', rest @ ..] => rest,
         digits => after_digits(digits)?,
     };
