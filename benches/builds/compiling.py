@@ -1,6 +1,8 @@
 """CPU time and peak memory of the first build, and of rebuilding the tests after a change to a route.
 
 It builds a fresh clone of a commit in a temporary directory, which takes about 40 minutes of CPU time and 10 GB.
+With --baseline it compares only the first builds of two commits. They run at the same time with one job each, because the
+speed of a virtual machine can change by a fifth between two builds.
 """
 
 import argparse
@@ -46,16 +48,38 @@ def report(name: str, command: tuple[str, ...], clone: Path) -> None:
     print(f"| {name} | {seconds:,.0f} | {after.elapsed - before.elapsed:,.0f} | {peak / 1e9:.2f} |", flush=True)
 
 
+def check_out(commit: str, clone: Path) -> Path:
+    """Clone the repository at a commit, and download its dependencies."""
+    subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(clone)], check=True)
+    subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone, check=True)
+    subprocess.run(["cargo", "fetch", "--locked", "--quiet"], cwd=clone, check=True)
+    return clone
+
+
+def compare(commits: list[str], directory: Path) -> None:
+    """Run the first build of each commit, and print its CPU time and the peak memory of its largest process."""
+    clones = [check_out(commit, directory / str(number)) for number, commit in enumerate(commits)]
+    options = ["--quiet", "--jobs=1", "--target-dir=target"]
+    builds = [subprocess.Popen([*RELEASE, *options], cwd=clone) for clone in clones]
+    ends = [os.wait4(build.pid, 0) for build in builds]
+    print("| commit | CPU, s | largest process, GB |\n|---|---:|---:|")
+    for commit, (_, status, usage) in zip(commits, ends, strict=True):
+        if status:
+            raise SystemExit(f"the build of {commit} failed")
+        print(f"| {commit} | {usage.ru_utime + usage.ru_stime:,.0f} | {usage.ru_maxrss * 1024 / 1e9:.2f} |")
+
+
 def main() -> None:
     """Clone, build and print one row for each build."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", nargs="?", default="HEAD")
-    commit = parser.parse_args().commit
+    parser.add_argument("--baseline", metavar="COMMIT", help="compare the first build with that of this commit")
+    arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        clone = Path(directory)
-        subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), directory], check=True)
-        subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone, check=True)
-        subprocess.run(["cargo", "fetch", "--locked", "--quiet"], cwd=clone, check=True)
+        if arguments.baseline:
+            compare([arguments.baseline, arguments.commit], Path(directory))
+            return
+        clone = check_out(arguments.commit, Path(directory))
         print("| build | CPU, s | elapsed, s | peak memory, GB |\n|---|---:|---:|---:|")
         report("the README's run command", RELEASE, clone)
         report("the tests", TESTS, clone)

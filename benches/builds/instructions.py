@@ -8,6 +8,7 @@ CI runs --check on target/debug/combd, which is only partly optimized, and pause
 import argparse
 import http.client
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -26,6 +27,8 @@ TOLERANCE = 0.05
 # requests is close to that, so the count would depend on the machine's speed. With this pause, the duties always run.
 CHECK_PAUSE_SECONDS = 0.008
 QUIET_SAMPLES = 5
+# Callgrind counts `rep movsb` once per byte, so a large copy would seem to cost more than many small ones.
+VECTOR_COPIES = {"GLIBC_TUNABLES": "glibc.cpu.x86_rep_movsb_threshold=0x40000000"}
 EFFECTS = "push and effect with `confirmed`, 16 partitions"
 CHECKED = ("push 1", "pop and ack 1", EFFECTS)
 
@@ -155,7 +158,8 @@ def measure(combd: Path, loads: Iterable[str], keep: Path | None, pause: float =
             "--io-spin-us=0",
             "--log-filter=error",
         ]
-        with subprocess.Popen([*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]) as daemon:
+        command = [*valgrind, str(combd), *flags, "--log-scrub-bytes-per-second=0"]
+        with subprocess.Popen(command, env=os.environ | VECTOR_COPIES) as daemon:
             try:
                 client, results = connect(port, daemon, pause), {}
                 wait_for_spare_files(Path(home, "data"))
