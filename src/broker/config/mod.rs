@@ -307,26 +307,38 @@ impl Config {
         Ok(config)
     }
 
-    /// The levels that `log_filter` selects.
+    /// The levels that `log_filter` selects. Without a level of its own, a target logs its errors.
     ///
     /// # Errors
     /// It is not a list of levels and `target=level` pairs.
-    pub fn log_targets(&self) -> Result<Targets, tracing_subscriber::filter::ParseError> {
-        let parts = self.log_filter.split(',').map(str::trim).filter(|part| !part.is_empty());
-        parts.collect::<Vec<_>>().join(",").parse()
-    }
-
-    fn check(&self) -> Result<(), ConfigError> {
-        let refused = |why: String| {
+    pub fn log_targets(&self) -> Result<Targets, ConfigError> {
+        let invalid = |why: String| {
             let allowed = "error, warn, info, debug, trace, off, or target=level pairs with commas";
             ConfigError::invalid("log_filter", &format!("{:?} ({why})", self.log_filter), allowed)
         };
-        self.log_targets().map_err(|error| refused(error.to_string()))?;
-        // A word alone would be taken for a target, and nothing else would be heard.
-        let mut alone = self.log_filter.split(',').filter(|part| !part.contains('='));
-        if let Some(word) = alone.find(|part| part.trim().parse::<LevelFilter>().is_err()) {
-            return Err(refused(format!("{word:?} is not a log level")));
+        let level = |text: &str| -> Result<LevelFilter, ConfigError> {
+            let parsed = Some(text.trim()).filter(|text| !text.is_empty()).and_then(|text| text.parse().ok());
+            parsed.ok_or_else(|| invalid(format!("{text:?} is not a log level")))
+        };
+        let is_path =
+            |text: &str| !text.is_empty() && text.chars().all(|it| it.is_alphanumeric() || "_:".contains(it));
+        let (mut targets, mut default) = (Targets::new(), LevelFilter::ERROR);
+        for part in self.log_filter.split(',').filter(|part| !part.trim().is_empty()) {
+            match part.split_once('=').map(|(target, text)| (target.trim(), text)) {
+                None => default = level(part)?,
+                Some((target, text)) if is_path(target) => {
+                    targets = targets.with_target(target, level(text)?)
+                }
+                Some((target, _)) => {
+                    return Err(invalid(format!("{target:?} is not a target, such as comb_server::daemon")));
+                }
+            }
         }
+        Ok(targets.with_default(default))
+    }
+
+    fn check(&self) -> Result<(), ConfigError> {
+        self.log_targets()?;
         let setting = |key| (key, self.number(key));
         for (small_key, (large_key, large)) in [
             ("limits.body_bytes", setting("limits.inflight_bytes")),

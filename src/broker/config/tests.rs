@@ -85,6 +85,10 @@ fn errors_name_the_setting_the_value_and_what_is_allowed() {
         (&["--log-segment-bytes=1048577"], &[], &["log.segment_bytes", "1048577", "4096"]),
         (&["--log-filter=a=b=c"], &[], &["log_filter", "a=b=c"]),
         (&["--log-filter=comb=debug,inof"], &[], &["log_filter", "inof"]),
+        (&["--log-filter=info,comb="], &[], &["log_filter", "not a log level"]),
+        (&["--log-filter=info comb=debug"], &[], &["log_filter", "not a target"]),
+        (&["--log-filter=comb-server=debug"], &[], &["log_filter", "not a target"]),
+        (&["--log-filter=*=debug"], &[], &["log_filter", "not a target"]),
         (&["--limits-inflight-bytes=65536"], &[], &["limits.body_bytes", "limits.inflight_bytes", "65536"]),
         (&["--no-such-flag"], &[], &["--no-such-flag"]),
         (&["--port=1", "--port=2"], &[], &["--port"]),
@@ -101,7 +105,7 @@ fn errors_name_the_setting_the_value_and_what_is_allowed() {
 fn a_log_filter_selects_levels_by_the_start_of_the_target() {
     use tracing::Level;
 
-    for text in ["warn,comb=info,comb::steps=debug", " WARN, comb=info , comb::steps=debug,"] {
+    for text in ["warn,comb=info,comb::steps=debug", " WARN, comb = info , comb::steps=debug,"] {
         let targets = read(&[], &[("COMB_LOG_FILTER", text)]).unwrap().settings.log_targets().unwrap();
         for (target, highest, above) in [
             ("raft", Level::WARN, Level::INFO),
@@ -112,6 +116,13 @@ fn a_log_filter_selects_levels_by_the_start_of_the_target() {
             assert!(!targets.would_enable(target, &above), "{text}: {target}");
         }
     }
+}
+
+#[test]
+fn a_log_filter_for_one_target_keeps_the_errors_of_the_others() {
+    let targets = read(&["--log-filter=comb::steps=debug"], &[]).unwrap().settings.log_targets().unwrap();
+    assert!(targets.would_enable("comb_server::daemon", &tracing::Level::ERROR));
+    assert!(!targets.would_enable("comb_server::daemon", &tracing::Level::WARN));
 }
 
 #[test]
