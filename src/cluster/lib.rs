@@ -1,7 +1,7 @@
 //! What keeps a Comb log beyond the life of one disk: copies on other nodes and in an archive, and checks of the local files.
 //!
 //! These modules work on whole commits and files. They decide nothing about queues, and a node without a cluster or an
-//! archive starts only the scrub.
+//! archive starts only the scrub. Its broker starts through [`start_single`].
 //!
 //! | module | owns |
 //! |---|---|

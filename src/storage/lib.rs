@@ -35,6 +35,7 @@
 //! | [`format`](mod@format) | the encoding of everything on disk, without I/O |
 //! | [`io`] | files, io_uring, clocks, threads, a simulated disk, and all of Comb's unsafe code |
 //! | [`types`], [`shards`] | ids, times, and the stored options and shard map |
+//! | [`cache`], [`chunked`], [`sharded`], [`sync`] | a bounded cache, lists and tables that grow in short steps, and a mutex |
 //!
 //! This crate's API can change in any release. Applications use the crate `comb`.
 //!

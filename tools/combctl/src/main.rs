@@ -1,7 +1,7 @@
 //! combctl: operates a running daemon (`live`), and looks into data directories without one.
 //!
 //! Method: the library's own recovery runs over a view of the directory that keeps whatever is written in memory
-//! (`view`), so what a command says is what a start would find. There is no second reader of any structure here.
+//! (`View`), so what a command says is what a start would find. There is no second reader of any structure here.
 //!
 //! Exit status: 0 yes, 1 no, 2 the question has no answer; what yes and no mean, each command says. Live
 //! commands also use 3 to 5 (`Failure::exit_status`).
