@@ -38,7 +38,7 @@ use smallvec::SmallVec;
 
 use super::Dispatcher;
 use super::audience::skip_foreign;
-use super::poison::{mark_suspects, note_single_delivery, suspicion};
+use super::poison::{excuse_batch, mark_suspects, note_single_delivery, suspicion};
 use super::pop::PopGroups;
 use super::read_ahead::ReadAheadPass;
 use super::ready::deferred::SLICE;
@@ -515,6 +515,9 @@ impl Dispatcher {
         self.ready.set(partition, group, Visibility::Never);
         self.excuse_held_back(cx, (partition, group), &cursor);
         stage_expiry(cx, (partition, group), &cursor);
+        if isolation.is_none() {
+            excuse_batch(cx, (partition, group), &cursor);
+        }
         if runs_alone {
             mark_suspects(cx, (partition, group), &cursor);
         }

@@ -6,8 +6,8 @@
 //! for them. A batch that keeps failing as a whole is isolated in the same way (`rules::retry`).
 //!
 //! Some deliveries are *excused*, which means that they do not count (ADR 58): those that the worker failed or
-//! postponed, those whose transaction Comb rejected, and those held back by a stream's *gate*, which throttles by
-//! letting leases expire.
+//! postponed, those whose transaction Comb rejected, those of a batch whose lease expired, and those held back by a
+//! stream's *gate*, which throttles by letting leases expire.
 
 use comb_storage::format::attribute::{FailureHistory, Gate, Isolation, Suspects};
 use comb_storage::format::delta::{Cause, CursorState};
@@ -181,6 +181,18 @@ pub(super) fn suspicion(
         Suspicion::Expired
     } else {
         Suspicion::None
+    }
+}
+
+/// Keeps the expired lease of a batch from counting against its first message, which a later pop may take alone. An
+/// `Isolation` does that by itself, and without a failure history only the count shows that the batch keeps expiring.
+/// The record fits in the `DELTA_BYTES` that were checked for the next claim.
+pub(super) fn excuse_batch(cx: &mut Staging<'_>, key: CursorKey, cursor: &CursorState) {
+    if let Some(lease) = cursor.lease.filter(|lease| cursor.next < lease.end)
+        && cx.state.attributes().get::<FailureHistory>(cursor_owner(key)).is_some()
+        && cx.state.groups().get(&key.1).is_some_and(|group| cx.state.max_deliveries(group).is_some())
+    {
+        stage_excuse(cx, key, cursor, lease.id, false);
     }
 }
 

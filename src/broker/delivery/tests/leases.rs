@@ -147,7 +147,7 @@ fn only_the_live_holder_can_hand_back() {
     let holder = bench.pop(pop("q"));
     bench.run_task(ReturnLease(stale.lease.unwrap(), None));
     bench.run_task(ReturnLease(LeaseId(9), None));
-    assert_eq!(bench.records(), records + 2, "the claim, and the expiry in the failure history");
+    assert_eq!(bench.records(), records + 3, "the claim, the expiry and its excuse");
     bench.ack(&holder, &ids[0], AckStatus::Completed);
     bench.run_task(ReturnLease(holder.lease.unwrap(), None));
     let lease = bench.cursor("q", "p", GROUP).lease.map(|lease| lease.id);

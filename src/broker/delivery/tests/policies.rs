@@ -241,6 +241,30 @@ fn by_default_a_single_message_is_dead_lettered_after_20_expired_leases_whatever
 }
 
 #[test]
+fn the_expiry_of_a_batch_does_not_count_for_a_message_that_is_then_popped_alone() {
+    for (limit, between) in
+        [0, 2, 3].into_iter().flat_map(|limit| [None, Some(Failed)].map(|between| (limit, between)))
+    {
+        let mut bench = queue(&["a", "b"], |policy| policy.max_deliveries = Patch::Set(limit));
+        assert_eq!(bench.spans(pop("q")), span("p", 0, 1));
+        bench.expire_leases();
+        if let Some(status) = between {
+            let reply = bench.pop(pop("q"));
+            bench.ack(&reply, "a", status);
+            bench.pass_ms(1000);
+        }
+        let mut expiries = 0;
+        while bench.dead_offsets().is_empty() {
+            assert_eq!(bench.spans(Pop { batch: 1, ..pop("q") }), span("p", 0, 0));
+            bench = bench.recover();
+            bench.expire_leases();
+            expiries += 1;
+        }
+        assert_eq!(expiries, if limit == 0 { 20 } else { limit }, "{between:?}");
+    }
+}
+
+#[test]
 fn the_default_limit_drops_nothing_and_spares_streams_and_strict_order() {
     type Change = fn(&mut OptionsPatch);
     let cases: [(&str, Change); 4] = [
