@@ -268,6 +268,8 @@ struct Open {
     groups: BTreeMap<Consumer, GroupRow>,
     /// The keys of `groups`, each with the row of its cursor in the previous partition.
     readers: Vec<(Consumer, LastRow)>,
+    /// Whether the ledger concerns one of them. Otherwise most cursors need no closer look.
+    has_ledger: bool,
     weighing: Weighing,
 }
 
@@ -451,6 +453,7 @@ fn open_queue(state: &State, queue: &Queue, query: &SurveyQuery) -> Open {
         },
         partitions: PartitionWalk::default(),
         readers: groups.keys().map(|consumer| (*consumer, LastRow::default())).collect(),
+        has_ledger: groups.keys().filter_map(|consumer| consumer.id()).any(|id| state.ledger().concerns(id)),
         groups,
         weighing: Weighing::new(state, queue),
     }
@@ -490,7 +493,7 @@ fn count_partition(
     // Without rows for groups, a cursor needs a closer look only if it has a lease or has passed parked messages.
     let needs_all = query.groups || query.pairs > 0 || open.groups.len() == 1;
     let (ledger, mut cursors, mut lowest) = (cx.state.ledger(), Vec::new(), None::<Offset>);
-    let has_ledger = !ledger.contracts.is_empty() || ledger.has_originals();
+    let has_ledger = open.has_ledger;
     for (at, (consumer, last)) in open.readers.iter().enumerate() {
         if !(needs_all || has_ledger) {
             let key = consumer.id().map(|id| (partition.id, id));

@@ -89,9 +89,10 @@ impl State {
 }
 
 impl super::Ledger {
-    /// False if no cursor has passed an unresolved message.
-    pub(crate) fn has_originals(&self) -> bool {
-        !self.originals.0.is_empty()
+    /// Whether a group has a contract, or has passed an unresolved message.
+    pub(crate) fn concerns(&self, group: GroupId) -> bool {
+        let keys = (group, PartitionId(0), Offset(0))..=(group, PartitionId(u64::MAX), Offset(u64::MAX));
+        self.contract(group).is_some() || self.originals.0.range(keys).next().is_some()
     }
 
     /// Whether an operation in memory, or a floor, refers to this cursor.
