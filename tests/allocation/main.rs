@@ -9,6 +9,7 @@
 mod bodies;
 mod harness;
 mod history;
+mod id_sets;
 mod responses;
 
 #[global_allocator]

@@ -96,8 +96,10 @@ impl IdSet {
         self.len = self.bits.len();
     }
 
+    /// It copies only the smaller set, whereas `&` on two references copies the larger one.
     pub fn intersection(&self, other: &IdSet) -> IdSet {
-        IdSet::of(&self.bits & &other.bits)
+        let (smaller, larger) = if self.len <= other.len { (self, other) } else { (other, self) };
+        IdSet::of(smaller.bits.clone() & &larger.bits)
     }
 
     /// Converts the bitmap to its smallest representation.
