@@ -1,7 +1,8 @@
 //! At-least-once consumption without a contract.
 
+use std::collections::BTreeSet;
 use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -18,6 +19,8 @@ use crate::recurring::Schedule;
 use crate::subscription::{Batch, Flow, Handler, Options, Session, Subscription, Tasks};
 use crate::telemetry::Span;
 
+const MAX_CULPRITS: usize = 10_000;
+
 type Work = BoxFuture<'static, Result<(), Failure>>;
 /// Decodes a message, and for a batch handler the later ones. Returns the call without starting it, and its number of messages.
 type Prepare = dyn Fn(&Delivery, &[Delivery]) -> Result<(Work, usize), Ack> + Send + Sync;
@@ -29,6 +32,8 @@ pub struct Consumer {
     pub(crate) schedule: Option<Schedule>,
     pub(crate) timeout: Duration,
     prepare: Box<Prepare>,
+    /// For a batch handler, the ids of the messages that made a call fail without being named. They are retried alone.
+    culprits: Option<Mutex<BTreeSet<String>>>,
 }
 
 impl Consumer {
@@ -74,12 +79,16 @@ impl Consumer {
             let (handler, count) = (Arc::clone(&handler), list.len());
             Ok((Box::pin(async move { handler(list).await }), count))
         });
-        Consumer::with(queue.into(), group.into(), prepare)
+        Consumer { culprits: Some(Mutex::default()), ..Consumer::with(queue.into(), group.into(), prepare) }
     }
 
     fn with(queue: String, group: String, prepare: Box<Prepare>) -> Consumer {
         let subscription = Subscription { queue, group, ..Default::default() };
-        Consumer { subscription, schedule: None, timeout: Duration::from_secs(3600), prepare }
+        Consumer { subscription, schedule: None, timeout: Duration::from_secs(3600), prepare, culprits: None }
+    }
+
+    fn with_culprits<R>(&self, change: impl FnOnce(&mut BTreeSet<String>) -> R) -> Option<R> {
+        Some(change(&mut self.culprits.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 
     /// Cancels the handler and fails its message after this time; an hour by default, and at most a year.
@@ -155,8 +164,9 @@ impl Handler for Consumer {
         if !batch.may_start(session, message).await {
             return Ok(batch.end_with(message.hand_back()));
         }
+        let is_culprit = self.with_culprits(|ids| ids.remove(&message.id)) == Some(true);
         // A permit is for one message.
-        let later = if batch.has_rate_limit() { &[] } else { later };
+        let later = if is_culprit || batch.has_rate_limit() { &[] } else { later };
         let (work, list) = match (self.prepare)(message, later) {
             Ok((work, count)) => (work, messages.split_at(count).0),
             Err(ack) => return Ok(batch.end_with(ack)),
@@ -185,6 +195,14 @@ impl Handler for Consumer {
             Err(aborted) => Failure::new(aborted.to_string()),
         };
         let named = list.iter().enumerate().find(|(_, each)| failure.message_id.as_ref() == Some(&each.id));
+        if named.is_none() && list.len() == 1 {
+            self.with_culprits(|ids| {
+                if ids.len() >= MAX_CULPRITS {
+                    ids.pop_first();
+                }
+                ids.insert(message.id.clone())
+            });
+        }
         let (message, failure) = match named {
             Some((index, named)) => {
                 let (finished, _) = list.split_at(index);

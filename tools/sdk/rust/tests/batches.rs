@@ -276,6 +276,14 @@ async fn any_other_failure_of_a_list_costs_only_the_culprit() {
 }
 
 #[tokio::test]
+async fn a_message_that_keeps_failing_is_retried_alone() {
+    let daemon = daemon_with(json!({"retryLimit": 2}), 3).await;
+    let seen =
+        lists(&daemon, None, |list| ready(if list[0].data == 0 { Err("busy".into()) } else { Ok(()) }));
+    assert_eq!(seen.await, json!([[0, 1, 2], [0], [0], [0], [1, 2]]));
+}
+
+#[tokio::test]
 async fn an_invalid_payload_divides_a_list_and_is_dead_lettered() {
     let daemon = daemon_with(json!({}), 2).await;
     let rest = [json!("text"), json!(3), json!(4)].map(|data| Push::new("orders", data));

@@ -24,6 +24,8 @@ abstract class Consumer<Options extends SubscriptionOptions> extends Subscriptio
   readonly #unacknowledged = new Map<string, number>();
   /** By partition, the batch with completed messages that are not reported. They are listed only if they can return. */
   readonly #unreported = new Map<string, Batch>();
+  /** By partition, the id of the last message that made a call fail without being named. */
+  protected readonly culprits = new Map<string, string>();
 
   constructor(source: Source, options: Options) {
     super(source, options, false);
@@ -99,6 +101,8 @@ abstract class Consumer<Options extends SubscriptionOptions> extends Subscriptio
       batch.separate(messages.length);
       return true;
     }
+    if (named < 0 && this.culprits.set(call.message.partitionId, call.message.id).size > MAX_REMEMBERED)
+      this.culprits.delete(this.culprits.keys().next().value!);
     const [message, error] = named < 0 ? [call.message, thrown] : [messages[named]!, (thrown as MessageFailed).cause];
     const failure = error instanceof Failure ? error : new Retry(`${typeOf(error)}: ${textOf(error)}`);
     const ack = this.nack(message, failure);
@@ -124,6 +128,8 @@ export class BatchConsumer extends Consumer<BatchConsumerOptions> {
   protected select(batch: Batch, first: Message): Message[] {
     const { lease, completed } = batch;
     const messages = [first];
+    // A list with it would fail again.
+    if (this.culprits.get(first.partitionId) === first.id) return messages;
     // Under a rate limit, a permit is for one message.
     if (lease.suspicion || !lease.permittedUntil || completed < batch.singlyUntil) return messages;
     try {

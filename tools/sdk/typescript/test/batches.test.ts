@@ -72,6 +72,13 @@ for (const [name, fail] of Object.entries(failures)) {
   });
 }
 
+test("a message that keeps failing is retried alone", async (t) => {
+  const { comb, run } = await mail(t, (messages) => find(messages, "a") && new Error("down"), { backoffSeconds: 0 });
+  const options = { retryLimit: 2, retryDelay: 0 };
+  await comb.client.request("POST", "/api/v1/configure", { queue: "mail", options });
+  assert.deepEqual(await run(), ["abcd a a a bcd", "a"]);
+});
+
 test("a list ends before an invalid payload, which is dead-lettered", async (t) => {
   const decode = (data: unknown) => ((data as Letter).name === "c" ? assert.fail("invalid") : (data as Letter));
   assert.deepEqual(await (await mail(t, () => {}, { decode })).run(), ["ab d", "c"]);
