@@ -2,17 +2,23 @@
 
 The daemon runs with the log filter `comb::steps=debug`, which logs each step of 2 ms or more with its longest part.
 Its field `running_us` leaves out most of a pause by the host of a virtual machine, which `cpu_us` can include.
-Meanwhile another queue receives 1,000 single pushes per second, whose p99 is taken for every ten seconds.
+Meanwhile another queue receives 1,000 single pushes per second, whose p99 is taken for every ten seconds. The benchmark itself
+overwrites and syncs 4 KiB on the same disk every 20 ms, which shows the stalls of the disk.
 
 `sustained` pushes, pops and acks 50,000 messages per second for --seconds, with random ids and retention.
 `partitions` pushes one message to each of 4 million partitions, reads the status, drains them and deletes the queue.
 """
 
 import json
+import os
 import statistics
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 from harness import Benchmark, Daemon, Json, Options, running, scaled
 
@@ -57,21 +63,44 @@ def longest_steps(daemon: Daemon, field: str) -> Json:
     return dict(sorted(longest.items(), key=lambda item: -item[1]))
 
 
+@contextmanager
+def timed_syncs(path: Path) -> Iterator[list[tuple[float, float]]]:
+    """A growing list with the start and the milliseconds of each write and its fsync."""
+    syncs, ended = list[tuple[float, float]](), threading.Event()
+
+    def repeat(descriptor: int) -> None:
+        while not ended.wait(0.02):
+            began = time.time()
+            os.pwrite(descriptor, bytes(4096), 0)
+            os.fdatasync(descriptor)
+            syncs.append((began, round(1000 * (time.time() - began), 1)))
+
+    with path.open("wb") as file, ThreadPoolExecutor() as pool:
+        syncing = pool.submit(repeat, file.fileno())
+        try:
+            yield syncs
+        finally:
+            ended.set()
+            syncing.result()
+
+
 def measure(options: Options, load: Callable[[Daemon], None]) -> Json:
     with running(options) as daemon:
         daemon.stop()
         daemon.start(SETTINGS | {"COMB_LOG_RETENTION_SWEEP_MS": str(RETENTION_SECONDS * 1000)})
         probe, path = start_probe(daemon)
         start = time.time()
-        load(daemon)
+        with timed_syncs(daemon.home / "sync") as syncs:
+            load(daemon)
         end = time.time()
         samples = samples_through(path, end)
         probe.terminate()
         probe.communicate()
         starts = [start + WINDOW_SECONDS * number for number in range(max(1, int(end - start) // WINDOW_SECONDS))]
         p99s = [window(samples, first, first + WINDOW_SECONDS)["p99_ms"] for first in starts]
+        slowest = [max((ms for at, ms in syncs if 0 <= at - first < WINDOW_SECONDS), default=0) for first in starts]
         steps = {"steps_ms": longest_steps(daemon, "cpu_us"), "running_ms": longest_steps(daemon, "running_us")}
-        return {"seconds": round(end - start), **steps, "p99_ms": p99s}
+        return {"seconds": round(end - start), **steps, "p99_ms": p99s, "sync_ms": slowest}
 
 
 def cells(rounds: list[Json]) -> list[str]:
@@ -80,7 +109,8 @@ def cells(rounds: list[Json]) -> list[str]:
         return f"{max(steps)[0]:.1f} ({max(steps)[1]})" if steps else "under 2"
 
     p99s = [p99 for each in rounds for p99 in each["p99_ms"]]
-    return [longest("steps_ms"), longest("running_ms"), f"{statistics.median(p99s):.1f}", f"{max(p99s):.1f}"]
+    worst = max(zip(p99s, (ms for each in rounds for ms in each["sync_ms"]), strict=True))
+    return [longest("steps_ms"), longest("running_ms"), *(f"{ms:.1f}" for ms in (statistics.median(p99s), *worst))]
 
 
 SCENARIOS = {
@@ -90,7 +120,13 @@ SCENARIOS = {
 BENCHMARK = Benchmark(
     "steps",
     {name: title for name, (title, _) in SCENARIOS.items()},
-    ("longest step, CPU ms", "without pauses of the host, at most", "median p99, ms", "worst p99, ms"),
+    (
+        "longest step, CPU ms",
+        "without pauses of the host, at most",
+        "median p99, ms",
+        "worst p99, ms",
+        "the benchmark's slowest fsync at that time, ms",
+    ),
     cells,
 )
 
