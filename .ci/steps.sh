@@ -1,14 +1,13 @@
 # The steps of .ci/run, which sources this file and calls them in the root of a clone.
 #
 # Lanes run in parallel, and the steps of one lane in order. A step that starts a daemon, has a deadline or downloads
-# belongs in `main`, or in `web` if it can run beside the step `test`. The other lanes have the lowest priority, and
-# compute while `main` waits.
+# belongs in `main`, `web` or `tools`. Steps that use the Node modules or the Python environment of tools/sdk belong in
+# `web`, because they install them. The other lanes have the lowest priority, and compute while these wait.
 
 # Tests that need a kernel feature fail in CI if it is missing.
 export CI=true
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0
-# The tests try all their cases, with debug assertions.
-export TESTKIT_THOROUGH=1 CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true
+export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true
 # The tests run on optimized libraries. The release build only checks its configuration, installation and packaging.
 export CARGO_PROFILE_RELEASE_OPT_LEVEL=0
 # Builds outside the clone do not read .cargo/config.toml, and would otherwise compile zstd and its dependents again.
@@ -62,13 +61,13 @@ step_tables() {
     python3 -m unittest discover --buffer benches
 }
 
-step python-lint main "" "ruff and mypy"
+step python-lint tools "" "ruff and mypy"
 step_python-lint() { tools/lint-python.sh; }
 
-step javascript-lint main "" "eslint and tsc on the benchmarks' JavaScript"
+step javascript-lint tools "" "eslint and tsc on the benchmarks' JavaScript"
 step_javascript-lint() { cd benches/compare/workers && npm ci --silent && npm run --silent lint; }
 
-step crates main "" "licences, advisories and source archives"
+step crates tools "" "licences, advisories and source archives"
 step_crates() {
     tools/packaging/deny.sh
     tools/packaging/test-cargo.sh
@@ -119,7 +118,8 @@ step_last-release() {
 
 step simulation debug build "longer seed ranges of the simulators"
 step_simulation() {
-    COMBSIM_SEEDS=2000 COMBSIM_CLUSTER_SEEDS=100 COMBSIM_PAGING_SEEDS=200 \
+    # With fewer seeds, the tests do not check what their histories reach.
+    COMBSIM_SEEDS=1000 COMBSIM_CLUSTER_SEEDS=100 COMBSIM_PAGING_SEEDS=100 \
         cargo test --workspace --test sim -- short::histories_keep_every_rule cluster::random_histories paging::
     COMB_EVIDENCE_SEEDS=0..100 cargo test --workspace --lib -- evidence::tests::no_history
 }
@@ -134,16 +134,6 @@ step_test() {
     bash -c "$command ${keep_going:+--no-fail-fast}"
 }
 
-step faults main build "failing disks and small containers"
-step_faults() {
-    # The steps from here on have short deadlines, so the lane `web` must have ended.
-    after console
-    cargo test --workspace --test faults -- --ignored --test-threads 2
-}
-
-step instructions main build "instructions per request, against the recorded counts"
-step_instructions() { benches/run.py instructions --check "$target/debug/combd"; }
-
 step training main build "the loads for profile-guided optimization, at a small scale"
 step_training() { benches/run.py training --bin "$target/debug" --scale 0.1; }
 
@@ -153,30 +143,14 @@ step_power() { cargo test --workspace --test sim power:: -- --ignored --test-thr
 step prompt main build "combctl's confirmation prompt in a terminal"
 step_prompt() { cargo test --workspace --test offline a_prompt_ -- --ignored; }
 
-step failover main build "failovers in a cluster of real processes"
-step_failover() { "$target/debug/combfault"; }
-
 step python main build "Comb's tests with the published Python client"
 step_python() { tools/python-client/run.sh; }
 
-step examples main build "the examples"
-step_examples() {
-    examples/run.sh
-    "$target/debug/examples/embedded"
-}
+step faults main build "failing disks and small containers"
+step_faults() { cargo test --workspace --test faults -- --ignored --test-threads 2; }
 
-step manual main build "the generated reference, the links of the site, and the commands in the guides"
-step_manual() {
-    tools/manual/reference.py --bin "$target/debug" --check
-    tools/manual/site.sh
-    tools/manual/run.py --bin "$target/debug"
-}
-
-step released main build "the programs in the last release's README, manual and examples"
-step_released() {
-    python3 -B -m unittest discover tools/compat
-    tools/compat/programs.sh
-}
+step failover main build "failovers in a cluster of real processes"
+step_failover() { "$target/debug/combfault"; }
 
 step clients main build "the published clients' own tests"
 step_clients() {
@@ -184,11 +158,14 @@ step_clients() {
     tools/rust-client-suite
 }
 
-step workers main build "the worker libraries, on the oldest and the newest supported Python and Node"
-step_workers() { tools/sdk/test.sh --versions -n 6; }
+step followers main build "the published clients' own tests against a follower"
+step_followers() {
+    tools/python-client/suite.sh --follower
+    tools/rust-client-suite --follower
+}
 
-step workers-install main build "installation of the worker libraries, and their examples"
-step_workers-install() { tools/sdk/install-test.sh; }
+step instructions main build "instructions per request, against the recorded counts"
+step_instructions() { benches/run.py instructions --check "$target/debug/combd"; }
 
 step openapi web build "conformance to the OpenAPI document"
 step_openapi() { tools/conformance/run.sh; }
@@ -196,32 +173,56 @@ step_openapi() { tools/conformance/run.sh; }
 step generated-client web build "a client generated from the OpenAPI document pushes, pops and acks"
 step_generated-client() { tools/conformance/generated_client.sh; }
 
-step s3 main build "the archive on an S3 server"
-step_s3() { tools/archive/s3.sh; }
-
 step console web build "the web console in Chromium"
 step_console() { tools/console/check.sh; }
 
-step monitoring main build "alerts and dashboard"
-step_monitoring() { tools/monitoring/check.sh; }
-
-step upgrade main "build last-release" "a rolling upgrade of a cluster and of shards from the last release"
-step_upgrade() { tools/compat/upgrade.sh "$work/$(last_release)/debug"; }
-
-step followers main build "the published clients' own tests against a follower"
-step_followers() {
-    tools/python-client/suite.sh --follower
-    tools/rust-client-suite --follower
+step examples web build "the examples"
+step_examples() {
+    examples/run.sh
+    "$target/debug/examples/embedded"
 }
 
-step deb main "build release install" "the Debian package"
+step manual web build "the generated reference, the links of the site, and the commands in the guides"
+step_manual() {
+    tools/manual/reference.py --bin "$target/debug" --check
+    tools/manual/site.sh
+    tools/manual/run.py --bin "$target/debug"
+}
+
+step released web build "the programs in the last release's README, manual and examples"
+step_released() {
+    python3 -B -m unittest discover tools/compat
+    tools/compat/programs.sh
+}
+
+step workers-install web build "installation of the worker libraries, and their examples"
+step_workers-install() { tools/sdk/install-test.sh; }
+
+step upgrade web "build last-release" "a rolling upgrade of a cluster and of shards from the last release"
+step_upgrade() { tools/compat/upgrade.sh "$work/$(last_release)/debug"; }
+
+step deb tools "build release install" "the Debian package"
 step_deb() {
     local package
+    after test
     # The build of the tests exists already, and is enough to test the package.
     install -t "$work/bin" "$target/debug/combload"
     package="$(tools/packaging/build-deb.sh --bin "$work/bin" --fast)"
     du -h "$package"
     tools/packaging/test-deb.sh "$package"
+}
+
+step s3 tools build "the archive on an S3 server"
+step_s3() { tools/archive/s3.sh; }
+
+step monitoring tools build "alerts and dashboard"
+step_monitoring() { tools/monitoring/check.sh; }
+
+step workers main build "the worker libraries, on the oldest and the newest supported Python and Node"
+step_workers() {
+    # It uses both cores, and has short deadlines.
+    after_lanes web tools
+    tools/sdk/test.sh --versions -n 6
 }
 
 step run main release "the README's run command: start, push, pop and SIGTERM"

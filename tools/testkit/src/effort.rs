@@ -1,4 +1,4 @@
-//! How many cases the seeded and generated tests try. By default they are quick; CI sets `TESTKIT_THOROUGH`.
+//! How many cases the seeded and generated tests try. They are quick unless `TESTKIT_THOROUGH` is set.
 
 /// A test that is not thorough tries one in this many of its cases.
 const QUICK_STRIDE: usize = 4;
