@@ -134,18 +134,6 @@ step_test() {
     bash -c "$command ${keep_going:+--no-fail-fast}"
 }
 
-step training main build "the loads for profile-guided optimization, at a small scale"
-step_training() { benches/run.py training --bin "$target/debug" --scale 0.1; }
-
-step power main build "power cuts under load"
-step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }
-
-step prompt main build "combctl's confirmation prompt in a terminal"
-step_prompt() { cargo test --workspace --test offline a_prompt_ -- --ignored; }
-
-step python main build "Comb's tests with the published Python client"
-step_python() { tools/python-client/run.sh; }
-
 step faults main build "failing disks and small containers"
 step_faults() { cargo test --workspace --test faults -- --ignored --test-threads 2; }
 
@@ -217,6 +205,18 @@ step_s3() { tools/archive/s3.sh; }
 
 step monitoring tools build "alerts and dashboard"
 step_monitoring() { tools/monitoring/check.sh; }
+
+step training tools build "the loads for profile-guided optimization, at a small scale"
+step_training() { benches/run.py training --bin "$target/debug" --scale 0.1; }
+
+step power tools build "power cuts under load"
+step_power() { cargo test --workspace --test sim power:: -- --ignored --test-threads 2; }
+
+step prompt tools build "combctl's confirmation prompt in a terminal"
+step_prompt() { cargo test --workspace --test offline a_prompt_ -- --ignored; }
+
+step python tools build "Comb's tests with the published Python client"
+step_python() { tools/python-client/run.sh; }
 
 step workers main build "the worker libraries, on the oldest and the newest supported Python and Node"
 step_workers() {
