@@ -5,7 +5,11 @@ import { execFileSync } from "node:child_process";
 import { test, type TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { type Message, type Worker } from "comb-worker";
+import type * as Sizing from "../dist/sizing.js";
 import { deferred, shop, until } from "./support.js";
+
+// The package does not export this module.
+const { PopSize } = (await import(new URL("../../dist/sizing.js", import.meta.url).href)) as typeof Sizing;
 
 /** For tests that compute for a second, which can take a minute beside the other suites. */
 const PATIENT = { timeoutSeconds: 120 };
@@ -21,6 +25,18 @@ async function backlog(t: TestContext, length: number, partition: (index: number
   const sizes = () =>
     [...new Set(seen.map(({ leaseId }) => leaseId))].map((id) => seen.filter(({ leaseId }) => leaseId === id).length);
   return { comb, worker, log, seen, see, sizes };
+}
+
+/** Makes every handler count as fast, even on a busy machine. */
+function ignoreDurations(t: TestContext): void {
+  const record = Reflect.get(PopSize.prototype, "record");
+  t.mock.method(
+    PopSize.prototype,
+    "record",
+    function (this: Sizing.PopSize, completed: number, _: number, width: number) {
+      record.call(this, completed, 0, width);
+    },
+  );
 }
 
 /** Collects the acks that the worker's own thread sends. */
@@ -39,6 +55,7 @@ function acksOf(t: TestContext, worker: Worker): unknown[] {
 test("the pops of a fast handler grow from 10 to 200, and each needs one ack", async (t) => {
   const { comb, worker, seen, see, sizes } = await backlog(t, 3000);
   const acks = acksOf(t, worker);
+  ignoreDurations(t);
   await comb.runUntilIdle(worker.consume("jobs", { handler: see }));
   assert.deepEqual([sizes()[0], Math.max(...sizes())], [10, 200]);
   assert.ok(acks.length > 0 && acks.length <= sizes().length, `${acks.length} acks`);
@@ -58,6 +75,7 @@ for (const attempt of ["required", "optional"]) {
   test(`the pops of an effect grow only if attempts are required: ${attempt}`, async (t) => {
     const isSpread = attempt === "required";
     const { comb, worker, see, sizes } = await backlog(t, isSpread ? 400 : 40, (index) => String(isSpread && index));
+    ignoreDurations(t);
     worker.effect("jobs", {
       group: "g",
       concurrency: 50,
