@@ -69,6 +69,30 @@ test("the result of an action in a drawer is shown above that drawer", async () 
   assert(isOnTop);
 });
 
+test("the end of one result's time does not remove the next result", async () => {
+  await daemon.call("schedules/reports/twice", { cron: "0 0 1 1 *", payload: 1 }, "PUT");
+  await page.clock.install();
+  await signIn("/schedules");
+  await follow("twice");
+  const runNow = async () => {
+    await click("Run now");
+    // The dialog loads after the next frame.
+    await page.clock.runFor(100);
+    await confirm("Run now", "Pushed a message");
+    await page.getByRole("dialog").nth(1).waitFor({ state: "detached" });
+  };
+  await dialog().getByRole("button", { name: "Run now" }).waitFor();
+  await page.clock.pauseAt((await page.evaluate(() => Date.now())) + 60_000);
+  await runNow();
+  await page.clock.runFor(5000);
+  await runNow();
+  // A busy browser runs the first result's timer before it paints the second result.
+  await page.clock.fastForward(6000);
+  assert.equal(await page.locator(".toast").count(), 1);
+  await page.clock.runFor(5000);
+  await page.locator(".toast").waitFor({ state: "detached" });
+});
+
 test("a page that has lost its only row gives way to the last page", async () => {
   const items = Array.from({ length: 51 }, (_, index) => ({ queue: "mail", transactionId: `m${index}`, payload: 1 }));
   await daemon.call("push", { items });

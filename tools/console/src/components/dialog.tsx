@@ -1,6 +1,6 @@
 // Modal dialogs, and the confirmation of changes.
 import { createContext, type ComponentChildren } from "preact";
-import { useContext, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { useContext, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { asError } from "../api/client";
 import { refresh, refreshed } from "../api/resource";
 import { submitted, type Values } from "./forms";
@@ -92,7 +92,8 @@ export function Overlays({ children }: { children: ComponentChildren }) {
     addEventListener("popstate", close);
     return () => removeEventListener("popstate", close);
   }, []);
-  useEffect(() => {
+  // A plain effect would cancel the previous toast's timer only after the next paint, and that timer could remove this one.
+  useLayoutEffect(() => {
     const timer = setTimeout(() => setMessage(undefined), TOAST_MS);
     return () => clearTimeout(timer);
   }, [message]);
