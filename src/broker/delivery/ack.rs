@@ -67,7 +67,7 @@ use crate::evidence::judged::{Addressed, Judged};
 use crate::evidence::lane::stage_lane;
 use crate::evidence::stage::{Ahead, stage_operations};
 use crate::evidence::view::{batch_bytes, record_bytes};
-use crate::protocol::step::{Interrupt, Wait};
+use crate::protocol::step::{Interrupt, LOOKED_AHEAD, Wait};
 use crate::protocol::{
     AckCall, AckItem, AckOptions, AckRefusal, AckStatus, AckVerdict, DeliveredAt, Reference, RetryAfter,
 };
@@ -353,7 +353,10 @@ impl Dispatcher {
             items.clear();
             items.extend(set.items.iter().filter_map(|index| call.items.get(*index)));
             match plan_ack(cx, keeper, &call.group, set, &items, &overlay) {
-                AckOutcome::Load(block) => return Err(block.into()),
+                AckOutcome::Load(wait) => {
+                    let acks = |index| Some((call.group.as_str(), call.items.get(index)?));
+                    return Err(load_ahead(cx, keeper, wait, sets.iter().skip(*done + 1), acks).into());
+                }
                 AckOutcome::Refused(refusal) => {
                     let late = match refusal {
                         AckRefusal::NoPartition(_) => ack_removed(cx, &call.group, set, &items)?,
@@ -451,6 +454,29 @@ impl Dispatcher {
             stage_nack(cx, plan.key, nack);
         }
     }
+}
+
+/// Adds the messages that the following sets will dead-letter to a wait for one message. Otherwise each would have a read
+/// and a commit of its own. `acks` gives the group and the ack at a position of the request.
+pub(crate) fn load_ahead<'a>(
+    cx: &Staging<'_>,
+    keeper: &EvidenceKeeper,
+    mut wait: Wait,
+    following: impl Iterator<Item = &'a AckSet>,
+    acks: impl Fn(usize) -> Option<(&'a str, &'a AckItem)>,
+) -> Wait {
+    let Wait::Load(messages) = &mut wait else { return wait };
+    for set in following.take(LOOKED_AHEAD).filter(|set| cx.state.resident(set.partition).is_some()) {
+        let (groups, items): (Vec<_>, Vec<_>) = set.items.iter().filter_map(|index| acks(*index)).unzip();
+        if let Some(group) = groups.first()
+            && items.iter().any(|item| item.status != AckStatus::Completed)
+            && let AckOutcome::Load(Wait::Load(more)) =
+                plan_ack(cx, keeper, group, set, &items, &AckOverlay::default())
+        {
+            messages.extend(more);
+        }
+    }
+    wait
 }
 
 /// Merges the acks that name no lease into the set that names the live lease of the same cursor, if the request has

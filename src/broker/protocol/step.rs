@@ -25,13 +25,9 @@ pub enum Wait {
     Yield,
     /// The task needs these index lookups. Their results are passed to `Core::answer_lookup`.
     Index(Vec<Lookup>),
-    /// The task needs the stored run that contains a message. It expects the bytes in `Shared::loaded`.
-    Load {
-        /// The partition of the message.
-        partition: PartitionId,
-        /// The offset of the message.
-        offset: Offset,
-    },
+    /// The task needs the stored run that contains the first of these messages, and expects the bytes in
+    /// `Shared::loaded`. It will need the others next, so they are read at the same time if there is capacity.
+    Load(Vec<(PartitionId, Offset)>),
     /// The task needs partitions or dead letters from tables on disk. With an empty request, it waits until memory has
     /// capacity for more partitions.
     Tables(Box<Wanted>),
@@ -77,8 +73,8 @@ impl Wanted {
     }
 }
 
-/// The number of further rows of a listing whose index lookups are requested together with the current one.
-const LOOKED_AHEAD: usize = 64;
+/// The number of further rows of a listing, or of further ack sets, whose reads are requested with the current one.
+pub(crate) const LOOKED_AHEAD: usize = 64;
 
 impl Wait {
     /// Like `Result::and`, but two waits for tables are merged, so that one load serves both.

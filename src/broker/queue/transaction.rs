@@ -31,7 +31,7 @@ use super::metering::count_batch;
 use super::push::routing::PushRoutes;
 use crate::delivery::Dispatcher;
 use crate::delivery::ack::{
-    self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, merge_leaseless, plan_ack,
+    self, AckOutcome, AckOverlay, AckPlan, AckSet, follow_ack, load_ahead, merge_leaseless, plan_ack,
 };
 use crate::delivery::metering::count_acked;
 use crate::evidence::EvidenceKeeper;
@@ -440,7 +440,7 @@ fn plan_acks<'a>(
 ) -> Result<Vec<AckPlan<'a>>, Abort> {
     let mut unit = AckOverlay { operations: steps.clone(), ..AckOverlay::default() };
     let (mut plans, mut ledger_bytes) = (Vec::with_capacity(groups.len()), 0);
-    for group in groups {
+    for (at, group) in groups.iter().enumerate() {
         let acks: Vec<_> = group.items.iter().filter_map(|index| transaction.acks.get(*index)).collect();
         let items: Vec<&AckItem> = acks.iter().map(|ack| &ack.item).collect();
         let first = group.items.first().copied().unwrap_or_default();
@@ -448,7 +448,11 @@ fn plan_acks<'a>(
         let plan = match plan_ack(cx, keeper, consumer, group, &items, &unit) {
             AckOutcome::Plan(plan) => *plan,
             AckOutcome::Refused(refusal) => return Err(rejected(first, refusal)),
-            AckOutcome::Load(block) => return Err(block.into()),
+            AckOutcome::Load(wait) => {
+                let acks =
+                    |index: usize| transaction.acks.get(index).map(|ack| (ack.group.as_str(), &ack.item));
+                return Err(load_ahead(cx, keeper, wait, groups.iter().skip(at + 1), acks).into());
+            }
         };
         let refused = group
             .items

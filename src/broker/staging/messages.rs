@@ -202,7 +202,7 @@ impl Staging<'_> {
             return Ok(Ok(entries));
         }
         let first = if run.packing.is_packed() { offset } else { run.base };
-        self.loaded.get(&(partition, first)).cloned().ok_or(Wait::Load { partition, offset })
+        self.loaded.get(&(partition, first)).cloned().ok_or_else(|| Wait::Load(vec![(partition, offset)]))
     }
 
     /// The run that holds a message, for whoever goes on with older ones: a look-up begins below it.

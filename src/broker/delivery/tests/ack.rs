@@ -6,9 +6,10 @@ use crate::protocol::AckStatus::{Completed, DeadLetter, Failed, Retry};
 use crate::protocol::pop::Piece;
 use crate::protocol::step::Wait;
 use crate::protocol::{AckCall, AckItem, AckRefusal, AckVerdict, DeliveredAt, Reference};
+use crate::queue::transaction::TransactionWork;
 use crate::state::journal::Fit;
 use crate::tests::bench::entry_at;
-use crate::tests::scripted::{self, Bench, because, hash, item, with};
+use crate::tests::scripted::{self, Bench, because, bundle, hash, item, with};
 
 const G: &str = "g";
 
@@ -455,7 +456,7 @@ fn a_cold_payload_is_loaded_before_anything_is_staged() {
     let before = bench.records();
     let items = vec![with(lease, because("cold", item(p, "1", DeadLetter)))];
     let mut work = AckWork::new(AckCall { group: G.to_owned(), items }, &[]);
-    assert_eq!(bench.blocked(&mut work), Wait::Load { partition: p, offset: Offset(1) });
+    assert_eq!(bench.blocked(&mut work), Wait::Load(vec![(p, Offset(1))]));
     assert_eq!(bench.records(), before);
     bench.core.shared.loaded.insert((p, Offset(0)), Ok(Bytes::from(entries)));
     let verdicts = bench.run_task(work);
@@ -464,6 +465,28 @@ fn a_cold_payload_is_loaded_before_anything_is_staged() {
     let page = bench.all_letters();
     assert_eq!(payload(&page.rows[0].copy), ("1".to_owned(), "\"1\"".to_owned()));
     assert_eq!(bench.cursor(p, G).next, Offset(2));
+}
+
+#[test]
+fn the_cold_payloads_of_a_request_are_loaded_together() {
+    for is_transaction in [false, true] {
+        let mut bench = Bench::new();
+        let (mut items, mut wanted) = (Vec::new(), Vec::new());
+        for (name, status) in [("a", DeadLetter), ("b", Completed), ("c", Failed), ("d", DeadLetter)] {
+            bench.push("q", name, &["0"]);
+            let partition = bench.partition("q", name);
+            items.push(with(bench.lease(partition, G, 0), item(partition, "0", status)));
+            wanted.extend((status == DeadLetter).then_some((partition, Offset(0))));
+        }
+        bench.core.journal.cold = true;
+        let wait = if is_transaction {
+            let acks = items.into_iter().map(|item| (G, item)).collect();
+            bench.blocked(&mut TransactionWork::new(bundle(acks, vec![], vec![]), &[]))
+        } else {
+            bench.blocked(&mut AckWork::new(AckCall { group: G.to_owned(), items }, &[]))
+        };
+        assert_eq!(wait, Wait::Load(wanted));
+    }
 }
 
 #[test]

@@ -259,7 +259,7 @@ fn a_cold_dead_letter_is_loaded_before_anything_is_staged() {
     let pushes = vec![bench.group("out", "p", &["m"])];
     let acks = vec![(G, with(lease, item(p, "0", DeadLetter)))];
     let mut work = TransactionWork::new(bundle(acks, pushes, vec![lease]), &[]);
-    assert!(matches!(bench.blocked(&mut work), Wait::Load { .. }));
+    assert!(matches!(bench.blocked(&mut work), Wait::Load(_)));
     assert_eq!(bench.records(), before);
     bench.core.shared.loaded.insert((p, Offset(0)), Ok(Bytes::from(entries)));
     committed(bench.run_task(work));

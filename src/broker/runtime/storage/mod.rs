@@ -12,16 +12,17 @@
 //! `yielded`, `pending`, `parked` or, once it has finished, `completions`. `fail_all` empties all of them, so no caller
 //! is left waiting after a storage failure. `short_steps` has a shorter path for a single client.
 
+mod loads;
 mod short_steps;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use comb_storage::engine::{Engine, HeldChunks, Machine, Need};
+use comb_storage::engine::{Engine, Machine};
 use comb_storage::index::Lookup;
 use comb_storage::io::{Ring, Unavailable};
-use comb_storage::types::{LogTime, Offset, PartitionId, Seq};
+use comb_storage::types::{LogTime, Seq};
 use hashbrown::HashMap;
 use tokio::sync::mpsc;
 
@@ -33,9 +34,7 @@ use super::hold::CommitHold;
 use super::memory::{Accountant, ShrinkSchedule};
 use super::pacing::Pacer;
 use super::paging::Pager;
-use super::pending::{
-    ActiveTask, LOAD_BYTES_MAX, LOOKUPS_MAX, MINOR_READS_MAX, PendingReads, READS_MAX, ReadSource,
-};
+use super::pending::{ActiveTask, LOOKUPS_MAX, MINOR_READS_MAX, PendingReads, READS_MAX, ReadSource};
 use super::reads::LeaderConfirmations;
 use super::remote::{AwaitingFetch, obstacle};
 use super::status::{Phase, Status};
@@ -45,7 +44,6 @@ use super::timeline::TimelineRecorder;
 use super::turns::{BulkWork, RESUMED_PER_STEP, TASKS_PER_STEP, TASKS_US, Turns};
 use super::upkeep::{self, FREED_PER_STEP};
 use crate::evidence::tasks::MoveToReview;
-use crate::memory::buffer_bytes;
 use crate::protocol::BrokerError;
 use crate::protocol::step::{Caller, Wait};
 use crate::reclaim::space::Space;
@@ -493,7 +491,7 @@ impl<R: Ring> Storage<R> {
                 self.parked.insert(active.caller, active.entry);
             }
             Progress::Blocked(wait) => match wait {
-                Wait::Load { partition, offset } if reads < READS_MAX => self.load(active, partition, offset),
+                Wait::Load(messages) if reads < READS_MAX => self.load(active, &messages),
                 Wait::Index(_) if active.entry.task.is_read_only() && reads >= MINOR_READS_MAX => {
                     self.yielded.push_back(active)
                 }
@@ -503,40 +501,12 @@ impl<R: Ring> Storage<R> {
                     self.pager.wait(self.pending.insert(active, ReadSource::Tables), pins, *wanted);
                 }
                 Wait::Reasons(read) if reads < MINOR_READS_MAX => {
-                    self.core.journal.read_reasons(read, Some(self.pending.insert(active, ReadSource::File)));
+                    let task = self.pending.insert_loading(active);
+                    self.core.journal.read_reasons(read, Some(self.pending.add_load(task, None)));
                 }
                 Wait::Yield | Wait::Reasons(_) => self.yielded.push_back(active),
-                Wait::Room | Wait::Load { .. } | Wait::Index(_) => self.blocked.push_front(active),
+                Wait::Room | Wait::Load(_) | Wait::Index(_) => self.blocked.push_front(active),
             },
-        }
-    }
-
-    /// Starts reading the run that holds a message, and suspends the task until it has been read.
-    fn load(&mut self, mut active: ActiveTask, partition: PartitionId, offset: Offset) {
-        let state = &self.core.state;
-        let partition_of = state.loaded(partition);
-        let Some(Ok(run)) = partition_of.and_then(|known| state.runs(known, offset).next()) else {
-            // The message is no longer available. The task runs again and decides on the current state.
-            self.blocked.push_front(active);
-            return;
-        };
-        if let Err(cause) = self.status.tier.hold(&run, Need::Now, &mut active.held) {
-            return self.await_fetch(active, Vec::new(), cause);
-        }
-        let bytes = run.read_bytes();
-        if self.load_bytes > 0 && active.bytes == 0 && self.load_bytes + bytes > buffer_bytes(LOAD_BYTES_MAX)
-        {
-            self.blocked.push_front(active);
-            return;
-        }
-        active.loaded.push((partition, if run.packing.is_packed() { offset } else { run.base }));
-        active.bytes += bytes;
-        self.load_bytes += bytes;
-        let key = self.pending.insert(active, ReadSource::File);
-        if run.packing.is_packed() {
-            self.core.journal.unpack(partition, &run, offset, key);
-        } else {
-            self.core.journal.load(&run, key);
         }
     }
 
@@ -550,7 +520,7 @@ impl<R: Ring> Storage<R> {
 
     fn send_lookups(&mut self, mut active: ActiveTask, lookups: Vec<Lookup>) {
         active.fetches = self.remote.fetches();
-        self.core.journal.look_up(self.pending.insert(active, ReadSource::File), lookups);
+        self.core.journal.look_up(self.pending.insert(active, ReadSource::Index), lookups);
     }
 
     /// Starts the index lookups that long polls need. Only one batch of them is in progress at a time.
@@ -669,25 +639,6 @@ impl<R: Ring> Storage<R> {
                     self.pending.insert(active, ReadSource::Archive(lookups));
                 }
             }
-        }
-    }
-
-    /// Stores the messages that have been read, and resumes the tasks that waited for them.
-    fn finish_loads(&mut self) {
-        for (key, result) in self.core.journal.take_loaded() {
-            let Some(mut active) = self.pending.remove(key) else { continue };
-            active.held = HeldChunks::default();
-            if let Some(cause) = result.as_ref().err().and_then(Unavailable::of) {
-                self.await_fetch(active, Vec::new(), cause.clone());
-                continue;
-            }
-            if let Some(at) = active.loaded.last() {
-                if let Err(error) = &result {
-                    tracing::error!("cannot read a message: {error}");
-                }
-                self.core.shared.loaded.insert(*at, result.map_err(|error| error.to_string()));
-            }
-            self.run_task(active);
         }
     }
 

@@ -85,6 +85,13 @@ impl Pairs {
         self.offsets.within(member(range.start)..member(range.end)).map(|offset| Offset(offset.0))
     }
 
+    /// Like `offsets_in(range).next()`, without counting the offsets before it.
+    pub fn first_in(&self, range: &Range<Offset>) -> Option<Offset> {
+        let mut offsets = self.offsets.bits.iter();
+        offsets.advance_to(range.start.0);
+        offsets.next().map(Offset).filter(|offset| range.contains(offset))
+    }
+
     pub fn count_in(&self, range: &Range<Offset>) -> u64 {
         self.offsets
             .count_below(member(range.end))
@@ -105,5 +112,24 @@ impl Pairs {
     /// pairs.
     pub fn bytes(&self) -> u64 {
         1000 + 4 * self.rows.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_offset_in_a_range_is_that_of_the_full_list() {
+        let offsets = (3..10_000).chain((70_000..200_000).step_by(7)).chain([1 << 32, 1 << 40]);
+        let mut pairs = Pairs::default();
+        offsets.zip(0..).for_each(|(offset, row)| pairs.push(Offset(offset), PartitionId(row)));
+        let bounds = [0, 3, 4, 9999, 10_000, 65_536, 70_001, 70_007, 300_000, 1 << 32, 1 << 33, u64::MAX];
+        for _ in 0..2 {
+            for range in bounds.iter().flat_map(|start| bounds.map(|end| Offset(*start)..Offset(end))) {
+                assert_eq!(pairs.first_in(&range), pairs.offsets_in(&range).next(), "{range:?}");
+            }
+            pairs.offsets.compact();
+        }
     }
 }

@@ -415,8 +415,8 @@ fn evidence_that_cannot_be_read_is_unknown_and_not_new_work() {
     let core = &mut world.bench.core;
     core.journal.cold = true;
     let mut work = ReadOperation(held.operation);
-    let Wait::Load { partition, offset } = wait_of(core.run_step(&mut work)) else { panic!("no load") };
-    core.shared.loaded.insert((partition, offset), Err("a bad block".to_owned()));
+    let Wait::Load(messages) = wait_of(core.run_step(&mut work)) else { panic!("no load") };
+    core.shared.loaded.insert(messages[0], Err("a bad block".to_owned()));
     let view = core.run_step(&mut work).unwrap().unwrap();
     assert_eq!(Standing::of(&view.operation), Standing::Indeterminate);
     assert!(view.operation.reason.contains("cannot be read"));

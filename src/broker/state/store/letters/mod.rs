@@ -384,8 +384,7 @@ impl State {
     }
 
     pub(crate) fn first_dead(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
-        let stored =
-            self.store.letters.of_partition(id).iter().filter_map(|pairs| pairs.offsets_in(&range).next());
+        let stored = self.store.letters.of_partition(id).iter().filter_map(|pairs| pairs.first_in(&range));
         stored.chain(self.dead_letters.of_messages(id, &range).next().map(|(offset, _)| offset)).min()
     }
 
@@ -424,10 +423,6 @@ impl State {
     /// The first of those.
     pub(crate) fn first_copy(&self, id: PartitionId, range: Range<Offset>) -> Option<Offset> {
         let unstored = self.dead_letters.copies_in(id, &range).next();
-        self.stored_copies(id)
-            .and_then(|pairs| pairs.offsets_in(&range).next())
-            .into_iter()
-            .chain(unstored)
-            .min()
+        self.stored_copies(id).and_then(|pairs| pairs.first_in(&range)).into_iter().chain(unstored).min()
     }
 }
