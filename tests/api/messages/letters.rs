@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use testkit::Daemon;
-use testkit::api::Api;
+use testkit::api::{Api, Message};
+use testkit::cluster::metric;
 use testkit::lane::Lane;
 
 use super::{dead_letters, encoded, id, path, replay};
@@ -246,4 +247,30 @@ async fn the_dead_letters_of_a_deleted_group_can_be_moved_and_removed() {
         ["m1", "m2", &format!("dlq:{}", id(&letters[0]))],
         "a group of its name begins anew"
     );
+}
+
+#[tokio::test]
+async fn dead_letters_that_are_read_from_disk_share_their_commits() {
+    let daemon = Arc::new(Daemon::start(&[]));
+    let api = Api::of(Arc::clone(&daemon));
+    let item = |n: u32| json!({"queue": "cold", "partition": n.to_string(), "payload": n});
+    api.push_items((0..64).map(item).collect()).await;
+    daemon.kill();
+    daemon.restart();
+    let popped = api.pop("/queue/cold", &[("batch", "64"), ("partitions", "64")]).await;
+    let acks = Vec::from_iter(popped.messages.iter().map(|message| {
+        let Message { transaction_id: id, partition_id: partition, lease_id: lease, .. } = message;
+        json!({"transactionId": id, "partitionId": partition, "leaseId": lease, "status": "dlq"})
+    }));
+    let commits = async || metric(&api, "queen_raft_group_entries_count").await;
+    let before = commits().await;
+    api.ack("/api/v1/ack/batch", &json!({"acknowledgments": acks})).await;
+    let taken = commits().await - before;
+
+    let letters = api.dead_letters("cold", None).await;
+    assert_eq!(letters.len(), 64);
+    for letter in letters {
+        assert_eq!(letter.data.to_string(), letter.partition);
+    }
+    assert!(taken <= 4.0, "{taken} commits");
 }
