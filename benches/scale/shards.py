@@ -42,7 +42,7 @@ SHARDS = 4
 PARTITIONS = 10_000
 BATCH_TASKS = 100
 CONSUMERS = 64
-BACKLOG = 800_000
+BACKLOG = 1_600_000
 WARM_UP_SECONDS = 1.5
 DISK_BYTES = 64 << 20
 SMALL_FILES = {
@@ -120,7 +120,7 @@ def rate(options: Options, name: str, count: int, _: int) -> Json:
         first = limited[-1][0]  # it is stopped first, with its load
         if name == "consume":
             load = start_load(first, "consume", CONSUMERS, scaled(options, BACKLOG))
-            return window(limited, load, "process_ack_messages_total")
+            return window(limited, load, "processed_messages_total")
         load = start_load(first, "spread", BATCH_TASKS if name == "batches" else PARTITIONS)
         return window(limited, load, "process_push_messages_total")
 
