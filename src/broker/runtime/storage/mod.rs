@@ -709,8 +709,9 @@ impl<R: Ring> Storage<R> {
     /// Sends the released results to their callers.
     fn send_results(&mut self) {
         if !self.ready.is_empty() {
-            // Update the shared status first: the log position in a response must include the response's own commit.
-            self.status.set_positions(self.core.journal.watermark().0, self.core.journal.staged().0);
+            // The shared status comes first, so that a caller never finds it older than its result. For example, the log
+            // position must include the response's own commit, and the health check must confirm a full disk.
+            self.report();
             self.status.note_contracts(&self.core.state);
             self.status.shard.note(&self.core.state);
             let has_others = self.completions.len() > 0;

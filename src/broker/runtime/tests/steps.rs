@@ -3,6 +3,7 @@
 
 use std::pin::pin;
 use std::sync::{Arc, mpsc as std_mpsc};
+use std::task::{Context, Wake};
 use std::time::Duration;
 
 use comb_storage::io::sim::{Faults, SimDisk, SimFs, SimRing};
@@ -59,6 +60,29 @@ fn a_task_that_arrives_during_a_step_gets_no_earlier_time() {
     });
     (0..2).for_each(|_| assert_eq!(assembled.storage.work(), None));
     assert_eq!(elapsed.try_recv(), Ok(PAUSE_US));
+}
+
+/// Otherwise a client that gets a 507 could still see a healthy daemon, or a full disk after its push was stored.
+#[test]
+fn the_status_is_current_when_a_result_arrives() {
+    struct Caller(Arc<Status>, std_mpsc::Sender<Phase>);
+
+    impl Wake for Caller {
+        fn wake(self: Arc<Self>) {
+            self.1.send(self.0.phase()).unwrap();
+        }
+    }
+
+    let (mut assembled, status, _) = start();
+    let ((phases, seen), (sender, mut response)) = (std_mpsc::channel(), oneshot::channel());
+    let caller = Arc::new(Caller(Arc::clone(&status), phases)).into();
+    assert!(response.poll_unpin(&mut Context::from_waker(&caller)).is_pending());
+    // The disk has space, so the step that runs the task ends this phase.
+    status.enter(Phase::Full);
+    let task = Call::boxed(Run(Some(Box::new(|_| ()))), Some(sender));
+    assembled.handle.submit(task.into(), 1).unwrap();
+    assembled.storage.work();
+    assert_eq!(seen.try_recv(), Ok(Phase::Ready));
 }
 
 #[test]
