@@ -2,6 +2,7 @@
 
 import { type Connections } from "./connections.js";
 import { ConfigurationError, Unavailable } from "./errors.js";
+import type { Exchange, Reply } from "./http.js";
 import { Latch, now, onAbort } from "./time.js";
 
 const PROBE_TIMEOUT_SECONDS = 1;
@@ -44,10 +45,9 @@ export class Nodes {
 
   /** The current URL, or the next one that was not tried. The first call waits for a probe. */
   async pick(tried: string[], signal?: AbortSignal): Promise<string> {
-    if (this.urls.length > 1) {
-      this.#probeIfDue();
-      await this.#chosen.wait(Infinity, signal);
-    }
+    if (this.urls.length === 1) return this.current;
+    this.#probeIfDue();
+    await this.#chosen.wait(Infinity, signal);
     return this.#next(tried);
   }
 
@@ -56,15 +56,20 @@ export class Nodes {
     this.#hasFailed = true;
   }
 
-  /** Runs a request, and aborts it if this node stops responding and another one leads. */
-  async watch<T>(url: string, signal: AbortSignal | undefined, send: (signal?: AbortSignal) => Promise<T>): Promise<T> {
-    if (this.urls.length === 1) return send(signal);
+  /** Sends a request, and aborts it if this node stops responding and another one leads. */
+  exchange(url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
+    return this.urls.length === 1
+      ? this.connections.exchange(url, exchange, signal)
+      : this.#watch(url, exchange, signal);
+  }
+
+  async #watch(url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
     const request = new AbortController();
     const unlisten = onAbort(signal, (reason) => request.abort(reason));
     if (!this.#inFlight.size) this.#timer = setInterval(() => this.#probeIfDue(), MIN_INTERVAL_SECONDS * 1000);
     this.#inFlight.set(request, url);
     try {
-      return await send(request.signal);
+      return await this.connections.exchange(url, exchange, request.signal);
     } finally {
       unlisten();
       this.#inFlight.delete(request);

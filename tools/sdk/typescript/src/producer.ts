@@ -1,9 +1,9 @@
 /** Sends the requests of a `Schedule`. A request outlives a caller whose signal is aborted. */
 
 import { AsyncResource } from "node:async_hooks";
-import { CONNECT_SECONDS } from "./connections.js";
 import { delayedResult, isDelayed, MAX_OPERATIONS, pushOperation, type TimerResult, TIMERS_PATH } from "./delays.js";
 import { hasReason, Rejected, Rerouted, Unavailable } from "./errors.js";
+import { CONNECT_SECONDS } from "./http.js";
 import type { MessageHeaders, Push, PushResult } from "./messages.js";
 import { type Nodes } from "./nodes.js";
 import { type Channel, Destination, type Entry, type Outcome, Schedule, SLOW_SECONDS } from "./schedule.js";
@@ -116,7 +116,8 @@ export class Producer {
       for (let failures = 0; ;) {
         try {
           // The token function may depend on the caller's context.
-          const results = await this.#submit(entry, await transport.token(signal), failures > 0, signal);
+          const token = transport.hasToken ? await transport.token(signal) : undefined;
+          const results = await this.#submit(entry, token, failures > 0, signal);
           pushes.forEach((push, index) => ((push.result = results[index]!).partition ??= push.partition || "Default"));
           return;
         } catch (error) {
@@ -143,16 +144,12 @@ export class Producer {
     const ended = new Promise<Outcome>((resolve) =>
       this.#waiting.set(entry, { resolve, scope: new AsyncResource("CombPush") }),
     );
-    this.#timer ??= setInterval(() => this.#checkAll(), SLOW_SECONDS * 1000);
+    this.#timer ??= setInterval(() => this.#checkAll(), SLOW_SECONDS * 1000).unref();
     this.#schedule.submit(entry, token, alone);
     const unlisten = onAbort(signal, () => this.#withdraw(entry, "aborted"));
     const outcome = await ended;
     unlisten();
     this.#waiting.delete(entry);
-    if (!this.#waiting.size) {
-      clearInterval(this.#timer);
-      this.#timer = undefined;
-    }
     if (!Array.isArray(outcome)) throw outcome;
     return outcome;
   }
@@ -166,6 +163,10 @@ export class Producer {
 
   /** Lets waiting calls pass a slow request. Ends each when a request of its own would have timed out. */
   #checkAll(): void {
+    if (!this.#waiting.size) {
+      clearInterval(this.#timer);
+      this.#timer = undefined;
+    }
     for (const entry of this.#waiting.keys()) {
       const expired = now() - (CONNECT_SECONDS + RESPONSE_SECONDS) * entry.destination.nodes.urls.length;
       if (entry.resendUntil > expired) this.#schedule.offer(entry);

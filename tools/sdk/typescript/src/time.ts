@@ -3,6 +3,7 @@
 import { setMaxListeners } from "node:events";
 
 export const MAX_BACKOFF_SECONDS = 60;
+const LATE_SECONDS = 0.25;
 
 /** Monotonic time, which is the same on all threads. */
 export function now(): number {
@@ -32,6 +33,45 @@ export function onAbort(signal: AbortSignal | undefined, listener: (reason: Erro
   if (signal?.aborted) notify();
   else signal?.addEventListener("abort", notify);
   return () => signal?.removeEventListener("abort", notify);
+}
+
+/**
+ * A timeout that is cheap to set again, because a later time keeps the running timer. It does not keep the process alive.
+ *
+ * If it is late because the event loop was blocked, it starts again, so that waiting I/O is read first.
+ */
+export class Deadline {
+  #seconds = 0;
+  #due = 0;
+  #firesAt = Infinity;
+  #timer: NodeJS.Timeout | undefined;
+
+  constructor(private readonly expire: () => void) {}
+
+  set(seconds: number): void {
+    this.#seconds = seconds;
+    this.#due = now() + seconds;
+    if (this.#due < this.#firesAt) this.#start(seconds);
+  }
+
+  clear(): void {
+    clearTimeout(this.#timer);
+    this.#firesAt = Infinity;
+  }
+
+  #start(seconds: number): void {
+    this.clear();
+    this.#firesAt = this.#due;
+    this.#timer = setTimeout(() => this.#fire(), seconds * 1000).unref();
+  }
+
+  #fire(): void {
+    const remaining = this.#due - now();
+    this.clear();
+    if (remaining > 0) this.#start(remaining);
+    else if (-remaining < LATE_SECONDS) this.expire();
+    else this.set(this.#seconds);
+  }
 }
 
 /** An event that stays set. Unlike a race against a promise, a wait that times out leaves no listener behind. */

@@ -2,7 +2,7 @@
 
 import { readFileSync } from "node:fs";
 import type { ClientOptions } from "./client.js";
-import { Connections, type Credentials, type Exchange, loadCredentials, UntrustedCertificate } from "./connections.js";
+import { Connections, type Credentials, loadCredentials, UntrustedCertificate } from "./connections.js";
 import { Deployment, type Directions, MAP_PATH } from "./deployment.js";
 import { ConfigurationError, hasCode, isTransient, Rejected, Unavailable } from "./errors.js";
 import { parse, stringify } from "./json.js";
@@ -164,6 +164,10 @@ export class Transport {
     return this.redirect ?? (this.#hasUrl ? undefined : Transport.defaultRedirect) ?? this.#deployment;
   }
 
+  get hasToken(): boolean {
+    return Boolean(this.#token);
+  }
+
   /** Sends a request, and resends it for `retryFor` seconds. Each URL is tried at least once. */
   async request<T>(method: string, path: string, document: unknown, limits: Limits): Promise<T> {
     return this.send(
@@ -192,32 +196,31 @@ export class Transport {
       const shard = isPresent(map, wanted) ? wanted : 0;
       const nodes = deployment.nodes(shard);
       const url = await nodes.pick(tried, signal);
-      const common: Record<string, string> = { "Content-Type": "application/json" };
+      const common: Record<string, string> = {};
       let error: unknown;
       try {
-        const bearer = token ?? (await this.token(signal));
+        const bearer = token ?? (this.hasToken ? await this.token(signal) : undefined);
         if (bearer !== undefined) common.Authorization = `Bearer ${bearer}`;
         if (bearer !== undefined) limits.onToken?.(bearer);
         if (nodes.leaders.length > 1) await this.#checkRelated(nodes, common);
         const allowed = Math.min(timeout * (limits.grows ? 2 ** (round - 1) : 1), RESPONSE_SECONDS);
-        const expected = map ? `${map.shards[shard]!.id}/${map.version}` : "none";
-        const headers = { ...common };
-        if (path !== "/health" && path !== MAP_PATH) {
-          headers["Comb-Shard"] = expected;
-          if (this.sendsPositions) headers["Comb-Position"] = deployment.positions.get(shard) ?? "none";
-        }
-        const exchange = (request: Exchange) =>
-          nodes.watch(url, signal, (signal) => this.connections.exchange(url, { ...request, signal }));
         if (path !== MAP_PATH && now() >= (this.#checkedUntil.get(url) ?? -Infinity)) {
-          const health = await exchange({ method: "GET", path: "/health", headers: common, seconds: allowed });
+          const request = { method: "GET", path: "/health", headers: common, seconds: allowed };
+          const health = await nodes.exchange(url, request, signal);
           this.#checkVersion(url, health.status, health.text);
         }
         const offset = path === MAP_PATH ? undefined : this.#clockOffsets.get(url);
-        if (offset !== undefined) headers["Comb-Start-By"] = ((offset + now() + START_SECONDS) * 1000).toFixed();
+        const isRouted = path !== "/health" && path !== MAP_PATH;
+        const headers = {
+          "Content-Type": "application/json",
+          Authorization: common.Authorization,
+          "Comb-Shard": isRouted ? (map ? `${map.shards[shard]!.id}/${map.version}` : "none") : undefined,
+          "Comb-Position": isRouted && this.sendsPositions ? (deployment.positions.get(shard) ?? "none") : undefined,
+          "Comb-Start-By": offset === undefined ? undefined : `${Math.round((offset + now() + START_SECONDS) * 1000)}`,
+        };
         const request = { method, path: path + (limits.parameters?.() ?? ""), body, headers, seconds: wait + allowed };
-        const { status, text, position = "", warnings } = await exchange(request);
-        // The bytes of a header are read as Latin-1.
-        for (const each of warnings) this.warnOnce(`the daemon warns: ${Buffer.from(each, "latin1").toString()}`);
+        const { status, text, position, warnings } = await nodes.exchange(url, request, signal);
+        for (const each of warnings) this.warnOnce(`the daemon warns: ${each}`);
         // A 421 may come from another shard.
         if (status !== 421 && /^[ -~]{1,99}$/.test(position)) deployment.positions.set(shard, position);
         const response = this.#decode(url, path, status, text) as T;

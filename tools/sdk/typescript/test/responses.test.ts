@@ -1,11 +1,12 @@
 /** The forms of HTTP and JSON that a daemon or a proxy can send. */
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { type AddressInfo, createServer, type Socket } from "node:net";
 import { test, type TestContext } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import { promisify } from "node:util";
 import { Client, ConfigurationError, Unavailable } from "comb-worker";
 
 const OK = "HTTP/1.1 200 OK\r\n";
@@ -34,7 +35,9 @@ async function serve(t: TestContext, response: string) {
 test("a connection is reused, unless a proxy is about to close it or the client was closed", async (t) => {
   for (const [headers, counts] of [
     ["", [1, 2]],
+    ["Keep-Alive: timeout=60\r\n", [1, 2]],
     ["Keep-Alive: timeout=1\r\n", [2, 3]],
+    ["Connection: close\r\n", [2, 3]],
   ] as const) {
     const { client, get, sockets } = await serve(t, sized('"é"', headers));
     assert.deepEqual([await get(), await get(), sockets.length], ["é", "é", counts[0]]);
@@ -43,9 +46,51 @@ test("a connection is reused, unless a proxy is about to close it or the client 
   }
 });
 
-test("a truncated response is an outage", async (t) => {
-  const { get } = await serve(t, `${OK}Content-Length: 3\r\n\r\n12\0`);
-  await assert.rejects(get(), Unavailable);
+test("a body may be chunked, end with the connection, or follow an informational response", async (t) => {
+  for (const response of [
+    `${OK}Transfer-Encoding: chunked\r\n\r\n1\r\n"\r\n3;a=b\r\né"\r\n0\r\nTrailer: 1\r\n\r\n`,
+    'HTTP/1.0 200 OK\r\n\r\n"é"\0',
+    `HTTP/1.1 103 Early Hints\r\nConnection: close\r\n\r\n${sized('"é"')}`,
+  ]) {
+    const { get } = await serve(t, response);
+    assert.deepEqual([await get(), await get()], ["é", "é"]);
+  }
+});
+
+test("a response without a body ends at its head", async (t) => {
+  const { client, sockets } = await serve(t, "HTTP/1.1 204 No Content\r\n\r\n");
+  assert.deepEqual([await client.request("DELETE", "/value"), sockets.length], [null, 1]);
+  const head = await serve(t, "HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n");
+  await assert.rejects(head.client.request("HEAD", "/value"), { status: 404 });
+});
+
+test("a truncated or malformed response is an outage", async (t) => {
+  for (const [response, message] of [
+    [`${OK}Content-Length: 3\r\n\r\n12\0`, /closed/],
+    [`${OK}Transfer-Encoding: chunked\r\n\r\n1\r\n1\r\n\0`, /closed/],
+    [`${OK}Content-Le\0`, /closed/],
+    [`${OK}Content-Length: 1\r\nContent-Length: 2\r\n\r\n12`, /not valid HTTP/],
+    [`${OK}Padding: ${"x".repeat(90_000)}`, /not valid HTTP/],
+    ["-ERR unknown command\r\n", /not valid HTTP/],
+  ] as const) {
+    const { get } = await serve(t, response);
+    await assert.rejects(get(), (error) => error instanceof Unavailable && message.test(error.message));
+  }
+});
+
+test("a response that nobody asked for is not taken for the next one", async (t) => {
+  const { get, sockets } = await serve(t, sized("1"));
+  await get();
+  await once(sockets[0]!.end(sized("2")), "close");
+  assert.deepEqual([await get(), sockets.length], [1, 2]);
+});
+
+test("a connection that ends while the event loop is blocked is not used", async (t) => {
+  const { get, sockets } = await serve(t, sized("1"));
+  await get();
+  sockets[0]!.destroy();
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+  assert.deepEqual([await get(), sockets.length], [1, 2]);
 });
 
 test("each warning of a response is logged", async (t) => {
@@ -54,10 +99,15 @@ test("each warning of a response is logged", async (t) => {
   assert.deepEqual(warnings, ["the daemon warns: a, é", "the daemon warns: b"]);
 });
 
-test("the library leaves the dispatcher of the application's fetch alone", () => {
-  const program = 'import "comb-worker"; console.log(Symbol.for("undici.globalDispatcher.1") in globalThis)';
-  const options = { cwd: new URL("../..", import.meta.url), encoding: "utf8" } as const;
-  assert.equal(execFileSync(process.execPath, ["--input-type=module", "--eval", program], options), "false\n");
+test("a process without WebAssembly sends requests, and exits although a connection is idle", async (t) => {
+  const { client } = await serve(t, sized("7"));
+  const program = `import { Client } from "comb-worker";
+    const before = process.getActiveResourcesInfo().length;
+    const value = await new Client("${client.url}").request("GET", "/value");
+    console.log(value, process.getActiveResourcesInfo().slice(before).includes("TCPSocketWrap"));`;
+  const command = ["--jitless", "--input-type=module", "--eval", program];
+  const { stdout } = await promisify(execFile)(process.execPath, command, { cwd: new URL("../..", import.meta.url) });
+  assert.equal(stdout, "7 false\n");
 });
 
 test("a method cannot add to the request", async (t) => {
