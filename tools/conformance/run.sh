@@ -18,6 +18,7 @@ TOKEN="$("$python" -c "import jwt, time; print(jwt.encode($claims, input()))" <s
 # A random Comb-Revision would end each request before the rest of it is examined. tests/api/revisions.rs covers the header.
 curl --silent --show-error --fail "$url/openapi.json" |
     jq '.paths[][].parameters |= map(select(.name != "Comb-Revision"))' >openapi.json
+export SCHEMATHESIS_HOOKS="$root/tools/conformance/hooks.py" PYTHONDONTWRITEBYTECODE=1 PYTHONHASHSEED=0
 run() {
     timeout 600 venv/bin/schemathesis --config-file "$root/tools/conformance/schemathesis.toml" run openapi.json --url "$url" "$@"
 }
