@@ -90,6 +90,12 @@ async def test_unrelated_daemons_in_one_list_are_an_error(shop: Shop, proxy: Pro
         await other.close()
 
 
+async def test_https_to_a_plain_port_names_the_scheme(shop: Shop) -> None:
+    shop.url = f"https://127.0.0.1:{shop.port}"
+    shop.worker()
+    await until(lambda: "check the URL's scheme" in shop.log())
+
+
 async def test_tokens_and_mutual_tls(shop: Shop) -> None:
     authority, secret, token_file = trustme.CA(), "0123456789abcdef" * 4, shop.directory / "token"
     ca, pem = str(shop.directory / "ca.pem"), str(shop.directory / "identity.pem")
@@ -111,6 +117,9 @@ async def test_tokens_and_mutual_tls(shop: Shop) -> None:
 
     env = {"COMB_CA_CERT": ca, "COMB_CLIENT_CERT": pem, "COMB_CLIENT_KEY": pem}
     await shop.fails_with("cannot verify the certificate", shop.worker())
+    anonymous = shop.worker({"COMB_CA_CERT": ca})
+    await until(lambda: "and the client certificate" in shop.log())
+    kill(anonymous)
     await shop.fails_with("set COMB_TOKEN", shop.worker(env))
     await shop.fails_with("403", shop.worker(env | {"COMB_TOKEN": token(queues=["other"])}))
     await shop.fails_with("--reconcile", shop.worker(env | {"COMB_TOKEN": token(role="admin")}))

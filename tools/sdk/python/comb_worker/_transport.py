@@ -93,6 +93,15 @@ def _parse(body: bytes) -> Any:
         return json.loads(body, parse_int=lambda digits: int(digits) if len(digits) < 640 else Decimal(digits))
 
 
+def _remedy(status: int) -> str:
+    """The advice for a response that is not the daemon's."""
+    if status in TOO_LARGE:
+        return "a proxy limits the size of requests, so raise its limit or send less"
+    if status in (502, 503, 504):
+        return "a proxy got no response, so check the daemon and the proxy's timeout"
+    return "check that the URL leads to Comb"
+
+
 def _rejection(status: int, body: bytes, path: str = "") -> Rejected:
     try:
         error = json.loads(body)
@@ -111,7 +120,7 @@ def _rejection(status: int, body: bytes, path: str = "") -> Rejected:
         rejection._redirection = error if rejection.code == "wrong_shard" else None
         return rejection
     except (ValueError, KeyError, TypeError, AttributeError):
-        return Rejected(status, "error", f"unexpected response {body[:100]!r}; check that the URL leads to Comb")
+        return Rejected(status, "error", f"unexpected response {body[:100]!r}; {_remedy(status)}")
 
 
 def _is_comb_error(path: str, status: int, fields: dict[str, Any]) -> bool:
@@ -500,7 +509,9 @@ class Transport(ABC):
                 f"cannot verify the certificate of {base}: {error}; "
                 "check the host name, and pass ca_file or set COMB_CA_CERT"
             )
-        failure = Unavailable(f"no response from {base}: {str(error) or type(error).__name__}")
+        is_refused = isinstance(error, ssl.SSLError) and error.errno == ssl.SSL_ERROR_SSL
+        remedy = "; check the URL's scheme and the client certificate" if is_refused else ""
+        failure = Unavailable(f"no response from {base}: {str(error) or type(error).__name__}{remedy}")
         failure._is_unsent = is_unsent
         return failure
 

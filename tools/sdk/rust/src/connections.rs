@@ -34,7 +34,11 @@ impl Connections {
             return Ok(Arc::clone(pool));
         }
         let http = (self.settings)(Client::builder().use_rustls_tls().tls_built_in_root_certs(is_secure));
-        let http = http.no_proxy().http1_only().redirect(reqwest::redirect::Policy::none());
+        let http = http
+            .user_agent("comb-worker")
+            .no_proxy()
+            .http1_only()
+            .redirect(reqwest::redirect::Policy::none());
         let http = http.connect_timeout(CONNECT_TIMEOUT).timeout(RESPONSE_TIMEOUT).build();
         let invalid = |error| Error::Configuration(format!("cannot set up TLS: {}", root_cause(&error)));
         Ok(Arc::clone(pool.insert(Arc::new(http.map_err(invalid)?))))

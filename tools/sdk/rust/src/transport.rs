@@ -83,8 +83,14 @@ pub(crate) fn root_cause(error: &reqwest::Error) -> String {
 }
 
 pub(crate) fn unexpected(status: u16, error: &serde_json::Error) -> Error {
-    let message = format!("unexpected response ({error}); check that the URL leads to Comb");
-    Error::rejected(status, "error", message)
+    let remedy = match status {
+        _ if TOO_LARGE.contains(&status) => {
+            "a proxy limits the size of requests, so raise its limit or send less"
+        }
+        502..=504 => "a proxy got no response, so check the daemon and the proxy's timeout",
+        _ => "check that the URL leads to Comb",
+    };
+    Error::rejected(status, "error", format!("unexpected response ({error}); {remedy}"))
 }
 
 /// Tells the daemon's responses from those of a proxy or of another service.
@@ -356,7 +362,12 @@ impl Transport {
                 if !error.is_connect() {
                     self.http.discard(&pool);
                 }
-                Error::Unavailable(format!("no response from {base}: {cause}"))
+                let is_refused = ["received corrupt message", "received fatal alert"]
+                    .iter()
+                    .any(|text| cause.contains(text));
+                let remedy =
+                    if is_refused { "; check the URL's scheme and the client certificate" } else { "" };
+                Error::Unavailable(format!("no response from {base}: {cause}{remedy}"))
             }
         };
         let exchange = self.exchange(shard, base, &failed, path, request, (token, owner));

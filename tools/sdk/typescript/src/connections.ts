@@ -84,7 +84,9 @@ export class Connections {
             "check the host name, and pass caFile or set COMB_CA_CERT",
         );
       }
-      throw new Unavailable(`no response from ${base}: ${textOf(error)}`);
+      const isRefused = /^(EPROTO$|ERR_SSL_)/.test((error as { code?: string }).code ?? "");
+      const remedy = isRefused ? "; check the URL's scheme and the client certificate" : "";
+      throw new Unavailable(`no response from ${base}: ${textOf(error).trim()}${remedy}`);
     } finally {
       this.#busy.delete(connection);
       unlisten?.();

@@ -86,7 +86,7 @@ export class Connection {
 
   send({ method, path, headers = {}, body, seconds }: Exchange): Promise<Reply> {
     const verb = method.toUpperCase();
-    let [fields, values] = ["", ""];
+    let [fields, values] = ["User-Agent: comb-worker\r\nAccept-Encoding: identity\r\n", ""];
     for (const name in headers) {
       const value = headers[name];
       if (value === undefined) continue;

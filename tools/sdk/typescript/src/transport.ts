@@ -100,13 +100,16 @@ function isFromComb(path: string, status: number, body: Body): boolean {
   return EXPECTED_FIELDS.every(([start, end, name]) => !(path.startsWith(start) && path.endsWith(end)) || has(name));
 }
 
+/** The advice for a response that is not the daemon's. */
+function remedyFor(status: number): string {
+  if (TOO_LARGE.includes(status)) return "a proxy limits the size of requests, so raise its limit or send less";
+  if ([502, 503, 504].includes(status)) return "a proxy got no response, so check the daemon and the proxy's timeout";
+  return "check that the URL leads to Comb";
+}
+
 function rejection(status: number, text: string, body: Body): Rejected {
   if (typeof body?.error !== "string") {
-    return new Rejected(
-      status,
-      "error",
-      `unexpected response ${show(text.slice(0, 100))}; check that the URL leads to Comb`,
-    );
+    return new Rejected(status, "error", `unexpected response ${show(text.slice(0, 100))}; ${remedyFor(status)}`);
   }
   const detail = status === 403 && body.code && body.detail ? `: ${body.detail}` : "";
   const remedy = status === 401 ? "; pass a valid token to Client, or set COMB_TOKEN" : detail;
