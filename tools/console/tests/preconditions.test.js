@@ -299,8 +299,9 @@ for (const [index, [title, it]] of Object.entries(CASES).entries()) {
     if (it.preview) await ready(it.preview).then(() => click(it.preview));
     await ready(it.verb);
     await it.change(name);
-    // The daemon converts this time from a monotonic clock for each response, so its last digit varies.
-    const read = async () => (await daemon.call(named(it.state))).replace(/"lastPopAt":"[^"]*"/, "");
+    // The daemon converts these times from a monotonic clock for each response, so their last digits vary.
+    const converted = /"(lastPopAt|leaseExpiresAt|nextRetryAt)":"[^"]*"/g;
+    const read = async () => (await daemon.call(named(it.state))).replace(converted, "$1");
     const before = await read();
     await click(it.verb);
     assert.match(await dialog().getByRole("alert").innerText(), it.error ?? /nothing was changed/i);
