@@ -56,20 +56,18 @@ export class Nodes {
     this.#hasFailed = true;
   }
 
-  /** Sends a request, and aborts it if this node stops responding and another one leads. */
-  exchange(url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
-    return this.urls.length === 1
-      ? this.connections.exchange(url, exchange, signal)
-      : this.#watch(url, exchange, signal);
+  /** Sends a request over the caller's connections, and aborts it if this node stops responding and another one leads. */
+  exchange(over: Connections, url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
+    return this.urls.length === 1 ? over.exchange(url, exchange, signal) : this.#watch(over, url, exchange, signal);
   }
 
-  async #watch(url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
+  async #watch(over: Connections, url: string, exchange: Exchange, signal?: AbortSignal): Promise<Reply> {
     const request = new AbortController();
     const unlisten = onAbort(signal, (reason) => request.abort(reason));
     if (!this.#inFlight.size) this.#timer = setInterval(() => this.#probeIfDue(), MIN_INTERVAL_SECONDS * 1000);
     this.#inFlight.set(request, url);
     try {
-      return await this.connections.exchange(url, exchange, request.signal);
+      return await over.exchange(url, exchange, request.signal);
     } finally {
       unlisten();
       this.#inFlight.delete(request);

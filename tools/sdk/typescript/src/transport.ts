@@ -209,7 +209,7 @@ export class Transport {
         const allowed = Math.min(timeout * (limits.grows ? 2 ** (round - 1) : 1), RESPONSE_SECONDS);
         if (path !== MAP_PATH && now() >= (this.#checkedUntil.get(url) ?? -Infinity)) {
           const request = { method: "GET", path: "/health", headers: common, seconds: allowed };
-          const health = await nodes.exchange(url, request, signal);
+          const health = await nodes.exchange(this.connections, url, request, signal);
           this.#checkVersion(url, health.status, health.text);
         }
         const offset = path === MAP_PATH ? undefined : this.#clockOffsets.get(url);
@@ -222,7 +222,7 @@ export class Transport {
           "Comb-Start-By": offset === undefined ? undefined : `${Math.round((offset + now() + START_SECONDS) * 1000)}`,
         };
         const request = { method, path: path + (limits.parameters?.() ?? ""), body, headers, seconds: wait + allowed };
-        const { status, text, position, warnings } = await nodes.exchange(url, request, signal);
+        const { status, text, position, warnings } = await nodes.exchange(this.connections, url, request, signal);
         for (const each of warnings) this.warnOnce(`the daemon warns: ${each}`);
         // A 421 may come from another shard.
         if (status !== 421 && /^[ -~]{1,99}$/.test(position)) deployment.positions.set(shard, position);

@@ -41,13 +41,13 @@ function ignoreDurations(t: TestContext): void {
 
 /** Collects the acks that the worker's own thread sends. */
 function acksOf(t: TestContext, worker: Worker): unknown[] {
-  type Exchange = (url: string, request: { body?: string }) => unknown;
+  type Exchange = (url: string, request: { body?: string }, signal?: AbortSignal) => unknown;
   const { connections } = (worker.client as unknown as { transport: { connections: { exchange: Exchange } } })
     .transport;
   const [acks, exchange] = [[] as unknown[], connections.exchange.bind(connections)];
-  t.mock.method(connections, "exchange", (url: string, request: { body?: string }) => {
+  t.mock.method(connections, "exchange", (url: string, request: { body?: string }, signal?: AbortSignal) => {
     acks.push(...((JSON.parse(request.body ?? "{}") as { acknowledgments?: unknown[] }).acknowledgments ?? []));
-    return exchange(url, request);
+    return exchange(url, request, signal);
   });
   return acks;
 }

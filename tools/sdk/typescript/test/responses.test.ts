@@ -13,11 +13,12 @@ const OK = "HTTP/1.1 200 OK\r\n";
 const sized = (body: string, headers = "") =>
   `${OK}${headers}Content-Length: ${Buffer.byteLength(body)}\r\n\r\n${body}`;
 
-/** Responds byte by byte, and closes the connection after a response that ends in a null byte. */
+/** Sends a short response byte by byte, and closes the connection if it ends in a null byte. */
 async function serve(t: TestContext, response: string) {
   const sockets: Socket[] = [];
   async function respond(socket: Socket, request: Buffer) {
     if (request.includes("GET /health")) return socket.write("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
+    if (response.length > 1000) return socket.write(response);
     for (const byte of Buffer.from(response)) await setImmediate(byte ? socket.write(Buffer.of(byte)) : socket.end());
   }
   const server = createServer({ noDelay: true }, (socket) => {
