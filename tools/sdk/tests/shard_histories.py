@@ -10,6 +10,7 @@ import json
 import random
 import signal
 from collections import defaultdict
+from datetime import UTC, datetime
 from typing import Any
 
 import aiohttp
@@ -125,6 +126,10 @@ class ShardPlayer:
         self.shop.url = node.url
         await self.shop.start_workers()
 
+    async def _has_pop(self, node: Node, since: datetime) -> bool:
+        time = (await self._get(node, "consumer-groups/billing/queues/orders/limits"))["lastPopAt"]
+        return bool(time) and datetime.fromisoformat(time) > since
+
     async def _push(self, node: Node, order: str) -> bool:
         """Uses plain HTTP, so that no library can protect the daemon."""
         item = {"queue": "orders", "partition": order, "transactionId": order, "payload": order}
@@ -216,7 +221,10 @@ class ShardPlayer:
         await self._leave_orders_waiting()
         copy = await self._copy(self.shards[number], "restore")
         if workers == "busy":
+            started = datetime.now(UTC)
             await self._start_worker(self.shards[number])
+            # A worker that has not read the map cannot find the successor of its only URL.
+            await self.shop.wait(lambda: self._has_pop(self._other(number), started), "a pop from another shard")
             await Player(self.shop).work(2)
         await self.place()
         self.shards[number].kill()

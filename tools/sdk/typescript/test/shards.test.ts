@@ -84,11 +84,11 @@ test("pops, acks and requests reach their shard, also while another one is down"
 });
 
 /** A deployment in which `before` runs ahead of each request to shard 1. */
-async function deployWithDelay(t: TestContext, before: () => Promise<unknown> | undefined) {
+async function deployWithDelay(t: TestContext, before: (request: Buffer) => Promise<unknown> | undefined) {
   const { daemons, map, connect } = await deploy(t);
   const proxy = createServer((near) => {
     const far = dial(Number(new URL(daemons[1].url).port), "127.0.0.1");
-    near.on("data", (data) => void Promise.resolve(before()).then(() => far.write(data)));
+    near.on("data", (data) => void Promise.resolve(before(data)).then(() => far.write(data)));
     for (const socket of [near, far]) socket.on("error", () => {}).on("close", () => [near.destroy(), far.destroy()]);
     far.pipe(near);
   }).listen(0, "127.0.0.1");
@@ -99,13 +99,13 @@ async function deployWithDelay(t: TestContext, before: () => Promise<unknown> | 
     await client.request("PUT", "/api/v1/shards", { shard, map: { ...map, version: 2 } });
   const client = connect();
   await client.pushMany([A, B].map((partition) => ({ queue: "orders", partition, data: partition })));
-  return client;
+  return { client, daemons, map, connect };
 }
 
 test("a frozen shard holds up no pop, and keeps its messages", async (t) => {
   const thawed = deferred<void>();
   let isFrozen = false;
-  const client = await deployWithDelay(t, () => (isFrozen ? thawed.promise : undefined));
+  const { client } = await deployWithDelay(t, () => (isFrozen ? thawed.promise : undefined));
   // Less than the timeout of a request.
   const pop = () => client.pop<string>("orders", { leaseSeconds: 600, signal: AbortSignal.timeout(15_000) });
   isFrozen = true;
@@ -117,7 +117,7 @@ test("a frozen shard holds up no pop, and keeps its messages", async (t) => {
 
 test("a slow shard still serves its messages", async (t) => {
   let isSlow = false;
-  const client = await deployWithDelay(t, () => (isSlow ? setTimeout(2500) : undefined));
+  const { client } = await deployWithDelay(t, () => (isSlow ? setTimeout(2500) : undefined));
   await client.push("orders", 0, { partition: B, transactionId: "x", delaySeconds: 3600 });
   isSlow = true;
   const popped = until(async () => (await client.pop("orders", { leaseSeconds: 600 }))[0]?.data === B);
@@ -126,14 +126,16 @@ test("a slow shard still serves its messages", async (t) => {
 });
 
 test("a new client prefers the newer map of another shard to that of a replaced one", async (t) => {
-  const { daemons, map, connect } = await deploy(t);
+  // A shard stops serving as soon as it hears of its replacement from a peer.
+  const withhold = (request: Buffer) => (request.includes("/shards/peer") ? new Promise(() => {}) : undefined);
+  const { daemons, map, connect } = await deployWithDelay(t, withhold);
   const replacement = await Daemon.start();
   t.after(() => replacement.close());
   const { id } = await replacement.client.request<{ id: string }>("GET", "/api/v1/shards");
-  // The replaced shard 0 still serves version 1.
-  const newer = { ...map, version: 2, shards: [{ id, urls: [replacement.url] }, map.shards[1]] };
-  await replacement.client.request("PUT", "/api/v1/shards", { shard: 0, map: { ...newer, version: 1 } });
-  await replacement.client.request("PUT", "/api/v1/shards", { shard: 0, map: newer });
+  // The replaced shard 0 still serves version 2.
+  const newer = { ...map, version: 3, shards: [{ id, urls: [replacement.url] }, map.shards[1]] };
+  for (const version of [1, 2, 3])
+    await replacement.client.request("PUT", "/api/v1/shards", { shard: 0, map: { ...newer, version } });
   await daemons[1].client.request("PUT", "/api/v1/shards", { shard: 1, map: newer });
   await connect().push("mail", 1);
   assert.equal((await fetch(`${replacement.url}/api/v1/pop/queue/mail`)).status, 200);
