@@ -87,9 +87,16 @@ impl Service {
     /// The durable state, once this run has compared it with the other shards.
     pub(crate) async fn shard_state(&self) -> Result<ShardState, Error> {
         self.check_ready()?;
-        let compared = self.status.shard.wait_for(|verdict| *verdict != Verdict::Checking);
-        self.in_time(tokio::time::timeout(self.patience(), compared).await.map(Ok::<_, Error>))?;
-        self.run(ReadShard).await
+        let status = &self.status.shard;
+        loop {
+            let compared = status.wait_for(|verdict| *verdict != Verdict::Checking);
+            self.in_time(tokio::time::timeout(self.patience(), compared).await.map(Ok::<_, Error>))?;
+            let (verdict, state) = (status.verdict(), self.run(ReadShard).await?);
+            // Callers combine the two, so the state must not be from before the verdict.
+            if verdict != Verdict::Checking && verdict == status.verdict() {
+                return Ok(state);
+            }
+        }
     }
 
     /// Stores a map.

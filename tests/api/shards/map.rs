@@ -1,5 +1,7 @@
 //! Changes of the map, and the shard that a client expects.
 
+use std::time::{Duration, Instant};
+
 use super::*;
 
 fn with_rule(map: &Value, prefix: &str) -> Value {
@@ -135,5 +137,25 @@ async fn a_client_that_expects_another_shard_or_an_older_map_changes_nothing() {
     assert_eq!(send(zero, "0".to_owned()).await.0, 400);
     for (api, expected) in [(zero, header(0, 2)), (&empty, "none".to_owned())] {
         assert_eq!(send(api, expected).await.1[0]["status"], "queued");
+    }
+}
+
+#[tokio::test]
+async fn a_shard_that_learns_of_its_replacement_refers_every_request_to_a_map() {
+    let (Deployment { shards: [zero, one], mut map }, successor) = (Deployment::start().await, daemon());
+    map["version"] = 2.into();
+    map["shards"][1] = entry(&successor).await;
+    ok(assign(&zero, 0, &map).await);
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let (url, started) = (format!("{}/api/v1/resources/queues", one.daemon.url()), Instant::now());
+    // There is no pause between the requests, because storing the newer map takes only a commit or two.
+    loop {
+        let response = client.get(&url).header("Comb-Shard", "none").send().await.unwrap();
+        let (status, body) = (response.status().as_u16(), response.json::<Value>().await.unwrap());
+        assert_eq!(status, 421, "{body}");
+        if body["map"] == map {
+            break;
+        }
+        assert!(started.elapsed() < Duration::from_secs(60), "{body}");
     }
 }

@@ -452,7 +452,8 @@ impl<'a> Comparison<'a> {
         self.confirmed_us.get_or_insert_with(now_us);
     }
 
-    /// Stops serving at once, and then makes that durable. Returns false, because the comparison ends.
+    /// Stops serving at once, and then makes that durable. Requests wait meanwhile, so that those of a replaced shard get
+    /// the newer map. Returns false, because the comparison ends.
     async fn retire(&self, informant: u8, retirement: ChangeShard) -> bool {
         let is_outdated = matches!(retirement, ChangeShard::Outdated(_));
         let cause = match is_outdated {
@@ -463,14 +464,17 @@ impl<'a> Comparison<'a> {
                 "shard {informant} has a newer map without this daemon; stop it, and keep it from starting again"
             ),
         };
-        if self.status.decide(Verdict::Superseded(cause.as_str().into()), |_| true) {
+        if !matches!(self.status.verdict(), Verdict::Superseded(_)) {
+            self.status.decide(Verdict::Checking, |_| true);
             error!("{cause}");
         }
         self.status.due_us.store(0, Ordering::Release);
         change(self.handle, ChangeShard::Settle).await;
         let is_held =
             !is_outdated || self.handle.run(ReportLoss::new(Loss::certain(LossCause::Copy))).await.is_ok();
-        if !(is_held && change(self.handle, retirement).await) {
+        let is_stored = is_held && change(self.handle, retirement).await;
+        self.status.decide(Verdict::Superseded(cause.into()), |verdict| *verdict == Verdict::Checking);
+        if !is_stored {
             sleep(Duration::from_micros(INTERVAL_US)).await;
         }
         false

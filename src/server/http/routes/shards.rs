@@ -96,7 +96,7 @@ struct ShardStatus {
     instance: String,
     /// Null if the daemon is not a shard.
     shard: Option<u8>,
-    /// False if it takes no writes, such as a restored copy that has not rejoined. Clients must not follow its map.
+    /// False if it takes no writes, such as a restored copy. Follow its map then only if `state` is `replaced`.
     active: bool,
     map: Option<ShardMap>,
     /// `active`, `unconfirmed`, `restored`, `joining`, `copy`, `outdated` or `replaced`; `superseded` until one of the last
