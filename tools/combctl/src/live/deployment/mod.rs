@@ -68,7 +68,8 @@ fn lock(known: &Mutex<Known>) -> MutexGuard<'_, Known> {
 impl Known {
     /// Takes the map in a response if it is the first one, or a newer one of the same deployment.
     fn adopt(&mut self, response: &Value) -> Result<(), Failure> {
-        if response["map"].is_null() || response["active"] == false {
+        // A replaced daemon has the map that replaced it.
+        if response["map"].is_null() || (response["active"] == false && response["state"] != "replaced") {
             return Ok(());
         }
         let map = serde_json::from_value::<ShardMap>(response["map"].clone())
@@ -86,7 +87,8 @@ impl Known {
             .collect();
         // The given URL can be a tunnel or a proxy, and the only way to its shard.
         let own = response["shard"].as_u64().and_then(|own| map.shards.get(own as usize));
-        let id = self.given_id.get_or_insert_with(|| own.map(|own| own.id.clone()).unwrap_or_default());
+        let id = response["id"].as_str().or(own.map(|own| own.id.as_str())).unwrap_or_default();
+        let id = self.given_id.get_or_insert_with(|| id.to_owned());
         if let Some(urls) = map.shards.iter().position(|shard| shard.id == *id).map(|own| &mut self.urls[own])
         {
             urls.retain(|url| *url != self.given);

@@ -174,7 +174,9 @@ impl Status {
     pub(super) fn run(&self, session: &Session) -> Result<bool, Failure> {
         let (Session { client, output }, started) = (session, Instant::now());
         let checked = self.check(&client.alone(), started)?;
+        // The status of a replaced daemon must not show the deployment that runs without it.
         if serves(&checked.1)
+            && !checked.0.rows.iter().any(|problem| problem["code"] == "shard_inactive")
             && let Ok(Some(map)) = client.discover()
         {
             return shards::run(self, session, &map, started);

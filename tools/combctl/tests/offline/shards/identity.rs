@@ -53,6 +53,21 @@ async fn a_replaced_shard_takes_no_push_and_remembers_that_without_its_peers() {
 }
 
 #[tokio::test]
+async fn commands_find_the_deployment_through_a_replaced_shard_but_its_status_is_its_own() {
+    let ([_zero, one], home) = (&deployment(), TempDir::new().unwrap());
+    let _successor = replace(one, &home);
+    one.daemon.restart_in_place();
+    let line = |command: &str| format!("{command} --url {}", one.daemon.url());
+    run(here(), &line("push one 7"), 0);
+    for command in ["peek one --raw", "peek one --raw --shard 1", "pop one --ack --raw"] {
+        assert_eq!(run(here(), &line(command), 0).out, "7\n", "{command}");
+    }
+    run(here(), &line("dlq list"), 0);
+    fails(here(), &line("demo --seconds 0"), 2, "cannot spread queues");
+    assert!(run(here(), &line("status"), 1).out.contains("shard_inactive"));
+}
+
+#[tokio::test]
 async fn a_shard_that_was_replaced_while_it_stood_still_takes_no_push() {
     let ([_zero, one], home) = (&deployment(), TempDir::new().unwrap());
     let successor = start_on(&restore(one, &home, "one"));
