@@ -107,6 +107,12 @@ step_clippy() {
     cargo clippy --workspace --all-targets ${keep_going:+--keep-going} -- -D warnings
 }
 
+step rustdoc debug "" "the links in the documentation of comb-storage"
+step_rustdoc() {
+    use_copy_of_debug
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps -p comb-storage
+}
+
 step last-release debug "" "compile the programs of the last release"
 last_release() { awk 'END { print $1 }' tools/compat/RELEASES; }
 step_last-release() {

@@ -28,7 +28,7 @@
 //!
 //! | module | owns |
 //! |---|---|
-//! | [`engine`] | group commits, checkpoints, recovery and the background threads; start at `engine/commit` |
+//! | [`engine`] | group commits, checkpoints, recovery and the background threads; start at `engine/commit/mod.rs` |
 //! | [`log`], [`cursor`] | files of frames, and the body of a cursor frame |
 //! | [`index`] | where each offset and each transaction id is stored |
 //! | [`meters`], [`problems`] | the counters and the conditions that this layer and those above it report |
@@ -41,7 +41,7 @@
 //!
 //! # Example
 //!
-//! This is `examples/append.rs`.
+//! This is `examples/append.rs`. It also needs the crate `tempfile`.
 //!
 //! ```
 #![doc = include_str!("examples/append.rs")]

@@ -1,8 +1,8 @@
 //! The storage engine: group commits, checkpoints and recovery.
 //!
 //! The engine makes the messages and records that the broker stages durable, in order, and restores them at startup. It
-//! does not decide what a request does. Start reading at [`commit`], which explains the write path. [`checkpoint`]
-//! bounds the work of [`recovery`], and [`maintenance`] performs the slow file operations on a thread of its own.
+//! does not decide what a request does. Start reading at `commit/mod.rs`, which explains the write path. `checkpoint.rs`
+//! bounds the work of [`recovery`], and `maintenance.rs` performs the slow file operations on a thread of its own.
 //! [`start`] builds all of them from a recovered directory.
 //!
 //! Three rules hold everywhere:

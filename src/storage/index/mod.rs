@@ -20,7 +20,7 @@
 //! 1. `Index::query_resident` probes the hash table of each resident segment. A matching row names its run, and the
 //!    offset is the run's first offset plus the message's position in the run.
 //! 2. If that does not settle the ack, `Index::segments_for` selects the other segments that may hold the id, using the
-//!    partition's spans and the Bloom filters in [`tiers`]. Among older segments, a [`Lookup::Map`] selects them.
+//!    partition's spans and the Bloom filters in `tiers.rs`. Among older segments, a [`Lookup::Map`] selects them.
 //! 3. A [`Lookup::Find`] searches the index file of each of those segments.
 //!
 //! # What happens when a segment is sealed

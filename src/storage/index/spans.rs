@@ -52,8 +52,8 @@ impl Span {
         }
     }
 
-    /// The size of its runs in the segment, with their headers. It is unknown after some changes, until a
-    /// [`Tally`](comb_broker::state::Tally) has measured it.
+    /// The size of its runs in the segment, with their headers. It is unknown after some changes, until the
+    /// broker's `Tally` has measured it.
     #[must_use]
     pub fn stored_bytes(&self) -> Option<u64> {
         (self.bytes != UNKNOWN).then_some(self.bytes.into())

@@ -6,9 +6,9 @@
 //! only records the watermark, and a *seal* frame ends a file.
 //!
 //! A frame header contains a hash of its body and a hash of the previous header, called the *chain* value. A reader
-//! therefore detects a frame that is incomplete, corrupt or left over from an earlier write. [`appender`] builds frames
-//! and [`walk`] reads them back. When a walk stops at an invalid frame, [`tail`] decides whether that is a torn write
-//! or corruption. [`sealed`] reads the index file of a sealed segment.
+//! therefore detects a frame that is incomplete, corrupt or left over from an earlier write. `appender.rs` builds frames
+//! and [`walk`] reads them back. When a walk stops at an invalid frame, `tail.rs` decides whether that is a torn write
+//! or corruption. `sealed.rs` reads the index file of a sealed segment.
 //!
 //! Invariants:
 //! - Frames start at block boundaries, and an append never rewrites an earlier block. An interrupted write therefore

@@ -3,7 +3,7 @@
 //! A [`Walk`] starts after the file header. It accepts a frame if the header is valid and has this file's mark, the
 //! chain value matches the previous header, and the body matches its hash. It stops at the first frame that fails a
 //! check. The caller decides whether that is the end of the data, a torn write or corruption; see
-//! [`tail`](super::tail).
+//! `tail.rs`.
 
 use std::io;
 

@@ -102,7 +102,7 @@ pub enum RecoveryError {
         /// What is wrong with the contents, and the likely cause.
         error: String,
     },
-    /// The log has an invalid frame that a torn write cannot explain; see [`tail`](crate::log::tail).
+    /// The log has an invalid frame that a torn write cannot explain; see `log/tail.rs`.
     #[error(
         "{path}: damage at byte {position}, seq {seq}: {} ({detail}); the file was not truncated, because it may contain acknowledged data; {REMEDY}",
         describe_verdict(*.verdict)

@@ -4,7 +4,7 @@
 //! 2. Index the messages that the checkpoint covers, from index files if possible (`index_segments`).
 //! 3. Replay the later commits in seq order (`replay`). A commit is applied only if its cursor frame and the message
 //!    frame that it refers to are both valid. Replay stops at the first one that is not.
-//! 4. Decide whether that is a torn write or corruption, by the rules in [`tail`](crate::log::tail). Discard a torn
+//! 4. Decide whether that is a torn write or corruption, by the rules in `log/tail.rs`. Discard a torn
 //!    write, and fail on corruption (`repair`).
 //! 5. Write the message frames that existed only as copies in cursor frames (`redo`).
 //! 6. Sync all files, increase the epoch and open the active files (`finish`).
