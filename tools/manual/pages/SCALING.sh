@@ -1,4 +1,4 @@
-omit set-up-a-deployment 1 "it needs six hosts; tools/combctl/tests/offline/shards.rs runs these commands"
+omit set-up-a-deployment 1 "it needs six hosts; tools/combctl/tests/offline/shards runs these commands"
 
 replace 'shards trial comb-shards' 'shards trial comb-shards --port 0 --json >trial.json &'
 block try-it 1
