@@ -126,7 +126,7 @@ test("a slow shard still serves its messages", async (t) => {
 });
 
 test("a new client prefers the newer map of another shard to that of a replaced one", async (t) => {
-  // A shard stops serving as soon as it hears of its replacement from a peer.
+  // A shard that heard of its replacement from a peer would send the newer map itself.
   const withhold = (request: Buffer) => (request.includes("/shards/peer") ? new Promise(() => {}) : undefined);
   const { daemons, map, connect } = await deployWithDelay(t, withhold);
   const replacement = await Daemon.start();
